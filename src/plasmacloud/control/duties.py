@@ -1,5 +1,4 @@
-"""What servers do beside serving, through any outage of the store: say that they are there, and take turns at work
-that one has to do."""
+"""Background duties of servers that survive store outages: registration, leader-only work and periodic steps."""
 
 import asyncio
 import time
@@ -19,7 +18,7 @@ log = get_logger("control")
 
 
 async def announce(client: Client, key: str, value: Callable[[], bytes], *, every_s: float = 1.0) -> None:
-    """Keep a key on a lease, and write it when its value changes. Until cancelled."""
+    """Keep a key alive on a lease, and rewrite it when its value changes, until cancelled."""
 
     async def write(lease: int) -> None:
         written = None
@@ -34,26 +33,26 @@ async def announce(client: Client, key: str, value: Callable[[], bytes], *, ever
             async with client.lease(TTL_S) as lease:
                 await lease.during(write(lease.id))
         except ClientError as error:
-            log.warning("the store does not know that this server is there", problem=str(error))
+            log.warning("cannot register this server in the store; retrying", problem=str(error))
             await asyncio.sleep(_PAUSE_S)
 
 
 async def take_turns(
     client: Client, election: str, identity: str, work: Callable[[Leadership], Coroutine[Any, Any, None]]
 ) -> None:
-    """Do the work whenever this server leads. Until cancelled."""
+    """Campaign in an election, and run ``work`` whenever this server is the leader, until cancelled."""
     while True:
         try:
             async with client.election(election).lead(identity, TTL_S) as leadership:
-                log.info("leads", election=election, identity=identity, token=leadership.token)
+                log.info("became leader", election=election, identity=identity, token=leadership.token)
                 await leadership.during(work(leadership))
         except ClientError as error:
-            log.warning("a controller waits for the store", election=election, problem=str(error))
+            log.warning("controller cannot reach the store; retrying", election=election, problem=str(error))
             await asyncio.sleep(_PAUSE_S)
 
 
 async def repeat(what: str, step: Callable[[], Awaitable[object]], every_s: float) -> None:
-    """Until cancelled, with a pause between two steps. One that fails is no reason to stop serving."""
+    """Run ``step`` repeatedly, with a pause in between, until cancelled. Failures are logged, not raised."""
     said = ""
     while True:
         try:
@@ -62,14 +61,19 @@ async def repeat(what: str, step: Callable[[], Awaitable[object]], every_s: floa
         except Exception as error:
             if str(error) != said:
                 log.error(
-                    f"{what} has failed", problem=str(error), exc_info=not isinstance(error, PlasmaError | OSError)
+                    f"{what} failed; retrying",
+                    problem=str(error),
+                    exc_info=not isinstance(error, PlasmaError | OSError),
                 )
             said = str(error)
         await asyncio.sleep(every_s)
 
 
 async def wait_for_store(step: Callable[[], Awaitable[T]], *, timeout_s: float = 120.0) -> T:
-    """For a server that starts together with the store; the step can be repeated. Raises `ClientError`."""
+    """Retry an idempotent step until the store is up, for servers that start alongside it.
+
+    Raises `ClientError` on timeout, or if the store refuses the request.
+    """
     deadline_s = asyncio.get_running_loop().time() + timeout_s
     while True:
         try:
@@ -77,15 +81,15 @@ async def wait_for_store(step: Callable[[], Awaitable[T]], *, timeout_s: float =
         except ClientError as error:
             if isinstance(error, RequestRefused) or asyncio.get_running_loop().time() > deadline_s:
                 raise
-            log.warning("waits for the store", problem=str(error))
+            log.warning("waiting for the store", problem=str(error))
             await asyncio.sleep(_PAUSE_S)
 
 
 def this_hour() -> int:
-    """For a server to announce: see `agreed_ms`."""
+    """Return the current hour since the epoch, which servers publish for `agreed_ms`."""
     return int(time.time()) // 3600
 
 
 def agreed_ms(hours: Iterable[int]) -> int:
-    """A time that the clocks of most servers have passed: one that runs ahead makes nothing expire."""
+    """Return a time that most servers' clocks have passed, so that one fast clock cannot expire anything early."""
     return median_low([*hours] or [0]) * 3_600_000

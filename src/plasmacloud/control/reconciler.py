@@ -1,9 +1,9 @@
-"""What a controller decides, apart from how it comes to be asked.
+"""The interface between a controller's decisions and the loop that runs it.
 
-A controller looks at a part of the store and says which records have to change. It is a plain object: the records in,
-writes out, time as an argument. The loop around it (`loop`) leads the controller's election, keeps the records up to
-date by a watch, and makes each write in a transaction that holds only while this leadership lasts. So the same
-controller runs in production, in tests and in the simulator.
+A controller reads part of the store and returns the writes to make. It does no I/O: records go in, writes come out, and
+time is an argument. The surrounding `loop` wins the controller's election, keeps the records up to date with a watch,
+and makes each write in a transaction that succeeds only during that leadership. The same controller therefore runs in
+production, in tests and in the simulator.
 """
 
 from collections.abc import Mapping
@@ -15,14 +15,14 @@ from plasmacloud.client.ops import Txn
 from plasmacloud.client.types import KeyValue
 
 View = Mapping[str, KeyValue]
-"""The records under the controller's prefixes, by key, as of one revision, in the order of their keys."""
+"""The records under the controller's prefixes at one revision, sorted by key."""
 
 
 class Write(msgspec.Struct, frozen=True):
-    """One transaction to make. ``why``: in words, for the log.
+    """A transaction to commit, with a description (``why``) for the log.
 
-    Its comparisons say what it was decided on (usually `mod_revision` of the records it changes). When one does not
-    hold, nothing is written and the controller is asked again.
+    Its comparisons state the preconditions of the decision, usually the `mod_revision` of the records it changes. If
+    one fails, nothing is written and the controller is called again.
     """
 
     txn: Txn
@@ -30,17 +30,17 @@ class Write(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """What to do now. ``again_in_s``: ask again then, even if nothing changes; None: only when something does."""
+    """The writes to make now. With ``again_in_s``, the controller is called again then even if nothing changes."""
 
     writes: tuple[Write, ...] = ()
     again_in_s: float | None = None
 
 
 class Reconciler(Protocol):
-    """A controller. Asked at the beginning of a leadership, after every change of the view, and when it wished to be.
+    """A controller. It is called when a leadership begins, after each change of the view, and at the time it asked for.
 
-    It must come to an end: asked again after its writes were made, with nothing else changed, it has nothing to write.
+    It must converge: once its writes are applied and nothing else has changed, it must return no more writes.
     """
 
     def decide(self, view: View, now_s: float) -> Decision:
-        """What has to change. ``now_s``: monotonic seconds."""
+        """Return the changes to make. ``now_s`` is monotonic time in seconds."""

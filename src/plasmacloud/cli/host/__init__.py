@@ -1,1 +1,1 @@
-"""`plasma host`."""
+"""The `plasma host` commands."""

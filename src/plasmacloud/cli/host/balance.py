@@ -1,4 +1,4 @@
-"""`plasma host balance`: move running VMs until the hosts are about equally full."""
+"""`plasma host balance`: live-migrate VMs until the hosts are about equally loaded."""
 
 from typing import TYPE_CHECKING
 
@@ -16,23 +16,23 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.balance import BalanceMove
 
 _EACH_S = 3600.0
-"""The controller gives up a copy that does not come to an end long before."""
+"""Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
 
 
 class NotBalanced(PlasmaError):
-    """Hosts could be more equally full than they are."""
+    """The hosts could not be fully balanced."""
 
     exit_code = ExitCode.INCOMPLETE
 
 
 @click.command(epilog=examples("plasma host balance --dry-run", "plasma host balance"))
-@click.option("--dry-run", is_flag=True, help="Only say which VMs would move, and where.")
+@click.option("--dry-run", is_flag=True, help="Only show which VMs would move, and where.")
 @cluster_command
 def balance(settings: Settings, dry_run: bool) -> None:
-    """Move running VMs from full hosts to emptier ones, until all are about equally full.
+    """Live-migrate VMs from loaded hosts to emptier ones until the load is about equal.
 
-    One after the other, while they run. No VM moves if another one would have no room elsewhere then, should its host
-    die. After Ctrl-C those that have not moved yet stay where they are. The exit code is 9 if one could not move.
+    VMs move one at a time. A move is skipped if it would leave another VM without failover capacity. After Ctrl-C, VMs
+    that have not moved yet stay where they are. The exit code is 9 if a VM could not move.
     """
     from plasmacloud.vmc.service.vms import read_inventory
 
@@ -68,7 +68,7 @@ def _say_plan(settings: Settings, inventory: "Inventory") -> None:
 
 
 def _carry_out(settings: Settings) -> tuple[dict[str, str], dict[str, str]]:
-    """Plans anew after each move. Returns the VMs that have moved, and where to, and those that stay, and why."""
+    """Migrate VMs, planning again after each move. Return the new host of each moved VM, and why the others stayed."""
     from plasmacloud.vmc.service import vms
     from plasmacloud.vmc.service.balance import next_move, on_the_way
 
@@ -78,11 +78,13 @@ def _carry_out(settings: Settings) -> tuple[dict[str, str], dict[str, str]]:
         inventory = settings.run(vms.read_inventory)
         if others := on_the_way(inventory):
             named = ", ".join(map(safe, others[:5]))
-            raise NotBalanced(f"others come first that are on their way: {named}", hint="try again when they run")
+            raise NotBalanced(
+                f"other VMs are still starting or moving: {named}", hint="try again when they are running"
+            )
         move = next_move(inventory, without=stayed)
         if move is None:
             return moved, stayed
-        errors.say(f"{safe(move.vm)} goes from {safe(move.source)} to {safe(move.target)}: {_why(move)}")
+        errors.say(f"migrating {safe(move.vm)} from {safe(move.source)} to {safe(move.target)}: {_why(move)}")
         try:
             _move(settings, move.vm, move.target)
             moved[move.vm] = move.target
@@ -102,7 +104,7 @@ def _why(move: "BalanceMove") -> str:
 
 
 def _fullness(before: "Inventory", after: "Inventory") -> dict[str, dict[str, float]]:
-    """By host, as shares of what it has."""
+    """Return the load of each host before and after, as a fraction of its capacity."""
     from plasmacloud.vmc.controller.capacity import rooms
     from plasmacloud.vmc.controller.placement import fullness
 

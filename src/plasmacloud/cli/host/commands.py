@@ -1,4 +1,4 @@
-"""`plasma host`: run this machine as a host of virtual machines (`run`), see all hosts, and empty one."""
+"""`plasma host`: run this machine as a VM host (`run`), and inspect, drain and remove hosts."""
 
 import os
 from pathlib import Path
@@ -12,52 +12,52 @@ from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_co
 
 _EPILOG = """\b
 Examples:
-  Three hosts, each with a member of the store beside it:
+  Three hosts, each on a machine that also runs a store member:
     plasma host run --name h1 --data-dir /var/lib/plasma/host --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 \\
       --listen 10.0.0.1:7390 --insecure
 \b
-  Two hosts on one machine, to try it:
+  Two hosts on one machine, for testing:
     plasma host run --name h1 --data-dir h1
     plasma host run --name h2 --data-dir h2 --listen 127.0.0.1:7391
 \b
-SIGTERM, SIGHUP or Ctrl-C powers the guests down and gives the lease back, so that other hosts start them at
-once. A second signal does not wait for the guests. SIGKILL ends the guests with the keeper; other hosts start
-them when the lease has run out.
+SIGTERM, SIGHUP or Ctrl-C shuts the guests down and releases the host's lease, so other hosts start them
+immediately. A second signal stops waiting for the guests. SIGKILL kills the guests together with the keeper;
+other hosts start them once the lease has expired.
 """
 
 
 @click.group(
     cls=LazyGroup,
     lazy={
-        "list": Lazy("plasmacloud.cli.host.listing:list_hosts", "Show all hosts and what they have."),
-        "show": Lazy("plasmacloud.cli.host.show:show", "Show one host: what it can do, and its VMs."),
-        "what-if": Lazy("plasmacloud.cli.host.what_if:what_if", "Say where VMs would go if a host died now."),
-        "drain": Lazy("plasmacloud.cli.host.drain:drain", "Empty a host before you touch it."),
-        "undrain": Lazy("plasmacloud.cli.host.undrain:undrain", "Let a drained host take VMs again."),
-        "balance": Lazy("plasmacloud.cli.host.balance:balance", "Move VMs until the hosts are about equally full."),
+        "list": Lazy("plasmacloud.cli.host.listing:list_hosts", "List hosts with their state and capacity."),
+        "show": Lazy("plasmacloud.cli.host.show:show", "Show a host's capabilities and VMs."),
+        "what-if": Lazy("plasmacloud.cli.host.what_if:what_if", "Show where VMs would restart if a host died."),
+        "drain": Lazy("plasmacloud.cli.host.drain:drain", "Move all VMs off a host for maintenance."),
+        "undrain": Lazy("plasmacloud.cli.host.undrain:undrain", "Let a drained host accept VMs again."),
+        "balance": Lazy("plasmacloud.cli.host.balance:balance", "Migrate VMs to even out the load of the hosts."),
         "confirm-dead": Lazy(
-            "plasmacloud.cli.host.confirm_dead:confirm_dead", "Say that a host is dead: its VMs need not wait."
+            "plasmacloud.cli.host.confirm_dead:confirm_dead", "Declare a host dead and fail over its VMs now."
         ),
-        "remove": Lazy("plasmacloud.cli.host.remove:remove", "Forget a host that is gone for good."),
+        "remove": Lazy("plasmacloud.cli.host.remove:remove", "Remove a host permanently."),
     },
     epilog=examples(
         "plasma host run --name h1 --data-dir h1",
         "plasma host list",
-        "plasma host what-if                # may any one of them die?",
+        "plasma host what-if                # can the cluster lose any one host?",
         "plasma host drain h1 --dry-run",
     ),
 )
 def host() -> None:
-    """Machines that run virtual machines."""
+    """Manage the machines that run VMs."""
 
 
 @host.command(epilog=_EPILOG, short_help="Run this machine as a host.")
-@click.option("--name", required=True, help="Name of this host; no other may have it.")
+@click.option("--name", required=True, help="Unique name of this host.")
 @click.option(
     "--data-dir",
     required=True,
     type=click.Path(path_type=Path, file_okay=False),
-    help="For consoles, logs and sockets. Made when missing; never shared between hosts.",
+    help="Directory for consoles, logs and sockets. Created if missing; must not be shared between hosts.",
 )
 @click.option(
     "--listen",
@@ -66,24 +66,21 @@ def host() -> None:
     metavar="HOST:PORT",
     help="Address for consoles (WebSocket).",
 )
-@click.option("--advertise", metavar="HOST:PORT", help="Where others reach the consoles, if not at --listen.")
-@click.option("--cpus", type=click.IntRange(min=1), help="Processors for guests.  [default: all]")
+@click.option("--advertise", metavar="HOST:PORT", help="Console address for clients, if it differs from --listen.")
+@click.option("--cpus", type=click.IntRange(min=1), help="CPUs available to guests.  [default: all]")
 @click.option("--memory", type=Size(), help="Memory for guests, e.g. 2GiB.  [default: all but 1 GiB, at least half]")
 @click.option(
     "--lease",
     type=Duration(),
     default="3s",
     show_default=True,
-    help="Others may start this host's guests when it has been silent for so long.",
+    help="Lease TTL: other hosts may take over this host's VMs after it has been silent for this long.",
 )
-@click.option(
-    "--stop-timeout", type=Duration(), default="30s", show_default=True, help="Guests have so long to power down."
-)
+@click.option("--stop-timeout", type=Duration(), default="30s", show_default=True, help="Timeout for guest shutdown.")
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Take consoles and the memory of guests in plain text, also where other machines reach this one: the network "
-    "between them is safe.",
+    help="Allow console and migration traffic without TLS on non-loopback addresses. For trusted networks only.",
 )
 @log_options
 @cluster_command
@@ -102,11 +99,11 @@ def run(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Run this machine as a host of virtual machines, in the foreground.
+    """Run this machine as a VM host, in the foreground.
 
-    The guests are children of this process, the keeper; they end with it. It starts the agent, which does what the
-    store says, and may be killed at any time. A host that cannot reach the store pauses its guests before another one
-    may start them, and lets them go on when they are still its own. The log goes to stderr.
+    This process is the keeper: guests are its child processes and exit with it. It also starts the agent, which applies
+    the desired state from the store and can be killed at any time. A host that cannot reach the store pauses its guests
+    before another host may start them, and resumes them if it still owns them. Logs go to stderr.
     """
     from plasmacloud.base.address import parse_address
     from plasmacloud.vmc.host.config import HostConfig, StoreConfig
@@ -115,9 +112,9 @@ def run(
 
     address = parse_address(listen, what="--listen")
     console = parse_address(advertise, what="--advertise") if advertise else address
-    secure = speaks_tls(settings.tls, address, console, insecure=insecure, what="consoles and the memory of guests")
+    secure = speaks_tls(settings.tls, address, console, insecure=insecure, what="consoles and guest memory")
     if lease != int(lease) or not 2 <= lease <= 3600:
-        raise ConfigError("--lease is a number of whole seconds, from 2s to 1h")
+        raise ConfigError("--lease must be a whole number of seconds between 2s and 1h")
     tls = settings.tls
     files = {} if tls is None else {"cacert": tls.authority, "cert": tls.certificate, "key": tls.key}
     run_host(
@@ -143,7 +140,7 @@ def run(
 
 
 def _memory_bytes() -> int:
-    """What guests may have by default."""
+    """Return the default amount of memory for guests."""
     there = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return max(there // 2, there - (1 << 30))
 
@@ -151,7 +148,7 @@ def _memory_bytes() -> int:
 @host.command(hidden=True)
 @click.argument("config")
 def agent(config: str) -> None:
-    """The keeper's child: makes what runs here agree with the store."""
+    """Run the agent, the keeper's child process that reconciles local guests with the store."""
     from plasmacloud.vmc.host.run import run_agent_process
 
     run_agent_process(config)
@@ -160,7 +157,7 @@ def agent(config: str) -> None:
 @host.command(hidden=True)
 @click.argument("config")
 def switch(config: str) -> None:
-    """Connects the VMs of this host with each other and with those of other hosts."""
+    """Run the virtual switch that connects this host's VMs to each other and to other hosts."""
     from plasmacloud.vmc.network.switch_process import run_switch
 
     run_switch(config)
@@ -169,7 +166,7 @@ def switch(config: str) -> None:
 @host.command(hidden=True)
 @click.argument("config")
 def gateway(config: str) -> None:
-    """Leads single connections into a network of VMs."""
+    """Run the gateway that forwards individual connections into a VM network."""
     from plasmacloud.vmc.network.gateway import run_gateway
 
     run_gateway(config)
@@ -179,7 +176,7 @@ def gateway(config: str) -> None:
 @click.argument("file", type=int)
 @click.option("--trial", is_flag=True)
 def take_over(file: int, trial: bool) -> None:
-    """Goes on with the guests of a keeper of another version, in its process."""
+    """Adopt the guests of a keeper of another version, inside that keeper's process."""
     from plasmacloud.vmc.host.run import take_over
 
     take_over(file, trial=trial)

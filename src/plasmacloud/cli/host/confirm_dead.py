@@ -1,4 +1,4 @@
-"""`plasma host confirm-dead`: an operator's word that a host is dead."""
+"""`plasma host confirm-dead`: let an operator declare a lost host dead."""
 
 import getpass
 
@@ -20,26 +20,27 @@ def _login_name() -> str:
 @click.command(
     epilog=examples(
         "plasma host confirm-dead h1 --reason 'no power in rack 2'",
-        "plasma host confirm-dead h1 --reason 'burnt' --operator ann",
+        "plasma host confirm-dead h1 --reason 'mainboard failed' --operator ann",
     )
 )
 @click.argument("name", shell_complete=completion.hosts)
-@click.option("--reason", required=True, metavar="TEXT", help="How you know, for everybody who looks at the host.")
-@click.option("--operator", default=_login_name, metavar="NAME", help="Whose word this is.  [default: your login name]")
+@click.option("--reason", required=True, metavar="TEXT", help="How you know that it is dead; shown with the host.")
+@click.option("--operator", default=_login_name, metavar="NAME", help="Who confirms it.  [default: your login name]")
 @cluster_command
 def confirm_dead(settings: Settings, name: str, reason: str, operator: str) -> None:
-    """Say that a host is dead. Its VMs go elsewhere at once.
+    """Declare a lost host dead, so that its VMs fail over immediately.
 
-    Hosts that are lost are waited for: a moment when it is one, half a minute when it is most of them, and as long as
-    its lease when that is long. This ends the wait. Their disks are closed to the old host first, as always, so a wrong
-    word loses no data; its VMs start anew. Refused while the host is alive, and forgotten when it is back.
+    Normally the controller waits before a failover: briefly for a single host, 30 seconds if most hosts are lost, and
+    until the lease expires if the lease is long. This command ends the wait. The disks are still fenced from the old
+    host first, so a mistaken confirmation loses no data, but it restarts the VMs. The command is refused while the host
+    is alive, and the confirmation is cleared when the host returns.
     """
     from plasmacloud.vmc.service.confirm_dead import confirm_dead
 
     if not operator.strip() or not reason.strip():
-        raise click.UsageError("--reason and --operator are written down, and cannot be empty")
+        raise click.UsageError("--reason and --operator must not be empty")
     settings.run(lambda client: confirm_dead(client, name, operator=operator.strip(), reason=reason.strip()))
     if settings.output == "table":
-        click.echo(f"{name} is dead, says {operator.strip()}; see `plasma vm list --watch`")
+        click.echo(f"{name} confirmed dead by {operator.strip()}; see `plasma vm list --watch`")
     else:
         emit({"name": name, "state": "dead", "operator": operator.strip(), "reason": reason.strip()}, settings.output)

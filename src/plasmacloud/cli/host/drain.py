@@ -1,4 +1,4 @@
-"""`plasma host drain`: empty a host before it is touched, and say beforehand how."""
+"""`plasma host drain`: move all VMs off a host before maintenance, or preview the moves."""
 
 import asyncio
 from typing import TYPE_CHECKING, Any
@@ -21,20 +21,19 @@ if TYPE_CHECKING:
 
 
 class VmsLeft(PlasmaError):
-    """The drain has come as far as it can."""
+    """The drain finished, but some VMs could not move or are not running."""
 
     exit_code = ExitCode.INCOMPLETE
 
 
 class Undrained(PlasmaError):
-    """Somebody else has ended the drain."""
+    """The host was undrained while this command was waiting."""
 
 
 class _Wait(Duration):
-    """Also a bare number of seconds, and 0."""
+    """A duration that may also be a bare number of seconds, including 0."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Seconds."""
         if isinstance(value, str) and value.isdecimal():
             return float(value)
         return super().convert(value, param, ctx)
@@ -44,13 +43,13 @@ class _Wait(Duration):
     epilog=examples(
         "plasma host drain h1 --dry-run",
         "plasma host drain h1 --reason 'new memory'",
-        "plasma host drain h1 --wait 0      # order it, and return",
+        "plasma host drain h1 --wait 0      # start the drain and return",
     )
 )
 @click.argument("name", shell_complete=completion.hosts)
-@click.option("--reason", default="", metavar="TEXT", help="Why, for everybody who looks at the host.")
-@click.option("--keep-disks", is_flag=True, help="For a short absence: copy no disks elsewhere beforehand.")
-@click.option("--dry-run", is_flag=True, help="Only say where each VM would go.")
+@click.option("--reason", default="", metavar="TEXT", help="Reason for the drain; shown with the host.")
+@click.option("--keep-disks", is_flag=True, help="Do not move disks off the host; for short outages.")
+@click.option("--dry-run", is_flag=True, help="Only show where each VM would go.")
 @click.option(
     "--wait",
     "wait_s",
@@ -58,23 +57,22 @@ class _Wait(Duration):
     default="1h",
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait until it is empty.",
+    help="How long to wait for the host to become empty.",
 )
 @cluster_command
 def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run: bool, wait_s: float) -> int:
-    """Empty a host: it gets no VMs any more, and those that it has go elsewhere.
+    """Move all VMs off a host, and place no new VMs on it.
 
-    One after the other moves while it runs; one that cannot is shut down, and starts anew on another host.
-    Then the disks leave that it serves. A VM that no other host has room for
-    stays and runs on; the exit code is then 9. The drain is in force until `plasma host undrain`, also when this
-    command is interrupted.
+    VMs are live-migrated one at a time. A VM that cannot be migrated is shut down and restarted on another host. The
+    disks that the host serves move last. If no other host has capacity for a VM, it keeps running here and the exit
+    code is 9. The host stays drained until `plasma host undrain`, even if this command is interrupted.
     """
     if dry_run:
         return _say_plan(settings, name, keep_disks=keep_disks)
     if wait_s == 0:
         settings.run(lambda client: _order(client, name, reason, keep_disks=keep_disks))
         if settings.output == "table":
-            click.echo(f"{name}: ordered")
+            click.echo(f"{name}: drain requested")
         else:
             emit({"name": name, "state": "ordered"}, settings.output)
         return ExitCode.OK
@@ -83,7 +81,7 @@ def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run:
         progress = settings.run(lambda client: following.run(client, reason, wait_s, keep_disks=keep_disks))
     except KeyboardInterrupt:
         if following.ordered:
-            errors.say(f"{name} stays drained, and its VMs go on leaving; `plasma host undrain {name}` ends that")
+            errors.say(f"the drain of {name} continues; cancel it with `plasma host undrain {name}`")
         raise
     return _say_end(settings, name, progress, following.passed_s)
 
@@ -114,12 +112,12 @@ def _say_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     else:
         table(["VM", "GOES TO", "WHY"], choice_cells(choices, nowhere="stays"))
     if disks and not keep_disks and settings.output == "table":
-        click.echo(f"these disks leave it as far as their pools have other servers: {', '.join(map(safe, disks))}")
+        click.echo(f"disks that will move if their pool has another server: {', '.join(map(safe, disks))}")
     return ExitCode.INCOMPLETE if staying else ExitCode.OK
 
 
 def _say_end(settings: Settings, name: str, progress: "Progress", took_s: float) -> int:
-    """What has become of the host's VMs."""
+    """Print where the host's VMs ended up, and return the exit code."""
     incomplete = bool(progress.staying or progress.down)
     if settings.output != "table":
         state = "draining" if progress.staying else "drained"
@@ -131,14 +129,14 @@ def _say_end(settings: Settings, name: str, progress: "Progress", took_s: float)
     if not incomplete:
         click.echo(f"{name} is drained after {format_duration(took_s)}")
         return ExitCode.OK
-    parts = [f"{safe(vm)} stays on {name} and runs on: {safe(why)}" for vm, why in progress.staying.items()]
-    parts += [f"{safe(vm)} does not run: {safe(why)}" for vm, why in progress.down.items()]
-    hint = f"each of them goes as soon as there is room; `plasma host undrain {name}` ends the drain"
-    raise VmsLeft("\n  ".join([f"{name} could not hand over all its VMs", *parts]), hint=hint)
+    parts = [f"{safe(vm)} keeps running on {name}: {safe(why)}" for vm, why in progress.staying.items()]
+    parts += [f"{safe(vm)} is not running: {safe(why)}" for vm, why in progress.down.items()]
+    hint = f"they will move as soon as there is capacity; cancel the drain with `plasma host undrain {name}`"
+    raise VmsLeft("\n  ".join([f"not all VMs could be moved off {name}", *parts]), hint=hint)
 
 
 class _Following:
-    """Orders the drain, and says what happens to the host's VMs until there is nothing left to wait for."""
+    """Starts a drain and prints the events of the host's VMs until it has finished."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -147,7 +145,7 @@ class _Following:
         self.passed_s = 0.0
 
     async def run(self, client: "Client", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
-        """How it ends. Raises `NotYet`."""
+        """Return the final progress of the drain. Raises `NotYet` on timeout."""
         from plasmacloud.cli.vm.disk_wait import empty_of_disks
         from plasmacloud.vmc.controller.drain import progress
         from plasmacloud.vmc.model.inventory import InventoryReader
@@ -159,7 +157,7 @@ class _Following:
         in_force = False
         async with client.mirror(PREFIXES) as mirror:
             before = reader.read(mirror.view)
-            self.ordered = True  # it may be, from here on
+            self.ordered = True  # from here on, the request may have been stored
             await _order(client, self._name, reason, keep_disks=keep_disks)
             while True:
                 revision, now = mirror.revision, reader.read(mirror.view)
@@ -168,21 +166,24 @@ class _Following:
                 before = now
                 drained = self._name in now.hosts and now.hosts[self._name].closed
                 if in_force and not drained:
-                    raise Undrained(f"{self._name} takes VMs again: somebody has ended the drain")
+                    raise Undrained(f"the drain of {self._name} was cancelled by another request")
                 so_far = progress(now, self._name, self._began_with)
                 if drained and not in_force:
-                    self._say(self._name, f"gets no VMs any more; to leave: {', '.join(so_far.leaving) or 'none'}")
+                    self._say(self._name, f"draining; VMs to move: {', '.join(so_far.leaving) or 'none'}")
                 in_force = drained
                 if in_force and not so_far.leaving:
                     if needed := await empty_of_disks(client, self._name, wait_s - self.passed_s):
-                        self._say(self._name, f"must stay on: only it can serve the disks of {', '.join(needed)}")
+                        self._say(
+                            self._name,
+                            f"must stay powered on: it has the only copy of the disks of {', '.join(needed)}",
+                        )
                     self.passed_s = clock() - began_s
                     return so_far
                 if self.passed_s >= wait_s:
                     raise NotYet(
                         f"{self._name} is not empty after {format_duration(wait_s)}: "
-                        f"{', '.join(map(safe, so_far.leaving))} still to go",
-                        hint=f"the drain goes on; see `plasma vm list --host {self._name}`",
+                        f"{', '.join(map(safe, so_far.leaving))} not moved yet",
+                        hint=f"the drain continues; see `plasma vm list --host {self._name}`",
                     )
                 await mirror.changed(revision, wait_s - self.passed_s)
 

@@ -1,4 +1,4 @@
-"""`plasma host list`: hosts, whether they are alive, and what VMs take of them."""
+"""`plasma host list`: hosts with their state and resource usage."""
 
 from typing import TYPE_CHECKING
 
@@ -24,13 +24,15 @@ def list_hosts(settings: Settings) -> None:
     """List the hosts.
 
     \b
-    STATE   ready; starting: alive, but its agent has not registered yet; lost: it
-            has no lease, and its VMs go elsewhere; dead: lost, and an operator has
-            confirmed it; draining: it is alive, gets no VMs, and still has some;
-            drained: it has none any more
-    VMS     that belong to it
-    MEMORY  taken by VMs, of all that it has for them; CPUS: the same
-    BRIDGES on which cards of VMs can be; if there are any
+    STATE    ready
+             starting: alive, but its agent has not registered yet
+             lost: its lease has expired, and its VMs fail over
+             dead: lost, and confirmed dead by an operator
+             draining: accepts no new VMs, but still has some
+             drained: accepts no new VMs, and has none left
+    VMS      number of VMs assigned to the host
+    CPUS     allocated to VMs, of the total available; likewise MEMORY
+    BRIDGES  bridges that VMs can attach to; shown only if there are any
     """
     import msgspec
 
@@ -49,14 +51,14 @@ def list_hosts(settings: Settings) -> None:
 
 
 def share(taken: int | None, whole: int | None, unit: int = 0) -> str:
-    """``2 of 4``; with ``unit``, the bytes of one, as sizes."""
+    """Format usage as ``2 of 4``. With ``unit`` (bytes per unit), format both numbers as sizes."""
     if whole is None:
         return "-"
     return " of ".join(format_size(number * unit) if unit else str(number) for number in (taken or 0, whole))
 
 
 def memory_share(host: "HostStatus") -> str:
-    """What VMs take of it."""
+    """Format the host's allocated and total memory."""
     return share(host.memory_taken_mib, host.memory_mib, _MIB)
 
 

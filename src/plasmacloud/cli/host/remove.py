@@ -1,4 +1,4 @@
-"""`plasma host remove`: forget a host that does not come back."""
+"""`plasma host remove`: remove a host permanently."""
 
 import click
 
@@ -12,9 +12,9 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 @click.argument("name", shell_complete=completion.hosts)
 @cluster_command
 def remove(settings: Settings, name: str) -> None:
-    """Forget a host that is gone for good, and its drain.
+    """Remove a host permanently, together with its drain.
 
-    Refused while it is alive or VMs belong to it. One that is started again is a host again.
+    Refused while the host is alive or still has VMs. A removed host that is started again rejoins the cluster.
     """
     from plasmacloud.vmc.service import hosts
 

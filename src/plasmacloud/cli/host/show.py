@@ -1,4 +1,4 @@
-"""`plasma host show`: one host, what it can do, what it has, and what would happen if it died."""
+"""`plasma host show`: a host's capabilities, VMs and failover plan."""
 
 from typing import TYPE_CHECKING
 
@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 @click.argument("name", shell_complete=completion.hosts)
 @cluster_command
 def show(settings: Settings, name: str) -> None:
-    """Show a host: what it can do, the pools and networks that it reaches, and its VMs.
+    """Show a host's capabilities, reachable pools and networks, and VMs.
 
-    The accelerator is the one with which it has booted a guest. For each VM: where it would go if the host died now.
+    The accelerator shown is the one with which the host has booted a guest. For each VM, the table shows where it would
+    restart if the host died now.
     """
     import msgspec
 
@@ -41,13 +42,13 @@ def show(settings: Settings, name: str) -> None:
 
 
 def _facts(host: "HostDetails") -> list[tuple[str, str | None]]:
-    """Without a value: it is not so, or not known."""
-    pools = [f"{way.pool} at {way.address}{'' if way.reached else ' (does not answer it)'}" for way in host.pools]
+    """Return (label, value) rows. The value is empty if it is unknown or does not apply."""
+    pools = [f"{way.pool} at {way.address}{'' if way.reached else ' (unreachable)'}" for way in host.pools]
     return [
         ("name", host.name),
         ("state", host.state),
         ("drained for", host.drain.reason if host.drain else None),
-        ("dead, says", f"{host.death.operator}: {host.death.reason}" if host.death else None),
+        ("declared by", f"{host.death.operator}: {host.death.reason}" if host.death else None),
         ("accelerator", host.accelerator),
         ("QEMU", host.qemu),
         ("hardware", f"up to version {host.hardware}" if host.hardware else None),

@@ -1,4 +1,4 @@
-"""`plasma host undrain`: take a drained host back, and with --bring-back its VMs as well."""
+"""`plasma host undrain`: return a drained host to service, optionally with its former VMs."""
 
 from typing import TYPE_CHECKING
 
@@ -17,24 +17,24 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import VmSpec
 
 _EACH_S = 3600.0
-"""The controller gives up a copy that does not come to an end long before."""
+"""Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
 
 
 class _NotBack(PlasmaError):
-    """Some VMs have stayed where they were."""
+    """Some VMs could not be migrated back."""
 
     exit_code = ExitCode.INCOMPLETE
 
 
 @click.command(epilog=examples("plasma host undrain h1", "plasma host undrain h1 --bring-back"))
 @click.argument("name", shell_complete=completion.hosts)
-@click.option("--bring-back", is_flag=True, help="Move the VMs back that the drain has moved away, while they run.")
+@click.option("--bring-back", is_flag=True, help="Live-migrate the VMs back that the drain moved away.")
 @cluster_command
 def undrain(settings: Settings, name: str, bring_back: bool) -> None:
-    """Let a drained host take VMs again. Those that have left go back with --bring-back only.
+    """Let a drained host accept VMs again.
 
-    They move one after the other. After Ctrl-C those that have not moved yet stay where they are. The exit code is 9 if
-    one could not move.
+    Its former VMs return only with --bring-back, one at a time. After Ctrl-C, VMs that have not moved yet stay where
+    they are. The exit code is 9 if a VM could not move.
     """
 
     async def work(client: "Client") -> tuple[bool, tuple[str, ...]]:
@@ -46,24 +46,24 @@ def undrain(settings: Settings, name: str, bring_back: bool) -> None:
 
     was_drained, away = settings.run(work)
     if settings.output == "table":
-        click.echo(f"{name} takes VMs again" if was_drained else f"{name} was not drained")
+        click.echo(f"{name} accepts VMs again" if was_drained else f"{name} was not drained")
     stayed = _bring_back(settings, name, away)
     if settings.output != "table":
         back = {"back": [vm for vm in away if vm not in stayed], "stayed": stayed} if bring_back else {}
         emit({"name": name, "was_drained": was_drained, **back}, settings.output)
     elif bring_back:
-        click.echo(f"VMs that are back: {', '.join(safe(vm) for vm in away if vm not in stayed) or 'none'}")
+        click.echo(f"VMs moved back: {', '.join(safe(vm) for vm in away if vm not in stayed) or 'none'}")
     if stayed:
         raise _NotBack("\n  ".join(["not all VMs could move back", *map(safe, stayed.values())]))
 
 
 def _bring_back(settings: Settings, host: str, away: tuple[str, ...]) -> dict[str, str]:
-    """One after the other. Returns those that stay where they are, and why."""
+    """Migrate the VMs to ``host`` one at a time. Return the reason for each VM that did not move."""
     from plasmacloud.vmc.service.vms import VmError
 
     stayed: dict[str, str] = {}
     for vm in away:
-        errors.say(f"{safe(vm)} goes back to {host}")
+        errors.say(f"migrating {safe(vm)} back to {host}")
         try:
             _move(settings, vm, host)
         except (NotYet, VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
@@ -76,7 +76,7 @@ def _move(settings: Settings, vm: str, host: str) -> None:
     from plasmacloud.vmc.service.convergence import has_moved, has_stayed
 
     def is_back(now: "Vm | None", ordered: "VmSpec") -> bool:
-        """One that was just leaving has not moved: it has stayed."""
+        """Also accept a VM whose migration away from the host was cancelled, so that it never left."""
         here = now is not None and now.owner is not None and now.owner.host == host
         return (here and has_stayed(now, ordered)) or has_moved(now, ordered)
 

@@ -1,4 +1,4 @@
-"""`plasma host what-if`: where the VMs of a host would go if it died now, and which would have no room."""
+"""`plasma host what-if`: where a host's VMs would restart if it died now, and which would not fit."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 @click.argument("name", required=False, shell_complete=completion.hosts)
 @cluster_command
 def what_if(settings: Settings, name: str | None) -> int:
-    """Say what would happen if a host died now: any one of them, or the one with this NAME.
+    """Show what would happen if the host NAME, or any one host, died now.
 
-    Worked out as in a real failover. The exit code is 1 if a VM would have no room, or the
-    store no majority.
+    Uses the same placement as a real failover. The exit code is 1 if a VM could not be placed or the store would lose
+    quorum.
     """
     import msgspec
 
@@ -56,17 +56,21 @@ def _why_not(outlook: "Outlook") -> str:
     for host in outlook.hosts:
         if not host.may_die:
             homeless = sum(not vm.to for vm in host.vms)
-            reasons.append(f"{homeless} VM{'s' if homeless > 1 else ''} of {safe(host.name)} would have no room")
+            reasons.append(
+                f"{homeless} VM{'s' if homeless > 1 else ''} of {safe(host.name)} would not fit on another host"
+            )
     if outlook.store_waits_for:
-        reasons.append(f"the store has no member to spare while {safe(', '.join(outlook.store_waits_for))} is missing")
-    return "; ".join(reasons) or "none is alive"
+        reasons.append(
+            f"the store cannot lose another member while {safe(', '.join(outlook.store_waits_for))} is missing"
+        )
+    return "; ".join(reasons) or "no host is alive"
 
 
 def choice_cells(choices: "Mapping[str, Choice]", *, nowhere: str) -> list[list[object]]:
-    """VM, host and reason of each, for a table."""
+    """Return a table row with the VM, target host and reason of each placement."""
     return [[safe(vm), safe(choice.host) or nowhere, safe(choice.why)] for vm, choice in choices.items()]
 
 
 def choices_plain(choices: "Mapping[str, Choice]") -> list[dict[str, Any]]:
-    """The same for JSON and YAML."""
+    """Return the placements as plain data for JSON and YAML output."""
     return [{"name": vm, "to": choice.host or None, "why": choice.why} for vm, choice in choices.items()]

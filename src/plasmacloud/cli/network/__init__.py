@@ -1,1 +1,1 @@
-"""`plasma network`."""
+"""The `plasma network` commands."""

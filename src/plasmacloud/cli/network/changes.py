@@ -1,4 +1,4 @@
-"""What all commands have in common that change networks: their options, their wait, and what they say."""
+"""Options, waiting and output shared by all commands that change networks."""
 
 import functools
 import math
@@ -22,9 +22,9 @@ _WAIT_S = 10.0
 
 
 def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
-    """Make a command of a function that turns its own arguments into an `Edit`."""
+    """Turn a function that builds an `Edit` from its arguments into a command."""
 
-    @click.option("--dry-run", is_flag=True, help="Only say what would change.")
+    @click.option("--dry-run", is_flag=True, help="Only show what would change.")
     @click.option(
         "--trial",
         "trial_s",
@@ -32,10 +32,10 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
         default="60s",
         show_default=True,
         metavar="TIME",
-        help="A change that closes SSH is taken back after so long, unless you confirm it.",
+        help="A change that blocks SSH is rolled back after this time unless you confirm it.",
     )
-    @click.option("--confirm", is_flag=True, help="Keep such a change without a trial.")
-    @click.option("--no-wait", is_flag=True, help="Do not wait until the hosts obey.")
+    @click.option("--confirm", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
+    @click.option("--no-wait", is_flag=True, help="Do not wait for the hosts to apply the change.")
     @cluster_command
     def command(settings: Settings, *, dry_run: bool, trial_s: float, confirm: bool, no_wait: bool, **own: Any) -> None:
         from plasmacloud.common.network_model.changes import change
@@ -47,7 +47,7 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
 
 
 def carry_out(settings: Settings, make: "Callable[[Client], Awaitable[Change]]", *, wait: bool = True) -> None:
-    """Ends with `ExitCode.INCOMPLETE` if it is stored, and a host does not obey yet."""
+    """Make a change and print it. Exit with `ExitCode.INCOMPLETE` if it is stored but a host has not applied it."""
     import msgspec
 
     from plasmacloud.common.network_model.changes import hosts_behind
@@ -64,7 +64,7 @@ def carry_out(settings: Settings, make: "Callable[[Client], Awaitable[Change]]",
         for line in made.lockouts:
             say(f"this may lock you out: {line}", color="yellow")
         if made.trial_s:
-            say(f"it is taken back in {made.trial_s} s, unless you enter `plasma network confirm`", color="yellow")
+            say(f"rolling back in {made.trial_s} s unless you run `plasma network confirm`", color="yellow")
         return made, await hosts_behind(client, made.revision, _WAIT_S) if wait and made.revision else []
 
     made, behind = settings.run(work)
@@ -72,6 +72,7 @@ def carry_out(settings: Settings, make: "Callable[[Client], Awaitable[Change]]",
         emit(msgspec.to_builtins(made) | {"behind": behind}, settings.output)
     if behind:
         say(
-            f"stored, but not known to be effective on {', '.join(behind)}: see `plasma network status`", color="yellow"
+            f"change stored, but not yet acknowledged by {', '.join(behind)}: see `plasma network status`",
+            color="yellow",
         )
         raise click.exceptions.Exit(ExitCode.INCOMPLETE)

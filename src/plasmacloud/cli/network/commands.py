@@ -1,4 +1,4 @@
-"""`plasma network`: networks for VMs, and what belongs to them."""
+"""`plasma network`: manage VM networks and their routers, security groups and load balancers."""
 
 from pathlib import Path
 
@@ -15,11 +15,11 @@ from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show
     cls=LazyGroup,
     commands=[*commands_of("network"), *(group_of(kind) for kind in KINDS if kind != "network")],
     lazy={
-        "status": Lazy("plasmacloud.cli.network.status:status", "Show OVN's processes, its quorum and its lag."),
-        "trace": Lazy("plasmacloud.cli.network.status:trace", "Explain why a packet arrives or not."),
+        "status": Lazy("plasmacloud.cli.network.status:status", "Show OVN's processes, quorum and lag."),
+        "trace": Lazy("plasmacloud.cli.network.status:trace", "Explain why a packet is delivered or dropped."),
         "serve": Lazy("plasmacloud.cli.network.serve:serve", "Run OVN on this host, in the foreground."),
-        "remove-host": Lazy("plasmacloud.cli.network.serve:remove_host", "Forget a host that is gone for good."),
-        "rebuild": Lazy("plasmacloud.cli.network.serve:rebuild", "Make OVN's databases anew from the store."),
+        "remove-host": Lazy("plasmacloud.cli.network.serve:remove_host", "Remove a host from OVN permanently."),
+        "rebuild": Lazy("plasmacloud.cli.network.serve:rebuild", "Rebuild OVN's databases from the store."),
     },
     epilog=examples(
         "plasma network create lan --subnet 10.0.0.0/24",
@@ -29,13 +29,13 @@ from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show
     ),
 )
 def network() -> None:
-    """PrismNet: networks for VMs, which go on when their controller does not."""
+    """Manage VM networks (PrismNet). Traffic keeps flowing while the controller is down."""
 
 
 @network.command("list", epilog=examples("plasma network list"))
 @cluster_command
 def list_all(settings: Settings) -> None:
-    """List networks, and all that belongs to them."""
+    """List networks and all related resources."""
     show_kinds(settings, [*KINDS])
 
 
@@ -43,7 +43,7 @@ def list_all(settings: Settings) -> None:
 @click.argument("name")
 @cluster_command
 def show(settings: Settings, name: str) -> None:
-    """Say who is on a network, and by which addresses."""
+    """Show the members of a network and their addresses."""
     from plasmacloud.common.network_model.state import read_state
 
     state = settings.run(read_state)
@@ -72,10 +72,10 @@ def show(settings: Settings, name: str) -> None:
 
 @network.command(epilog=examples("plasma network apply shop.toml --dry-run"))
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--prune", is_flag=True, help="Delete all that the file does not name.")
+@click.option("--prune", is_flag=True, help="Delete every resource that is not in the file.")
 @changes_networks
 def apply(file: Path, *, prune: bool) -> Edit:
-    """Make it as a TOML file says, all of it or nothing. `export` shows the form."""
+    """Apply a TOML topology file atomically. `export` shows the file format."""
     from plasmacloud.common.network_model.topology_file import read_topology
 
     described = read_topology(file)
@@ -85,7 +85,7 @@ def apply(file: Path, *, prune: bool) -> Edit:
 @network.command(epilog=examples("plasma network export > shop.toml"))
 @cluster_command
 def export(settings: Settings) -> None:
-    """Print all of it as a file for `apply`."""
+    """Print the whole topology as a file for `apply`."""
     from plasmacloud.common.network_model.state import read_state
     from plasmacloud.common.network_model.topology_file import format_topology
 
@@ -98,7 +98,7 @@ def export(settings: Settings) -> None:
 @network.command(epilog=examples("ssh 192.0.2.20 true && plasma network confirm"))
 @cluster_command
 def confirm(settings: Settings) -> None:
-    """Keep the change that is on trial."""
+    """Confirm the pending change, so that it is not rolled back."""
     from plasmacloud.common.network_model.changes import end_trial
 
     carry_out(settings, lambda client: end_trial(client, keep=True), wait=False)
@@ -107,7 +107,7 @@ def confirm(settings: Settings) -> None:
 @network.command(epilog=examples("plasma network revert"))
 @cluster_command
 def revert(settings: Settings) -> None:
-    """Take back the change that is on trial, now."""
+    """Roll back the unconfirmed change now."""
     from plasmacloud.common.network_model.changes import end_trial
 
     carry_out(settings, lambda client: end_trial(client, keep=False))

@@ -1,6 +1,6 @@
 """``create``, ``set``, ``delete`` and ``list`` for networks, routers, groups, floating addresses, balancers and ports.
 
-Options are the fields of `plasmacloud.common.network_model.topology`, so files, the API and commands mean the same.
+The options map to the fields of `plasmacloud.common.network_model.topology`, so files, the API and the CLI agree.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Field(NamedTuple):
-    """``many``: the name of the list that it adds to; empty: it is one value."""
+    """A command option. ``many`` names the list field that it appends to, and is empty for a single value."""
 
     flag: str
     metavar: str
@@ -29,7 +29,7 @@ class Field(NamedTuple):
 
 
 class Kind(NamedTuple):
-    """``create``, ``set``: arguments, as examples."""
+    """A kind of network resource. ``create`` and ``set`` are example arguments for the help text."""
 
     noun: str
     about: str
@@ -38,7 +38,7 @@ class Kind(NamedTuple):
     fields: Sequence[Field]
 
 
-_MEMBER: Final = Field("member", "VM", "A VM or port, which need not be there yet.", many="members")
+_MEMBER: Final = Field("member", "VM", "A VM or port; it need not exist yet.", many="members")
 KINDS: Final = {
     "network": Kind(
         "network",
@@ -46,69 +46,69 @@ KINDS: Final = {
         "lan --subnet 10.0.0.0/24",
         "lan --dns 192.0.2.53",
         (
-            Field("subnet", "CIDR", "Its addresses; the first and the last are kept.", required=True),
-            Field("backend", "ovn|socket", "Without it: ovn if a host runs that."),
-            Field("dns", "ADDRESS", "A name server for names that are not of VMs.", many="dns"),
-            Field("mtu", "BYTES", "58 less than between the hosts; without it: 1442."),
+            Field("subnet", "CIDR", "Address range; addresses at both ends are reserved.", required=True),
+            Field("backend", "ovn|socket", "Default: ovn if any host runs OVN."),
+            Field("dns", "ADDRESS", "DNS server for names other than VM names.", many="dns"),
+            Field("mtu", "BYTES", "58 bytes less than the MTU between hosts. Default: 1442."),
         ),
     ),
     "router": Kind(
         "router",
-        "Join networks, and lead them outside with NAT.",
+        "Connect networks to each other, and to the outside with NAT.",
         "gw --network lan --address 192.0.2.10/24",
         "gw --network db --via 192.0.2.1",
         (
-            Field("network", "NAME", "A network that it serves.", required=True, many="networks"),
-            Field("address", "ADDRESS/LENGTH", "Its own outside, which VMs share."),
-            Field("via", "ADDRESS", "The next router outside."),
-            Field("uplink", "NAME", "As hosts name it; without it: public."),
+            Field("network", "NAME", "A network to attach.", required=True, many="networks"),
+            Field("address", "ADDRESS/LENGTH", "External address, shared by the VMs through NAT."),
+            Field("via", "ADDRESS", "External gateway (next hop)."),
+            Field("uplink", "NAME", "Uplink name, as configured on the hosts. Default: public."),
         ),
     ),
     "group": Kind(
         "security group",
-        "Let VMs have only the connections that rules allow.",
+        "Restrict the traffic of VMs to what the rules allow.",
         "web --member web1 --allow tcp/22 --allow icmp",
         "web --allow 'tcp/443 from 10.0.0.0/8'",
         (
             _MEMBER,
             Field(
-                "allow", "RULE", "tcp/443, udp/10-20, icmp or any; then perhaps: from CIDR|GROUP|NETWORK.", many="allow"
+                "allow", "RULE", "tcp/443, udp/10-20, icmp or any; optionally: from CIDR|GROUP|NETWORK.", many="allow"
             ),
-            Field("allow-out", "RULE", "The same with: to …  A new group without one has: any.", many="allow-out"),
+            Field("allow-out", "RULE", "Egress rule: like --allow, with `to`. Default: any.", many="allow-out"),
         ),
     ),
     "floating": Kind(
         "floating address",
-        "Give a VM an address outside.",
+        "Give a VM an external address.",
         "www --address 192.0.2.20 --to web1",
         "www --to web2",
         (
-            Field("address", "ADDRESS", "On a router's uplink.", required=True),
-            Field("to", "VM", "Or a port.", required=True),
+            Field("address", "ADDRESS", "An address on a router's uplink.", required=True),
+            Field("to", "VM", "The target VM or port.", required=True),
         ),
     ),
     "balancer": Kind(
         "load balancer",
-        "Share connections among the VMs that answer.",
+        "Distribute connections across healthy VMs.",
         "shop --address 192.0.2.30 --port 443",
         "shop --member web2 --remove-member web1",
         (
-            Field("address", "ADDRESS", "On a router's uplink, or in one of its networks.", required=True),
-            Field("port", "PORT", "For clients.", required=True),
+            Field("address", "ADDRESS", "Virtual IP, on a router's uplink or one of its networks.", required=True),
+            Field("port", "PORT", "Port that clients connect to.", required=True),
             _MEMBER,
-            Field("member-port", "PORT", "Where members listen, if not on the same."),
-            Field("protocol", "tcp|udp", "Without it: tcp."),
+            Field("member-port", "PORT", "Port that members listen on. Default: --port."),
+            Field("protocol", "tcp|udp", "Default: tcp."),
         ),
     ),
     "port": Kind(
         "port",
-        "Put a container, or a host itself, on a network.",
+        "Attach a container or a host to a network.",
         "box --network lan --host h1",
         "box --host h2",
         (
-            Field("network", "NAME", "One of OVN.", required=True),
-            Field("host", "NAME", "Where its interface is.", required=True),
-            Field("address", "ADDRESS", "Without it: the lowest that is free."),
+            Field("network", "NAME", "An OVN network.", required=True),
+            Field("host", "NAME", "Host on which the interface is created.", required=True),
+            Field("address", "ADDRESS", "Default: the lowest free address."),
         ),
     ),
 }
@@ -122,7 +122,7 @@ def _edited(topology: "Topology", kind: str, name: str, given: dict[str, Any], *
     from plasmacloud.common.network_model.rules import normalized
 
     if new and name in topology.of(kind):
-        raise NetworkError(f"there is a {KINDS[kind].noun} {name} already", hint="`set` changes it")
+        raise NetworkError(f"{KINDS[kind].noun} {name} already exists", hint="use `set` to change it")
     before = {} if new else msgspec.structs.asdict(topology.find(kind, name))
     values = {key.replace("_", "-"): value for key, value in before.items()}
     for field in KINDS[kind].fields:
@@ -132,7 +132,7 @@ def _edited(topology: "Topology", kind: str, name: str, given: dict[str, Any], *
             continue
         there, removed = values.get(field.many, ()), {*map(normalized, given.get(f"remove_{option}", ()))}
         if absent := removed.difference(there):
-            raise NetworkError(f"{name} has no {min(absent)!r}", hint=f"it has: {', '.join(there) or 'nothing'}")
+            raise NetworkError(f"{name} has no {min(absent)!r}", hint=f"current values: {', '.join(there) or 'none'}")
         if given[option] or removed:
             values[field.many] = [each for each in dict.fromkeys((*there, *given[option])) if each not in removed]
     try:
@@ -154,20 +154,20 @@ def _editing(kind: str, *, new: bool) -> click.Command:
     options: list[click.Parameter] = [click.Argument(["name"])]
     for field in said.fields:
         alike: dict[str, Any] = {"metavar": field.metavar, "multiple": bool(field.many)}
-        text = field.help + (" Repeatable." if new else " Adds one.") * bool(field.many)
+        text = field.help + (" Repeatable." if new else " Adds to the list.") * bool(field.many)
         options.append(click.Option([f"--{field.flag}"], required=new and field.required, help=text, **alike))
         if field.many and not new:
-            options.append(click.Option([f"--remove-{field.flag}"], help="Takes one away.", **alike))
-    text = f"Make a {said.noun}. {said.about}" if new else f"Change a {said.noun}. What is not named stays."
+            options.append(click.Option([f"--remove-{field.flag}"], help="Remove from the list.", **alike))
+    text = f"Create a {said.noun}. {said.about}" if new else f"Change a {said.noun}. Omitted options are unchanged."
     epilog = examples(f"{_entered(kind)} {verb} {said.create if new else said.set}")
     return click.command(verb, params=options, help=text, epilog=epilog)(changes_networks(edit))
 
 
 def commands_of(kind: str) -> list[click.Command]:
-    """``create``, ``set`` and ``delete``."""
+    """Build the ``create``, ``set`` and ``delete`` commands for a kind of resource."""
     example = f"{_entered(kind)} delete {KINDS[kind].create.split()[0]}"
 
-    @click.command(help=f"Delete a {KINDS[kind].noun} that nothing needs.", epilog=examples(example))
+    @click.command(help=f"Delete a {KINDS[kind].noun} that is not in use.", epilog=examples(example))
     @click.argument("name")
     @changes_networks
     def delete(name: str) -> Edit:
@@ -177,9 +177,9 @@ def commands_of(kind: str) -> list[click.Command]:
 
 
 def group_of(kind: str) -> click.Group:
-    """With ``list``."""
+    """Build the command group for a kind of resource, including ``list``."""
 
-    @click.command("list", help="List them.", epilog=examples(f"{_entered(kind)} list -o json"))
+    @click.command("list", help=f"List each {KINDS[kind].noun}.", epilog=examples(f"{_entered(kind)} list -o json"))
     @cluster_command
     def listing(settings: Settings) -> None:
         show_kinds(settings, [kind])
@@ -189,7 +189,7 @@ def group_of(kind: str) -> click.Group:
 
 
 def show_kinds(settings: Settings, kinds: Sequence[str]) -> None:
-    """A table for the first, and for each other one that there is something of."""
+    """Print a table for the first kind, and for each other kind that has any resources."""
     import msgspec
 
     from plasmacloud.common.network_model.state import read_state
@@ -205,4 +205,4 @@ def show_kinds(settings: Settings, kinds: Sequence[str]) -> None:
         plain = msgspec.json.decode(msgspec.json.encode({kind: state.topology.of(kind) for kind in kinds}))
         emit(plain, settings.output)
     if state.on_trial:
-        say("the last change is on trial: `plasma network confirm` keeps it", color="yellow")
+        say("the last change is unconfirmed: keep it with `plasma network confirm`", color="yellow")

@@ -1,4 +1,4 @@
-"""`plasma network serve`, and what an operator does about hosts that ran it."""
+"""`plasma network serve`, `remove-host` and `rebuild`: run and repair OVN on the hosts."""
 
 import socket
 from ipaddress import IPv4Interface
@@ -15,27 +15,27 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 
 @click.command(
     epilog=examples(
-        "plasma network serve --data-dir ovn       # alone, to try it",
+        "plasma network serve --data-dir ovn       # a single host, for testing",
         "plasma network serve --data-dir ovn --address 10.0.0.1 --insecure \\",
         "    --tunnel-interface eth1 --tunnel-address 10.1.0.1/24 --uplink eth2",
     )
 )
-@click.option("--data-dir", type=FOLDER, required=True, help="For OVN's databases, sockets and logs.")
-@click.option("--name", default=lambda: socket.gethostname().partition(".")[0], help="As in `plasma host run`.")
-@click.option("--address", default="127.0.0.1", show_default=True, help="Of its databases: TCP ports 6641 to 6644.")
-@click.option("--tunnel-address", metavar="ADDRESS/LENGTH", help="Of Geneve: UDP port 6081.  [default: --address]")
-@click.option("--tunnel-interface", default="", help="One without an address; it is given the --tunnel-address.")
+@click.option("--data-dir", type=FOLDER, required=True, help="Directory for OVN's databases, sockets and logs.")
+@click.option("--name", default=lambda: socket.gethostname().partition(".")[0], help="Name from `plasma host run`.")
+@click.option("--address", default="127.0.0.1", show_default=True, help="OVN database address (TCP 6641 to 6644).")
+@click.option("--tunnel-address", metavar="ADDRESS/LENGTH", help="Geneve endpoint (UDP 6081).  [default: --address]")
+@click.option("--tunnel-interface", default="", help="An unaddressed interface to assign --tunnel-address to.")
 @click.option(
     "--uplink",
     "uplinks",
     multiple=True,
     metavar="[NAME=]INTERFACE",
-    help="One without an address that leads outside, for routers. Without a NAME: public.",
+    help="An unaddressed interface that connects routers to the outside. Default NAME: public.",
 )
 @click.option(
     "--datapath",
     type=click.Choice(["kernel", "userspace"]),
-    help="Who forwards packets.  [default: the kernel, if it has the module]",
+    help="Open vSwitch datapath.  [default: kernel, if the module is available]",
 )
 @click.option("--insecure", is_flag=True, help="Let other machines change OVN's databases without a certificate.")
 @log_options
@@ -56,8 +56,8 @@ def serve(
 ) -> None:
     """Run OVN on this host, in the foreground.
 
-    One on each host of VMs, as root; the first three also keep OVN's databases. While VMs run here, the switch goes
-    on after this command has ended. The log goes to stderr.
+    Run it as root on every VM host. The first three hosts also run OVN's databases. While VMs run on this host, the
+    switch keeps running after this command exits. Logs go to stderr.
     """
     from plasmacloud.base.address import is_loopback
     from plasmacloud.base.logging import configure_logging
@@ -70,15 +70,15 @@ def serve(
     address, files = preflight.own_address(address), settings.tls
     tls = files if files is not None and files.certificate and files.authority else None
     if tls is None and not insecure and not is_loopback(address):
-        hint = "give --cacert, --cert and --key, or say --insecure"
-        raise ConfigError(f"--address {address} can be reached from other machines, without TLS", hint=hint)
+        hint = "pass --cacert, --cert and --key, or --insecure"
+        raise ConfigError(f"--address {address} is reachable from other machines, but TLS is not configured", hint=hint)
     try:
         tunnel = IPv4Interface(tunnel_address or address)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--tunnel-address") from None
     named = {each.rpartition("=")[0] or "public": each.rpartition("=")[2] for each in uplinks}
     if len(named) < len(uplinks):
-        raise click.BadParameter("two have the same name", param_hint="--uplink")
+        raise click.BadParameter("two uplinks have the same name", param_hint="--uplink")
     for uplink in named:
         check_name(uplink)
     config = HostConfig(
@@ -99,28 +99,30 @@ def serve(
 @click.argument("name")
 @cluster_command
 def remove_host(settings: Settings, name: str) -> None:
-    """Forget a host that is gone for good.
+    """Remove a host from OVN permanently.
 
-    If it kept OVN's databases, another host takes its place.
+    If it ran OVN's databases, another host takes its place.
     """
     from plasmacloud.common.network_model import changes
 
     settings.run(lambda client: changes.remove_host(client, name))
-    click.echo(f"{name} is no part of the networks any more")
+    click.echo(f"{name} was removed from OVN")
 
 
 @click.command(epilog=examples("plasma network rebuild --yes"))
-@click.option("--yes", is_flag=True, help="Traffic may stop for some seconds.")
+@click.option("--yes", is_flag=True, help="Accept that traffic may stop for a few seconds.")
 @cluster_command
 def rebuild(settings: Settings, *, yes: bool) -> None:
-    """Make OVN's databases anew from the store.
+    """Rebuild OVN's databases from the store.
 
-    For when two of their three copies are lost, and after all hosts have got another release of OVN. Rows that you
-    have made with ovn-nbctl are lost.
+    Use this when two of the three database replicas are lost, or after upgrading OVN on all hosts. Rows that you
+    created with ovn-nbctl are lost.
     """
     from plasmacloud.common.network_model.records import CENTRAL
 
     if not yes:
-        raise click.UsageError("traffic stops for some seconds, and connections may break: say --yes")
+        raise click.UsageError(
+            "a rebuild stops traffic for a few seconds and may break connections: confirm with --yes"
+        )
     settings.run(lambda client: client.delete(CENTRAL))
-    click.echo("the hosts make the databases anew: see `plasma network status`")
+    click.echo("the hosts are rebuilding OVN's databases: see `plasma network status`")

@@ -1,4 +1,4 @@
-"""`plasma network status` and `trace`: why the networks do what they do."""
+"""`plasma network status` and `plasma network trace`: network diagnostics."""
 
 import asyncio
 
@@ -20,9 +20,10 @@ from plasmacloud.prismnet.ovn_trace import trace_flows
 @click.command(epilog=examples("plasma network status", "plasma network status -o json"))
 @cluster_command
 def status(settings: Settings) -> None:
-    """Show OVN's processes, its quorum and its lag.
+    """Show OVN's processes, quorum and lag.
 
-    Exit code 0 only if nothing is wrong and any one host may die. ↻ counts deaths and hangs.
+    The exit code is 0 only if the networks are healthy and can survive the loss of any one host. ↻ counts the crashes
+    and hangs of a process.
     """
     state = settings.run(read_state)
     judged = health.judge_networks(state)
@@ -52,13 +53,14 @@ def status(settings: Settings) -> None:
 @click.argument("source")
 @click.argument("destination")
 @click.argument("service")
-@click.option("--flows", "show_flows", is_flag=True, help="Also print OVN's logical flows that it meets.")
+@click.option("--flows", "show_flows", is_flag=True, help="Also print the OVN logical flows that the packet matches.")
 @cluster_command
 def trace(settings: Settings, source: str, destination: str, service: str, *, show_flows: bool) -> None:
-    """Explain why a packet arrives or not.
+    """Explain why a packet is delivered or dropped.
 
-    Both ends are names or addresses; SERVICE is such as tcp/443, udp/53 or icmp. Nothing is sent. Between two VMs or
-    ports, OVN is asked for its own opinion. Exit code 0 only if it arrives.
+    SOURCE and DESTINATION are names or addresses. SERVICE is, for example, tcp/443, udp/53 or icmp. No packet is sent.
+    Between two VMs or ports, the result is checked against OVN's own trace. The exit code is 0 only if the packet is
+    delivered.
     """
     state = settings.run(read_state)
     packet = explanation.make_packet(state, source, destination, service)
@@ -66,15 +68,15 @@ def trace(settings: Settings, source: str, destination: str, service: str, *, sh
     try:
         flows = asyncio.run(trace_flows(state, packet, settings.tls))
     except OvnError as error:
-        flows, remarks = None, [*remarks, f"OVN was not asked: {error}"]
+        flows, remarks = None, [*remarks, f"could not check against OVN: {error}"]
     arrives = steps[-1].passes if flows is None else flows.delivered
     if flows is not None:
-        opinion = "say the same" if arrives == steps[-1].passes else "say otherwise: see `plasma network status`"
+        opinion = "agree" if arrives == steps[-1].passes else "disagree: see `plasma network status`"
         remarks.append(f"OVN's flows {opinion}")
     text = flows.text if flows is not None and show_flows else ""
     if settings.output == "table":
         lines = [f"{'✓' if step.passes else '✗'} {step.text}" for step in steps]
-        click.echo("\n".join(filter(None, (text, *lines, *remarks, "it passes" if arrives else "it is dropped"))))
+        click.echo("\n".join(filter(None, (text, *lines, *remarks, "packet passes" if arrives else "packet dropped"))))
     else:
         emit(
             {"passes": arrives, "steps": msgspec.to_builtins(steps), "remarks": remarks, "flows": text}, settings.output

@@ -1,1 +1,1 @@
-"""`plasma pool` and `plasma image`."""
+"""The `plasma pool` and `plasma image` commands."""

@@ -1,4 +1,4 @@
-"""`plasma image`: bring images into pools, see what is there, and delete it."""
+"""`plasma image`: import, list and delete disk images."""
 
 import asyncio
 import contextlib
@@ -31,7 +31,7 @@ _SHA256: Final = re.compile(r"[0-9A-Fa-f]{64}")
 
 
 class _NotSent(PlasmaError):
-    """An image is not sent, or not to its end; or not deleted."""
+    """An import or deletion was refused or aborted."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
@@ -41,7 +41,7 @@ class _NotSent(PlasmaError):
     epilog=examples("plasma image import debian-13-genericcloud-amd64.qcow2 --as debian", "plasma image list"),
 )
 def image() -> None:
-    """Bring images into pools: what the disks of virtual machines are made of."""
+    """Manage the images from which VM disks are created."""
 
 
 @image.command(
@@ -54,19 +54,19 @@ def image() -> None:
     ),
 )
 @click.argument("source", metavar="FILE|URL")
-@click.option("--as", "name", required=True, metavar="NAME", help="What VMs call it.")
-@click.option("--pool", default="default", show_default=True, help="Where it goes: to all servers of this pool.")
-@click.option("--sha256", default="", metavar="HEX", help="The checksum that it must have.")
-@click.option("--replace", is_flag=True, help="Take the place of an image of this name. Disks made of that one stay.")
-@click.option("--max-size", type=Size(), default="100GiB", show_default=True, metavar="SIZE", help="Take no more.")
+@click.option("--as", "name", required=True, metavar="NAME", help="Name of the image.")
+@click.option("--pool", default="default", show_default=True, help="Import into all servers of this pool.")
+@click.option("--sha256", default="", metavar="HEX", help="Expected SHA-256 checksum.")
+@click.option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
+@click.option("--max-size", type=Size(), default="100GiB", show_default=True, metavar="SIZE", help="Size limit.")
 @cluster_command
 def import_image(
     settings: Settings, source: str, name: str, pool: str, sha256: str, replace: bool, max_size: int
 ) -> None:
-    """Copy an image into a pool: raw, qcow2, vmdk, vhdx, vdi or vhd.
+    """Import an image into a pool: raw, qcow2, vmdk, vhdx, vdi or vhd.
 
-    It comes from this machine, also when it is fetched from a URL; - is standard input. VMs can be made of it when all
-    of it has arrived and is found to be an image. After Ctrl-C nothing is left of it.
+    The data passes through this machine, even for a URL; - reads standard input. The image can be used once it has been
+    fully transferred and validated. Ctrl-C discards the partial upload.
     """
     if sha256 and not _SHA256.fullmatch(sha256):
         raise click.UsageError("--sha256 takes 64 hexadecimal digits")
@@ -95,7 +95,7 @@ def import_image(
 
 
 @image.command("list", epilog=examples("plasma image list", "plasma image list --pool fast -o json"))
-@click.option("--pool", default="", help="Only this one.")
+@click.option("--pool", default="", help="List only this pool.")
 @cluster_command
 def list_images(settings: Settings, pool: str) -> None:
     """List the images of all pools, with the size of their files."""
@@ -119,11 +119,11 @@ def list_images(settings: Settings, pool: str) -> None:
 
 @image.command("delete", epilog=examples("plasma image delete debian"))
 @click.argument("name")
-@click.option("--pool", default="default", show_default=True, help="Where it lies.")
-@click.option("--force", is_flag=True, help="Also if a VM that was never started needs it.")
+@click.option("--pool", default="default", show_default=True, help="Pool that holds the image.")
+@click.option("--force", is_flag=True, help="Delete even if a VM that was never started needs it.")
 @cluster_command
 def delete(settings: Settings, name: str, pool: str, force: bool) -> None:
-    """Delete an image. Disks that were made of it stay as they are."""
+    """Delete an image. Disks created from it are unaffected."""
 
     async def work(client: "Client") -> None:
         from plasmacloud.vmc.service.images import delete_everywhere, image_servers
@@ -136,8 +136,8 @@ def delete(settings: Settings, name: str, pool: str, force: bool) -> None:
             if vm.spec and (vm.spec.image, vm.spec.pool) == (name, pool) and not vm.highest_generation
         ]
         if needing and not force:
-            said = f"the disk of {needing[0]} is still to be made of {name}"
-            raise _NotSent(said, hint="start it first, delete it, or say --force")
+            said = f"VM {needing[0]} still needs image {name} to create its disk"
+            raise _NotSent(said, hint="start or delete the VM first, or use --force")
         await delete_everywhere(places, name)
 
     settings.run(work)
@@ -148,7 +148,7 @@ def delete(settings: Settings, name: str, pool: str, force: bool) -> None:
 
 
 def _rows(pool: str, there: "Mapping[str, tuple[ImageInfo, ...]]") -> list[dict[str, Any]]:
-    """One for each image, whatever the number of servers that have it."""
+    """Return one row per image, merged across the pool's servers."""
     rows: dict[str, dict[str, Any]] = {}
     for address, images in there.items():
         for each in images:
@@ -159,11 +159,11 @@ def _rows(pool: str, there: "Mapping[str, tuple[ImageInfo, ...]]") -> list[dict[
 
 
 def _note(row: Mapping[str, Any]) -> str:
-    return row["problem"] or (f"not at {', '.join(row['missing_at'])}: import it again" if row["missing_at"] else "-")
+    return row["problem"] or (f"missing on {', '.join(row['missing_at'])}: import again" if row["missing_at"] else "-")
 
 
 class _Progress:
-    """A line for each tenth, but not more than one a second. Without a size: for each GiB."""
+    """Prints progress every 10 % (every GiB if the size is unknown), at most once a second."""
 
     def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
@@ -182,7 +182,7 @@ class _Progress:
 
 @contextlib.asynccontextmanager
 async def _opened(source: str) -> AsyncIterator[tuple[int, AsyncIterator[bytes]]]:
-    """Its size, 0 if nobody knows it, and what is in it."""
+    """Open an image source, and yield its size (0 if unknown) and its data."""
     if urlsplit(source).scheme in ("http", "https"):
         from plasmacloud.common.http_api.http_download import download
 
@@ -225,5 +225,5 @@ async def _limited(data: AsyncIterator[bytes], max_bytes: int) -> AsyncIterator[
 
 
 def _too_large(size_bytes: int, max_bytes: int) -> _NotSent:
-    said = f"it has {format_size(size_bytes)} or more; {format_size(max_bytes)} are allowed"
-    return _NotSent(said, hint="--max-size allows more")
+    said = f"the image is at least {format_size(size_bytes)}; the limit is {format_size(max_bytes)}"
+    return _NotSent(said, hint="raise the limit with --max-size")

@@ -1,4 +1,4 @@
-"""`plasma pool`: serve the disks of virtual machines, and list who does."""
+"""`plasma pool`: run a storage server for VM disks, and list pools."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     epilog=examples("plasma pool serve --name default --data-dir /var/lib/plasma/pool", "plasma pool list"),
 )
 def pool() -> None:
-    """Serve the disks of virtual machines, outside the hosts that run them."""
+    """Manage the storage pools that serve VM disks to the hosts."""
 
 
 @pool.command(
@@ -36,33 +36,33 @@ def pool() -> None:
     "--data-dir",
     required=True,
     type=click.Path(file_okay=False, path_type=Path),
-    help="Where the disks are; images are in DIR/images.",
+    help="Directory for the disks. Images are stored in DIR/images.",
 )
 @click.option(
     "--listen",
     default="127.0.0.1:10809",
     show_default=True,
     metavar="HOST:PORT",
-    help="Address of the disks, for QEMU (NBD).",
+    help="NBD address that QEMU connects to.",
 )
-@click.option("--advertise", metavar="HOST:PORT", help="The same address as the hosts reach it, if it is another one.")
+@click.option("--advertise", metavar="HOST:PORT", help="NBD address for the hosts, if it differs from --listen.")
 @click.option(
     "--image-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help="Where it takes images (`plasma image import`), at the same address. If not given: any free port.",
+    help="Port for `plasma image import`, on the same address. Default: any free port.",
 )
-@click.option("--advertise-images", metavar="HOST:PORT", help="Where people reach that, if it is somewhere else.")
+@click.option("--advertise-images", metavar="HOST:PORT", help="Image import address for clients, if it differs.")
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Serve disks in plain text, also where other machines reach them: the network between them is safe.",
+    help="Serve disks without TLS on non-loopback addresses. For trusted networks only.",
 )
-@click.option("--host", default="", metavar="NAME", help="The host of VMs on this machine: its drain moves disks, too.")
+@click.option("--host", default="", metavar="NAME", help="The VM host on this machine; draining it also moves disks.")
 @click.option(
     "--shared",
     is_flag=True,
-    help="Other servers have the same directory (NFSv4, CephFS): one serves, the others stand by.",
+    help="The directory is shared with other servers (NFSv4, CephFS): one is active, the others stand by.",
 )
 @cluster_command
 def serve(
@@ -77,10 +77,10 @@ def serve(
     host: str,
     shared: bool,
 ) -> None:
-    """Make disks from images, and open each to one generation of its VM at a time.
+    """Run a storage server, which creates disks from images and exports them over NBD.
 
-    When a VM moves to another host, this server closes the disk to the old one first, and records that as the proof
-    that the old host cannot write any more.
+    Each disk is exported to one generation of its VM at a time. When a VM moves to another host, the server first
+    fences the old host from the disk, and records that as proof that the old host can no longer write.
     """
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.vmc.storage.main import make_config, run
@@ -104,12 +104,12 @@ def serve(
 @pool.command("list", epilog=examples("plasma pool list", "plasma pool list -o json"))
 @cluster_command
 def list_pools(settings: Settings) -> None:
-    """Pools that are served, their servers and images, and disks that have no second copy.
+    """List pools with their servers and images, and any disks that are not replicated.
 
     \b
-    ADDRESS  of the server that makes the disks of new VMs
-    SERVERS  all that are there
-    DISKS    how many there are; in sync: on two servers, so that one of them may die
+    ADDRESS  the server that creates the disks of new VMs
+    SERVERS  all storage servers that are online
+    DISKS    number of disks; "in sync" disks are on two servers and survive the loss of one
     """
     import msgspec
 
@@ -135,7 +135,7 @@ def list_pools(settings: Settings) -> None:
     table(["NAME", "ADDRESS", "FREE", "SERVERS", "DISKS", "IMAGES"], rows)
     alone = {disk: copies for disk, copies in sorted(places.copies.items()) if not places.is_safe(copies)}
     if alone and len(places.servers) > len(pools):
-        click.echo("\nWithout a second copy:")
+        click.echo("\nDisks without an in-sync replica:")
         for disk, copies in alone.items():
             click.echo(f"  {disk}  {places.say(copies)}")
 

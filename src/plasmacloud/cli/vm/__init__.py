@@ -1,1 +1,1 @@
-"""`plasma vm` and `plasma task`."""
+"""The `plasma vm` and `plasma task` commands."""

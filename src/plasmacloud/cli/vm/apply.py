@@ -1,4 +1,4 @@
-"""`plasma vm apply`: VMs from a file."""
+"""`plasma vm apply`: create and update VMs from a file."""
 
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     )
 )
 @click.argument("file", type=click.File("rb"))
-@click.option("--dry-run", is_flag=True, help="Only say what would be done.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be done.")
 @cluster_command
 def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
-    """Make the VMs that FILE describes, and change those that are there and differ.
+    """Create the VMs that FILE describes, and update existing VMs that differ from it.
 
-    VMs that it does not name are left alone. FILE is TOML, or YAML with the same names if it ends with .yaml:
+    VMs that are not in FILE are left alone. FILE is TOML, or YAML with the same keys if its name ends in .yaml:
 
     \b
         [vm.db1]
@@ -39,16 +39,16 @@ def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
     \b
         [vm.web1]
         image = "debian"
-        after = ["db1"]         # started first, when both are
-        spread = "web"          # on another host than others of "web"
+        after = ["db1"]         # none; db1 starts first if both need starting
+        spread = "web"          # none; avoid hosts with other VMs of "web"
         running = false         # true
         pool = "fast"           # default
         network = "lan"         # none; also user, or bridge:br0
         screen = true           # false
         hardware = 2            # the newest that all hosts support; an existing VM keeps its version
-        cloud-init = "web.yaml" # none; beside this file
+        cloud-init = "web.yaml" # none; relative to this file
 
-    What stands in the comments is taken if a line is missing.
+    Each comment begins with the default value.
     """
     from plasmacloud.base.files.text_file import decode_text
     from plasmacloud.vmc.service.spec_file import read_descriptions

@@ -1,4 +1,4 @@
-"""`plasma vm`: launch virtual machines, start, stop and delete them, and see them move."""
+"""`plasma vm`: launch, start, stop, migrate and delete virtual machines."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -24,23 +24,23 @@ if TYPE_CHECKING:
 _MIB = 1 << 20
 
 PRIORITY = click.IntRange(-100, 100)
-PRIORITY_HELP = "Who has more gets room, and is started, first."
-AFTER_HELP = "A VM that is started before this one, when both are. May be given several times."
-SCREEN_HELP = "Serve its display by VNC, for `plasma vm screen`."
+PRIORITY_HELP = "VMs with a higher priority are placed and started first."
+AFTER_HELP = "Start after this VM when both need starting. Repeatable."
+SCREEN_HELP = "Serve the VM's display over VNC, for `plasma vm screen`."
 HARDWARE_HELP = "Virtual hardware version: 1 is that of 0.2.0; 2 adds a display adapter and disk serial numbers."
-SPREAD_HELP = "VMs with the same WORD run on different hosts, as far as there is room."
+SPREAD_HELP = "Anti-affinity: VMs with the same WORD run on different hosts if capacity allows."
 
 
 def safe(text: str) -> str:
-    """Words that others have written, without what a terminal would obey."""
+    """Make untrusted text safe to print by neutralizing terminal control characters."""
     return printable(text.encode(errors="surrogateescape"))
 
 
 class _VmGroup(LazyGroup):
-    """Its commands are listed in the order in which people need them."""
+    """A command group that lists its commands in the order of typical use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Without `destroy`, which only explains itself, and without second words for `stop` and `pause`."""
+        """List the commands, except `destroy` and the aliases of `stop` and `pause`."""
         order = ["launch", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
         order += ["restart", "pause", "resume", "migrate", "set", "delete", "serve"]
         return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
@@ -49,17 +49,15 @@ class _VmGroup(LazyGroup):
 @click.group(
     cls=_VmGroup,
     lazy={
-        "list": Lazy("plasmacloud.cli.vm.listing:list_vms", "List VMs; --watch tells what happens to them."),
-        "show": Lazy("plasmacloud.cli.vm.show:show", "Where a VM is, why, and its last moves."),
+        "list": Lazy("plasmacloud.cli.vm.listing:list_vms", "List VMs; --watch follows their events."),
+        "show": Lazy("plasmacloud.cli.vm.show:show", "Show a VM's state, placement and recent moves."),
         "console": Lazy("plasmacloud.cli.vm.console:console", "Connect to a VM's serial console."),
-        "screen": Lazy("plasmacloud.cli.vm.screen:screen", "See the screen of a VM, with any VNC viewer."),
-        "forward": Lazy("plasmacloud.cli.vm.forward:forward", "Reach TCP ports of a VM from this machine."),
-        "set": Lazy(
-            "plasmacloud.cli.vm.update:set_vm", "Change a VM: its size, its priority, and before whom it starts."
-        ),
+        "screen": Lazy("plasmacloud.cli.vm.screen:screen", "View a VM's screen with any VNC viewer."),
+        "forward": Lazy("plasmacloud.cli.vm.forward:forward", "Forward local TCP ports to a VM."),
+        "set": Lazy("plasmacloud.cli.vm.update:set_vm", "Change a VM's size, priority or start order."),
         "serve": Lazy("plasmacloud.cli.vm.serve:serve", "Serve the HTTP API."),
-        "apply": Lazy("plasmacloud.cli.vm.apply:apply", "Make VMs as a file describes them."),
-        "export": Lazy("plasmacloud.cli.vm.export:export", "Print VMs as such a file."),
+        "apply": Lazy("plasmacloud.cli.vm.apply:apply", "Create and update VMs from a file."),
+        "export": Lazy("plasmacloud.cli.vm.export:export", "Print VMs as a file for `apply`."),
     },
     epilog=examples(
         "plasma vm launch ticker web1 --memory 64MiB",
@@ -69,18 +67,18 @@ class _VmGroup(LazyGroup):
     ),
 )
 def vm() -> None:
-    """Launch virtual machines and look after them.
+    """Launch and manage virtual machines.
 
-    A VM belongs to no host: it runs where there is room, and elsewhere when its host dies.
+    A VM is not tied to a host: it runs wherever there is capacity, and restarts elsewhere if its host dies.
     """
 
 
 def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Options of commands whose work goes on after the order is given."""
+    """Add the --wait and --within options to a command whose request is carried out asynchronously."""
     within = click.option(
-        "--within", type=Duration(), default="60s", show_default=True, metavar="TIME", help="How long to wait for it."
+        "--within", type=Duration(), default="60s", show_default=True, metavar="TIME", help="How long to wait."
     )
-    wait = click.option("--wait/--no-wait", default=True, help="Return when it is done, or when it is ordered.")
+    wait = click.option("--wait/--no-wait", default=True, help="Wait for completion, or return after the request.")
     return wait(within(command))
 
 
@@ -96,7 +94,7 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
 )
 @click.argument("image")
 @click.argument("name")
-@click.option("--cpus", type=click.IntRange(1, 1024), default=1, show_default=True, help="Virtual processors.")
+@click.option("--cpus", type=click.IntRange(1, 1024), default=1, show_default=True, help="Number of vCPUs.")
 @click.option(
     "--memory",
     type=Size(),
@@ -105,9 +103,9 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
     metavar="SIZE",
     help="Memory. The default is 1GiB for an image file above 64MiB, and 128MiB for the built-in image linux.",
 )
-@click.option("--disk", type=Size(), default="0", metavar="SIZE", help="Size of its disk; if not given, the image's.")
-@click.option("--pool", default="default", show_default=True, help="Where its disk lies.")
-@click.option("--stopped", is_flag=True, help="Do not start it yet.")
+@click.option("--disk", type=Size(), default="0", metavar="SIZE", help="Disk size. Default: the size of the image.")
+@click.option("--pool", default="default", show_default=True, help="Storage pool for the disk.")
+@click.option("--stopped", is_flag=True, help="Create the VM without starting it.")
 @click.option("--priority", type=PRIORITY, default=0, show_default=True, help=PRIORITY_HELP)
 @click.option("--after", multiple=True, metavar="NAME", shell_complete=completion.vms, help=AFTER_HELP)
 @click.option("--spread", default="", metavar="WORD", help=SPREAD_HELP)
@@ -143,12 +141,13 @@ def launch(
     within: float,
     wait: bool,
 ) -> None:
-    """Make a VM called NAME from IMAGE, and start it.
+    """Create a VM called NAME from IMAGE, and start it.
 
-    Says what happens, and returns when the VM runs. A VM that cannot run yet keeps trying, also after --within.
+    Prints progress, and returns when the VM is running. If the VM cannot start yet, the cluster keeps trying, even
+    after --within has passed.
     """
     if memory < _MIB:
-        raise click.UsageError("a VM has at least 1MiB of memory")
+        raise click.UsageError("--memory must be at least 1MiB")
     from plasmacloud.vmc.model.cloud_init import read_seed
 
     memory_given = click.get_current_context().get_parameter_source("memory") is not ParameterSource.DEFAULT
@@ -198,7 +197,7 @@ def start(settings: Settings, name: str, within: float, wait: bool) -> None:
 
 @vm.command(epilog=examples("plasma vm stop web1", "plasma vm stop web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
-@click.option("--force", is_flag=True, help="Cut the power.")
+@click.option("--force", is_flag=True, help="Power off without a guest shutdown.")
 @_waits
 @cluster_command
 def stop(settings: Settings, name: str, force: bool, within: float, wait: bool) -> None:
@@ -216,9 +215,9 @@ vm.add_command(stop, "shutdown")
 @_waits
 @cluster_command
 def restart(settings: Settings, name: str, within: float, wait: bool) -> None:
-    """Ask a VM's guest to shut down, and start it anew.
+    """Shut a VM's guest down and start it again.
 
-    It stays on its host if there is room for it. One that does not shut down loses its power after the host's
+    The VM stays on its host if it still fits there. A guest that does not shut down is powered off after the host's
     --stop-timeout.
     """
     from plasmacloud.vmc.service import vms
@@ -231,9 +230,9 @@ def restart(settings: Settings, name: str, within: float, wait: bool) -> None:
 @_waits
 @cluster_command
 def pause(settings: Settings, name: str, within: float, wait: bool) -> None:
-    """Stop a VM's processors. It keeps its memory and its host, and goes on with `plasma vm resume`.
+    """Pause a VM's CPUs until `plasma vm resume`. The VM keeps its memory and its host.
 
-    Also `plasma vm suspend`. If its host dies, the VM boots on another one, and is paused there at once.
+    Alias: `plasma vm suspend`. If its host dies, the VM boots on another host and is paused there immediately.
     """
     from plasmacloud.vmc.service import vms
 
@@ -248,7 +247,7 @@ vm.add_command(pause, "suspend")
 @_waits
 @cluster_command
 def resume(settings: Settings, name: str, within: float, wait: bool) -> None:
-    """Let a paused VM go on where it was."""
+    """Resume a paused VM."""
     from plasmacloud.vmc.service import vms
 
     _carry_out(settings, name, lambda client: vms.pause(client, name, paused=False), within, wait=wait)
@@ -256,11 +255,11 @@ def resume(settings: Settings, name: str, within: float, wait: bool) -> None:
 
 @vm.command(epilog=examples("plasma vm delete web1", "plasma vm delete web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
-@click.option("--force", is_flag=True, help="Also if it runs: cut its power first.")
+@click.option("--force", is_flag=True, help="Power the VM off first if it is running.")
 @_waits
 @cluster_command
 def delete(settings: Settings, name: str, force: bool, within: float, wait: bool) -> None:
-    """Delete a VM that does not run, and its disk, for good."""
+    """Permanently delete a stopped VM and its disk."""
     from plasmacloud.vmc.service import vms
 
     _carry_out(settings, name, lambda client: vms.delete(client, name, force=force), within, wait=wait)
@@ -268,28 +267,28 @@ def delete(settings: Settings, name: str, force: bool, within: float, wait: bool
 
 @vm.command(
     epilog=examples(
-        "plasma vm migrate web1             # where there is most room",
+        "plasma vm migrate web1             # to the host with the most free capacity",
         "plasma vm migrate web1 --to h2",
-        "plasma vm migrate web1 --cancel    # it stays where it is",
+        "plasma vm migrate web1 --cancel    # keep it on its current host",
     )
 )
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--to", default="", metavar="HOST", shell_complete=completion.hosts, help="The host to move to.")
-@click.option("--with-disk", is_flag=True, help="Its disk follows it from now on, where hosts serve disks.")
-@click.option("--cancel", is_flag=True, help="Break its move off.")
+@click.option("--with-disk", is_flag=True, help="From now on, move the disk along if hosts serve disks.")
+@click.option("--cancel", is_flag=True, help="Cancel the migration in progress.")
 @_waits
 @cluster_command
 def migrate(settings: Settings, name: str, to: str, with_disk: bool, cancel: bool, within: float, wait: bool) -> None:
-    """Move a VM to another host while it runs.
+    """Live-migrate a VM to another host.
 
-    Its memory is copied; then the guest stands still for a moment, and goes on over there. If anything goes wrong
-    before that, it runs on where it is. Ctrl-C ends the command, not the move.
+    Its memory is copied, then the guest is paused briefly and resumes on the target. If anything fails before the
+    switchover, the VM keeps running on the source. Ctrl-C ends the command but not the migration.
     """
     from plasmacloud.vmc.service import vms
     from plasmacloud.vmc.service.convergence import has_moved, has_stayed
 
     if cancel and to:
-        raise click.UsageError("--to and --cancel contradict each other")
+        raise click.UsageError("--to and --cancel cannot be used together")
     if cancel:
         _carry_out(settings, name, lambda client: vms.stay(client, name), within, wait=wait, arrived=has_stayed)
         return
@@ -310,24 +309,24 @@ def migrate(settings: Settings, name: str, to: str, with_disk: bool, cancel: boo
 @vm.command(hidden=True, context_settings={"ignore_unknown_options": True, "help_option_names": []})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def destroy(arguments: tuple[str, ...]) -> NoReturn:
-    """Does nothing: the word cuts the power in one tool, and deletes disks in another."""
+    """Refuse to run: "destroy" means power off in some tools, and delete in others."""
     raise _Ambiguous(
-        "`plasma vm destroy` does nothing",
-        hint="`plasma vm stop --force NAME` cuts the power; `plasma vm delete NAME` deletes a VM with its disk",
+        "`plasma vm destroy` is ambiguous; nothing was changed",
+        hint="`plasma vm stop --force NAME` powers a VM off; `plasma vm delete NAME` deletes a VM with its disk",
     )
 
 
 class _Ambiguous(PlasmaError):
-    """A word that means different things to different people."""
+    """The command name means different things in other tools."""
 
     exit_code = ExitCode.USAGE
 
 
-# What an order comes to
+# Waiting for the result of a request
 
 
 class NotYet(PlasmaError):
-    """The order is given, and goes on being carried out; the time to wait for it is over."""
+    """The wait timed out. The request is stored and is still being carried out."""
 
     exit_code = ExitCode.FAILED
 
@@ -342,9 +341,10 @@ def _carry_out(
     arrived: "Callable[[Vm | None, VmSpec], bool] | None" = None,
     takes_room: bool = False,
 ) -> None:
-    """Give the order, say what happens, and show how it ends. ``arrived``: when that is; else `has_arrived`.
+    """Submit a request, print its progress, and print the result.
 
-    ``takes_room``: say so if no host can be spared any more.
+    ``arrived`` decides when the request is complete, and defaults to `has_arrived`. With ``takes_room``, warn if the
+    cluster can no longer survive the loss of a host.
     """
     from plasmacloud.vmc.service.vm_state import state_of
     from plasmacloud.vmc.service.vms import read_inventory
@@ -359,7 +359,7 @@ def _carry_out(
 
         spec = settings.run(only_order)
         if settings.output == "table":
-            click.echo(f"{name}: ordered")
+            click.echo(f"{name}: requested")
         else:
             emit({"name": name, "uuid": spec.uuid, "state": "ordered"}, settings.output)
         return
@@ -376,7 +376,7 @@ def _carry_out(
 
 
 def warn_of_risk(inventory: "Inventory") -> None:
-    """One line, if there is a host that must not die now."""
+    """Print a warning if the loss of some host would leave VMs without capacity."""
     from plasmacloud.vmc.service.protection import warning
 
     if text := warning(inventory):
@@ -390,7 +390,10 @@ async def follow(
     within_s: float,
     arrived: "Callable[[Vm | None, VmSpec], bool] | None",
 ) -> "tuple[Inventory, float]":
-    """Until it has arrived. Returns what there is then, and how long it took. Raises `NotYet`."""
+    """Submit a request and wait for it to complete. Return the inventory and the elapsed seconds.
+
+    Raises `NotYet` on timeout, or if the request can no longer complete.
+    """
     from plasmacloud.vmc.service.convergence import NeverArrives, has_arrived
     from plasmacloud.vmc.service.vms import PREFIXES
 
@@ -412,7 +415,7 @@ async def follow(
             raise NotYet(safe(str(error)), hint=_see(name)) from error
         except asyncio.CancelledError:  # Ctrl-C
             if ordered is not None:
-                errors.say(f"what you have ordered for {name} goes on; {_see(name)}")
+                errors.say(f"the request for {name} continues in the background; {_see(name)}")
             raise
         finally:
             telling.cancel()
@@ -420,7 +423,7 @@ async def follow(
 
 
 class _Progress:
-    """Says what happens to a VM, as soon as it does: also while the order is still under way."""
+    """Prints a VM's events as they happen, even while the request is still being submitted."""
 
     def __init__(self, mirror: "Mirror", name: str) -> None:
         from plasmacloud.vmc.model.inventory import InventoryReader
@@ -436,14 +439,14 @@ class _Progress:
         return asyncio.get_running_loop().time() - self._began_s
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Print events until cancelled."""
         while True:
             revision = self._mirror.revision
             self.tell()
             await self._mirror.changed(revision)
 
     def tell(self) -> "Inventory":
-        """What has not been said yet. Returns what there is now."""
+        """Print the events since the last call, and return the current inventory."""
         from plasmacloud.vmc.service.events import news
 
         now = self._reader.read(self._mirror.view)
@@ -459,7 +462,7 @@ def _how_far(inventory: "Inventory", name: str) -> str:
 
     vm = inventory.vms.get(name)
     if vm is None:
-        return f"{name} is gone"
+        return f"{name} no longer exists"
     reason = reason_of(vm, inventory)
     return f"{name} is still {state_of(vm, inventory)}{f' ({safe(reason)})' if reason else ''}"
 

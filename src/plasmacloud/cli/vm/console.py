@@ -1,4 +1,4 @@
-"""``plasma vm console``: a VM's serial port in this terminal, wherever the VM is."""
+"""``plasma vm console``: attach this terminal to a VM's serial port, on whichever host it runs."""
 
 import asyncio
 import contextlib
@@ -34,29 +34,29 @@ _CONNECT_S = 3.0
 
 
 @click.command(
-    short_help="Use the serial port of a VM.",
+    short_help="Connect to a VM's serial console.",
     epilog=examples(
         "plasma vm console web",
-        "plasma vm console web --log | tail          # what is kept, and no more",
+        "plasma vm console web --log | tail          # print the saved output and exit",
         "echo reboot | plasma vm console web         # until Ctrl-C",
     ),
 )
 @click.argument("name", shell_complete=completion.vms)
-@click.option("--log", "only_log", is_flag=True, help="Print what is kept of the output, and end.")
+@click.option("--log", "only_log", is_flag=True, help="Print the saved console output and exit.")
 @click.option(
-    "--last", type=Size(), default="4KiB", show_default=True, help="Begin with so much of what is kept; not with --log."
+    "--last", type=Size(), default="4KiB", show_default=True, help="Saved output to replay first; ignored with --log."
 )
 @cluster_command
 def console(settings: Settings, name: str, only_log: bool, last: int) -> None:
-    """Show what a VM writes to its serial port, and type into it. Ctrl-] leaves.
+    """Connect to a VM's serial console. Press Ctrl-] to exit.
 
-    The connection follows the VM to its next host. It ends when the VM is stopped.
+    The connection follows the VM when it moves to another host, and ends when the VM stops.
     """
     settings.run(lambda client: _Session(client, name, only_log, last, settings.tls).run())
 
 
 class _Session:
-    """One console, from host to host."""
+    """A console session that follows its VM from host to host."""
 
     def __init__(self, client: "Client", name: str, only_log: bool, last: int, tls: "TlsFiles | None") -> None:
         self._client = client
@@ -70,7 +70,7 @@ class _Session:
         self._raw = sys.stdin.isatty() and not only_log
 
     async def run(self) -> None:
-        """Until the user leaves or the VM is stopped. Raises `NoConsole`."""
+        """Run until the user exits or the VM stops. Raises `NoConsole`."""
         with _raw_terminal() if self._raw else contextlib.nullcontext():
             if not self._only_log:
                 loop = asyncio.get_running_loop()
@@ -87,7 +87,7 @@ class _Session:
                 if place.address:
                     await self._show(place)
                 elif not place.over:
-                    self._say(f"{self._name} runs nowhere now; waiting")
+                    self._say(f"{self._name} is not running on any host; waiting")
                     while not (place := await self._find_again(host)).address and not place.over:
                         await self._pause()
                     continue
@@ -102,7 +102,7 @@ class _Session:
                 await self._leave.wait()
 
     async def _find_again(self, before: str) -> Place:
-        """Once there was a console, the store may be away for a while."""
+        """Locate the VM. After the first connection, retry while the store is unavailable."""
         while True:
             try:
                 return await self._find()
@@ -115,7 +115,7 @@ class _Session:
         return await find_place(self._client, self._name, last=self._only_log)
 
     async def _show(self, place: Place) -> None:
-        """One connection, until it ends, the VM has moved, or the user leaves."""
+        """Relay one connection until it closes, the VM moves, or the user exits."""
         if not place.address:
             raise NoConsole(f"{self._name} has not run yet")
         seen = self._seen.get(place.host)
@@ -143,17 +143,17 @@ class _Session:
                 for task in tasks:
                     task.cancel()
                 for problem in await asyncio.gather(*tasks, return_exceptions=True):
-                    if isinstance(problem, BrokenPipeError):  # nobody reads standard output
+                    if isinstance(problem, BrokenPipeError):  # standard output was closed
                         raise problem
         except InvalidStatus as error:
             if self._only_log:
-                raise NoConsole(f"{place.host} has no console of {self._name}: {error}") from error
+                raise NoConsole(f"{place.host} has no console for {self._name}: {error}") from error
         except (OSError, WebSocketException) as error:
             if isinstance(error, BrokenPipeError):
                 raise
             if self._only_log:
                 raise NoConsole(
-                    f"the consoles of {place.host} cannot be reached at {place.address}: {error}"
+                    f"cannot reach the console server of {place.host} at {place.address}: {error}"
                 ) from error
 
     async def _print(self, console: "ClientConnection", host: str) -> None:
@@ -168,7 +168,7 @@ class _Session:
             await console.send(await self._typed.get())
 
     async def _until_moved(self, place: Place) -> None:
-        """A host that has lost its power closes no connection."""
+        """Poll until the VM is on another host, because a host that loses power does not close its connections."""
         now = place
         while now.host in ("", place.host):
             await asyncio.sleep(1.0)
@@ -176,7 +176,7 @@ class _Session:
                 now = await self._find()
 
     def _read_keys(self, loop: asyncio.AbstractEventLoop) -> None:
-        """In a thread: standard input may be anything."""
+        """Read standard input. Runs in a thread, because the event loop cannot poll every kind of file."""
         with contextlib.suppress(RuntimeError, OSError):  # the loop has ended
             while data := os.read(sys.stdin.fileno(), 4096):
                 before, escape, _ = data.partition(ESCAPE) if self._raw else (data, b"", b"")
@@ -187,16 +187,16 @@ class _Session:
                     return
 
     def _welcome(self, place: Place) -> str:
-        return f"{self._name} on {safe(place.host)}" + ("; Ctrl-] leaves" if self._raw else "")
+        return f"{self._name} on {safe(place.host)}" + ("; press Ctrl-] to exit" if self._raw else "")
 
     def _say(self, text: str) -> None:
-        """On a line of its own, whatever the terminal's mode."""
+        """Print a notice on its own line, in raw or cooked terminal mode."""
         click.echo(f"\r\n[{text}]\r\n" if self._raw else f"[{text}]\n", nl=False, err=True)
 
 
 @contextlib.contextmanager
 def _raw_terminal() -> Iterator[None]:
-    """Every key goes to the guest as it is."""
+    """Put the terminal in raw mode, so that every key reaches the guest unchanged."""
     before = termios.tcgetattr(sys.stdin)
     try:
         tty.setraw(sys.stdin)

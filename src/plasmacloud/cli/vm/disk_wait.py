@@ -1,4 +1,4 @@
-"""For commands after which disks move: say how far they are, until they are where they belong."""
+"""Wait for disks to move after a migration or a drain, and print their progress."""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -15,13 +15,13 @@ from plasmacloud.vmc.storage.replication.relocation import DiskMoves, Rank
 
 
 class DiskStays(PlasmaError):
-    """There is no server for it to go to."""
+    """A disk cannot move because there is no storage server to move it to."""
 
     exit_code = ExitCode.INCOMPLETE
 
 
 async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[str]], within_s: float) -> DiskMoves:
-    """And until they have their second copies again. Raises `NotYet`."""
+    """Wait until the selected disks have moved and are replicated again. Raises `NotYet` on timeout."""
     reader, said = InventoryReader(), dict[str, str]()
     deadline_s = asyncio.get_running_loop().time() + within_s
     async with client.mirror([*PREFIXES, COPIES, SERVERS]) as mirror:
@@ -37,11 +37,11 @@ async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[s
             if not left:
                 return moves
             if not await mirror.changed(mirror.revision, deadline_s - asyncio.get_running_loop().time()):
-                raise NotYet(f"the disks of {', '.join(left)} are still on their way", hint="see `plasma pool list`")
+                raise NotYet(f"the disks of {', '.join(left)} are still being moved", hint="see `plasma pool list`")
 
 
 async def follow_disk(client: Client, vm: str, within_s: float) -> None:
-    """Until it is on its VM's host. Raises `NotYet` and `DiskStays`."""
+    """Wait until a VM's disk is on the VM's host. Raises `NotYet` or `DiskStays`."""
 
     def own(moves: DiskMoves) -> list[str]:
         return [disk for disk, copies in moves.places.copies.items() if copies.vm == vm]
@@ -49,11 +49,14 @@ async def follow_disk(client: Client, vm: str, within_s: float) -> None:
     moves = await wait_for_disks(client, own, within_s)
     for copies in (moves.places.copies[disk] for disk in own(moves)):
         if moves.ranks(copies).get(copies.server) is not Rank.LOCAL:
-            hint = "`plasma pool serve --host NAME` says which host a server is on"
-            raise DiskStays(f"{vm} has moved, but not its disk: its host has no server of its pool", hint=hint)
+            hint = "run a storage server on that host with `plasma pool serve --host NAME`"
+            raise DiskStays(f"{vm} has moved, but its disk has not: the new host has no server for its pool", hint=hint)
 
 
 async def empty_of_disks(client: Client, host: str, within_s: float) -> list[str]:
-    """Of a host that is drained. Returns the VMs whose disks only it can serve. Raises `NotYet`."""
+    """Wait until the disks have left a drained host. Return the VMs whose disks only that host can serve.
+
+    Raises `NotYet` on timeout.
+    """
     moves = await wait_for_disks(client, lambda moves: moves.on_host(host), within_s)
     return sorted(copies.vm for copies in moves.on_host(host).values() if not moves.places.is_safe(copies))

@@ -1,4 +1,4 @@
-"""`plasma vm export`: VMs as a file for `plasma vm apply`."""
+"""`plasma vm export`: print VMs as a file for `plasma vm apply`."""
 
 import click
 
@@ -12,10 +12,10 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 @click.argument("names", metavar="[NAME]...", nargs=-1, shell_complete=completion.vms)
 @cluster_command
 def export(settings: Settings, names: tuple[str, ...]) -> None:
-    """Print these VMs, or all, as a file for `apply`: TOML, or with -o yaml YAML.
+    """Print the named VMs, or all VMs, as a file for `apply`: TOML, or YAML with -o yaml.
 
-    Applied as it is, it changes nothing. Default values are left out, and so is cloud-init, which may hold
-    secrets. The hardware version is always included.
+    Applying the unedited output changes nothing. Default values are omitted, and so is cloud-init data, which may
+    contain secrets. The hardware version is always included.
     """
     from plasmacloud.vmc.model.spec import WantedVm
     from plasmacloud.vmc.service.spec_file import describe
@@ -28,7 +28,7 @@ def export(settings: Settings, names: tuple[str, ...]) -> None:
             raise no_such_vm(name, specs)
     described = {name: describe(WantedVm.of(specs[name])) for name in names or specs}
     if seeded := [name for name in described if specs[name].cloud_init]:
-        errors.say(f"without the cloud-init of {', '.join(seeded)}")
+        errors.say(f"omitted the cloud-init data of {', '.join(seeded)}")
     if settings.output != "table":
         emit({"vm": described}, settings.output)
         return

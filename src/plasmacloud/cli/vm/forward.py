@@ -1,4 +1,4 @@
-"""``plasma vm forward``: ports of this machine that lead to ports of a VM on a network of VMs, wherever the VM is."""
+"""``plasma vm forward``: forward local TCP ports to a VM on a VM network, on whichever host it runs."""
 
 import asyncio
 import functools
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Ports(NamedTuple):
-    """One of this machine, and the one of the VM that it leads to."""
+    """A local port and the VM port that it is forwarded to."""
 
     here: int
     there: int
@@ -34,11 +34,11 @@ class _PortsType(ParamType[Ports]):
     name = "ports"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Ports:
-        """``8080:80``, or one number for both."""
+        """Parse ``8080:80``, or a single number for both ports."""
         here, _, there = str(value).partition(":")
         found = [int(port) for port in (here, there or here) if port.isascii() and port.isdecimal()]
         if len(found) != 2 or not all(0 < port < 65536 for port in found):
-            self.fail(f"{value!r} is no port; write 22, or 2222:22 for another one here", param, ctx)
+            self.fail(f"{value!r} is not a valid port; use PORT or LOCAL:PORT, such as 22 or 2222:22", param, ctx)
         return Ports(*found)
 
 
@@ -52,9 +52,10 @@ class _PortsType(ParamType[Ports]):
 @click.argument("ports", type=_PortsType(), nargs=-1, required=True, metavar="[HERE:]PORT…")
 @cluster_command
 def forward(settings: Settings, name: str, ports: tuple[Ports, ...]) -> None:
-    """Lead TCP ports of this machine to ports of a VM on a network of VMs, until Ctrl-C.
+    """Forward local TCP ports to a VM on a VM network, until Ctrl-C.
 
-    Whoever may use this machine can connect to them. Connections break when the VM moves; new ones find it.
+    Any user of this machine can connect to the ports. Open connections break when the VM moves; new connections reach
+    it on its new host.
     """
     with ExitStack() as open_ports:
         listeners = {pair: open_ports.enter_context(listen([pair.here])) for pair in ports}
@@ -62,23 +63,23 @@ def forward(settings: Settings, name: str, ports: tuple[Ports, ...]) -> None:
 
 
 async def _find(client: "Client", name: str) -> Place:
-    """Raises `NoConsole`."""
+    """Locate the VM. Raises `NoConsole` unless it is running on a network that supports forwarding."""
     place = await find_place(client, name)
     if place.over or not place.address:
-        raise NoConsole(f"{name} {place.over or 'runs nowhere now'}", hint=f"plasma vm show {name}")
+        raise NoConsole(f"{name} {place.over or 'is not running on any host'}", hint=f"plasma vm show {name}")
     if not place.network:
-        hint = f"plasma vm set {name} --network lan; into a network of OVN leads `plasma network floating create`"
-        raise NoConsole(f"{name} is on no network of VMs that its host can enter", hint=hint)
+        hint = f"plasma vm set {name} --network lan; for an OVN network, use `plasma network floating create`"
+        raise NoConsole(f"{name} is not on a network that supports port forwarding", hint=hint)
     return place
 
 
 async def _forward(client: "Client", name: str, listeners: "dict[Ports, socket.socket]", settings: Settings) -> None:
-    """Until cancelled."""
+    """Forward connections until cancelled."""
     place = await _find(client, name)
     ways = [{"here": f"127.0.0.1:{pair.here}", "there": pair.there} for pair in listeners]
     if settings.output == "table":
         for way in ways:
-            click.echo(f"{way['here']} leads to port {way['there']} of {name}, on {safe(place.host)}")
+            click.echo(f"{way['here']} forwards to port {way['there']} of {name}, on {safe(place.host)}")
     else:
         emit({"name": name, "host": place.host, "ports": ways}, settings.output)
 

@@ -1,4 +1,4 @@
-"""`plasma vm list`: every VM with its state and its host; with --watch, what happens to them from then on."""
+"""`plasma vm list`: VMs with their state and host, and with --watch their events."""
 
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -29,17 +29,17 @@ MIB = 1 << 20
         "plasma vm list -o json | jq -r '.[] | select(.state != \"running\") | .name'",
     )
 )
-@click.option("--host", help="Only those that belong to this host.")
-@click.option("--watch", is_flag=True, help="Then tell what happens to hosts and VMs, a line each, until Ctrl-C.")
+@click.option("--host", help="List only the VMs on this host.")
+@click.option("--watch", is_flag=True, help="After the list, print host and VM events until Ctrl-C.")
 @cluster_command
 def list_vms(settings: Settings, host: str | None, watch: bool) -> None:
     """List the VMs.
 
     \b
-    STATE   stopped, waiting, fencing, starting, running, stopping, failed; also
-            new, deleting, paused, io-error, unreachable (its host has no lease)
-    GEN     its generation: raised with every start and every change of host
-    PROTECTED  whether it would run elsewhere if its host died now; `show` says why not
+    STATE      stopped, waiting, fencing, starting, running, stopping, failed, new,
+               deleting, paused, io-error, or unreachable (its host has no lease)
+    GEN        generation: incremented on every start and every change of host
+    PROTECTED  whether the VM would restart elsewhere if its host died; `show` says why not
     """
     from plasmacloud.vmc.service.protection import read_protections
 
@@ -82,7 +82,7 @@ def _cells(vm: "Vm", protections: "Protections") -> list[object]:
 
 
 def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
-    """A VM for JSON and YAML."""
+    """Return a VM as plain data for JSON and YAML output."""
     from plasmacloud.vmc.network.names import ip_address, wanted_network
     from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
@@ -124,7 +124,7 @@ def _wanted(spec: "VmSpec") -> str:
 
 
 async def _watch(client: "Client", output: str, host: str | None) -> None:
-    """The list, and then each change as a line of its own."""
+    """Print the list, then one line per event."""
     from plasmacloud.vmc.model.inventory import InventoryReader
     from plasmacloud.vmc.model.replica_status import read_places
     from plasmacloud.vmc.service.events import news

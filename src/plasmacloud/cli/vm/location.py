@@ -1,4 +1,4 @@
-"""Where a VM is now, and how its host is reached: for `plasma vm console` and `screen`."""
+"""Find a VM's current host and its address, for `plasma vm console`, `screen` and `forward`."""
 
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 
 
 class NoConsole(PlasmaError):
-    """There is nothing to connect with."""
+    """The VM's console, screen or port cannot be reached."""
 
 
 class Place(NamedTuple):
-    """``over``: the VM does not run, and nobody is going to start it by itself. ``screen``: it runs with one.
+    """Where a VM runs, and how to connect to its host.
 
-    ``network``: it is on a network of VMs.
+    ``over`` is set if the VM is not running and will not start automatically. ``screen`` is true if it runs with a
+    display, and ``network`` if it is on a VM network.
     """
 
     host: str = ""
@@ -32,25 +33,25 @@ class Place(NamedTuple):
     network: bool = False
 
     def url(self, path: str) -> str:
-        """Of a WebSocket of this host."""
+        """Return the URL of a WebSocket endpoint on this host."""
         return f"{'wss' if self.tls else 'ws'}://{self.address}{path}"
 
     def context(self, files: "TlsFiles | None") -> "ssl.SSLContext | None":
-        """For a connection to it; None: in plain text. Raises `NoConsole`."""
+        """Return the TLS context for this host, or None for plain text. Raises `NoConsole` without certificates."""
         if not self.tls:
             return None
         if files is None:
-            raise NoConsole(f"{self.host} speaks TLS only", hint="--cacert, --cert and --key")
+            raise NoConsole(f"{self.host} requires TLS", hint="pass --cacert, --cert and --key")
         from plasmacloud.base.tls import ClientTls
 
         return ClientTls(files, protocols=("http/1.1",)).context
 
 
 async def find_place(client: "Client", vm: str, *, last: bool = False) -> Place:
-    """``last``: where it ran last will do. Raises `NoConsole` when there is no such VM."""
+    """Locate a VM. With ``last``, fall back to its last host. Raises `NoConsole` if the VM does not exist."""
     spec = await _read(client, records.VMS + vm, records.VmSpec)
     if spec is None:
-        raise NoConsole(f"there is no VM {vm}", hint="plasma vm list shows all")
+        raise NoConsole(f"there is no VM {vm}", hint="see `plasma vm list`")
     owner = await _read(client, records.OWNERS + vm, records.Owner)
     if owner is None or owner.uuid != spec.uuid:
         return Place()

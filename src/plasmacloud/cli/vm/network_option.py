@@ -1,4 +1,4 @@
-"""What a VM's card is on, as an option: `none`, `user`, `bridge:NAME`, or the name of a network."""
+"""The --network option: `none`, `user`, `bridge:NAME`, or the name of a network."""
 
 from typing import Any
 
@@ -8,18 +8,17 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.param_type import ParamType
 
 NETWORK_HELP = (
-    "NAME: VMs with the same NAME reach each other, wherever they run. bridge:NAME: on a bridge of its host. user: for "
-    "guests that you trust; they reach what their host reaches, and nobody reaches them."
+    "NAME: a private network that connects its VMs across hosts. bridge:NAME: a bridge on the host. user: outbound "
+    "only, for trusted guests; they can reach whatever their host can reach."
 )
 
 
 class NetworkName(ParamType[str]):
-    """Checked; everything else about it the store decides."""
+    """A network name. Only its syntax is checked here."""
 
     name = "network"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """As it was written."""
         from plasmacloud.vmc.network.names import stored
 
         try:

@@ -1,4 +1,4 @@
-"""A port of this machine that leads to something at a VM's host: for `plasma vm screen` and `forward`."""
+"""Forward a local port to a WebSocket on a VM's host, for `plasma vm screen` and `forward`."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ _CONNECT_S: Final = 3.0
 
 
 def listen(ports: Iterable[int]) -> socket.socket:
-    """On loopback, at the first of them that is free. Raises `ConfigError`."""
+    """Listen on the first free loopback port in ``ports``. Raises `ConfigError` if none is free."""
     problem = ""
     for port in ports:
         try:
@@ -34,7 +34,7 @@ def listen(ports: Iterable[int]) -> socket.socket:
 
 
 def connect_to(place: Place, name: str, what: str, tls: "TlsFiles | None") -> connect:
-    """``what`` a host has of a VM, such as ``screen``. Raises `NoConsole`."""
+    """Connect to a VM's endpoint ``what`` on its host, such as ``screen``. Raises `NoConsole`."""
     url, secure = place.url(f"/v1/vms/{name}/{what}"), place.context(tls)
     return connect(
         url, ssl=secure, compression=None, proxy=None, open_timeout=_CONNECT_S, close_timeout=0.5, max_size=None
@@ -42,21 +42,21 @@ def connect_to(place: Place, name: str, what: str, tls: "TlsFiles | None") -> co
 
 
 def why_closed(error: ConnectionClosed) -> str:
-    """What the host said."""
+    """Return the reason that the host gave for closing the connection."""
     return safe(error.rcvd.reason) if error.rcvd is not None and error.rcvd.reason else "the connection broke"
 
 
 async def lead(listener: socket.socket, reach: Callable[[], Awaitable[connect]]) -> None:
-    """Each connection to ``listener`` over one of its own, until cancelled: the VM may have moved since the last."""
+    """Relay connections from ``listener`` until cancelled. Each one locates the VM again, as it may have moved."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             async with await reach() as host:
                 await relay(host, reader, writer)
                 if host.close_code not in (None, 1000, 1001):
-                    errors.say(f"a connection has ended: {safe(host.close_reason or 'it broke')}")
+                    errors.say(f"forwarded connection closed: {safe(host.close_reason or 'connection lost')}")
         except (NoConsole, OSError, WebSocketException) as error:
-            errors.say(f"a connection was refused: {safe(str(error))}")
+            errors.say(f"cannot forward a connection: {safe(str(error))}")
         finally:
             writer.close()
 

@@ -1,4 +1,4 @@
-"""``plasma vm screen``: a VM's screen for any VNC viewer on this machine, wherever the VM is."""
+"""``plasma vm screen``: expose a VM's screen to a local VNC viewer, on whichever host it runs."""
 
 import asyncio
 import socket
@@ -35,19 +35,19 @@ _PICTURE_S: Final = 15.0
     )
 )
 @click.argument("name", shell_complete=completion.vms)
-@click.option("--port", type=click.IntRange(1, 65535), help="Of this machine's loopback.  [default: free from 5900 on]")
+@click.option("--port", type=click.IntRange(1, 65535), help="Local port.  [default: first free port from 5900]")
 @click.option(
     "--screenshot",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Save a picture (PNG) of it, and end.",
+    help="Save a PNG screenshot and exit.",
 )
 @cluster_command
 def screen(settings: Settings, name: str, port: int | None, screenshot: Path | None) -> None:
-    """Open a port on this machine for a VNC viewer, and lead it to the VM's screen, until Ctrl-C.
+    """Forward a local port to the VM's screen for a VNC viewer, until Ctrl-C.
 
-    Whoever may use this machine can connect to the port. A viewer is cut off when the VM moves; connected again, it
-    sees the VM on its next host. Only VMs that were started with --screen have one.
+    Any user of this machine can connect to the port. The viewer is disconnected when the VM moves; reconnect to reach
+    the VM on its new host. Only VMs started with --screen have a screen.
     """
     if screenshot is not None:
         picture = settings.run(lambda client: _take_picture(client, name, settings.tls))
@@ -61,10 +61,10 @@ def screen(settings: Settings, name: str, port: int | None, screenshot: Path | N
 
 
 async def _find(client: "Client", name: str) -> Place:
-    """Raises `NoConsole`."""
+    """Locate the VM. Raises `NoConsole` unless it is running with a screen."""
     place = await find_place(client, name)
     if place.over or not place.address:
-        raise NoConsole(f"{name} {place.over or 'runs nowhere now'}, and has no screen", hint=f"plasma vm show {name}")
+        raise NoConsole(f"{name} {place.over or 'is not running'}, so it has no screen", hint=f"plasma vm show {name}")
     if not place.screen:
         raise NoConsole(f"{name} has no screen", hint=f"plasma vm set {name} --screen && plasma vm restart {name}")
     return place
@@ -76,7 +76,7 @@ async def _take_picture(client: "Client", name: str, tls: "TlsFiles | None") -> 
         async with connect_to(place, name, "screenshot", tls) as host, asyncio.timeout(_PICTURE_S):
             picture = await host.recv()
     except ConnectionClosed as error:
-        raise NoConsole(f"{place.host} has no picture of {name}: {why_closed(error)}") from error
+        raise NoConsole(f"{place.host} could not take a screenshot of {name}: {why_closed(error)}") from error
     except (OSError, WebSocketException) as error:  # TimeoutError is an OSError
         raise NoConsole(f"{place.host} cannot be reached at {place.address}: {error}") from error
     assert isinstance(picture, bytes)
@@ -84,11 +84,11 @@ async def _take_picture(client: "Client", name: str, tls: "TlsFiles | None") -> 
 
 
 async def _show(client: "Client", name: str, listener: socket.socket, settings: Settings) -> None:
-    """Until cancelled."""
+    """Forward VNC connections until cancelled."""
     place = await _find(client, name)
     address = "{}:{}".format(*listener.getsockname()[:2])
     if settings.output == "table":
-        click.echo(f"{name} on {safe(place.host)}: point a VNC viewer at {address}; Ctrl-C ends this")
+        click.echo(f"{name} on {safe(place.host)}: point a VNC viewer at {address}; press Ctrl-C to stop")
     else:
         emit({"name": name, "host": place.host, "vnc": address}, settings.output)
 

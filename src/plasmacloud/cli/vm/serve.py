@@ -21,15 +21,15 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
     )
 )
 @click.option("--listen", default="127.0.0.1:7380", show_default=True, metavar="HOST:PORT", help="Address for HTTP.")
-@click.option("--token-file", type=_FILE, help="Calls that change something need the bearer token in this file.")
+@click.option("--token-file", type=_FILE, help="Require the bearer token in this file for all changes.")
 @click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
 @click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
 @click.option(
     "--client-ca",
     type=_FILE,
-    help="Take client certificates of this authority in place of a token; with --iam: see to tokens bound to one.",
+    help="Accept client certificates from this CA instead of a token. With --iam: verify certificate-bound tokens.",
 )
-@click.option("--iam", is_flag=True, help="Ask every caller who he is, and let him do what his role says (plasma iam).")
+@click.option("--iam", is_flag=True, help="Authenticate all callers and authorize them by role (see plasma iam).")
 @click.option(
     "--max-stale",
     "max_stale_s",
@@ -37,9 +37,9 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
     default="24h",
     show_default=True,
     metavar="TIME",
-    help="With --iam: how long to let known callers in while the store, or all identity servers, are away.",
+    help="With --iam: how long to accept known callers while the store or all identity servers are down.",
 )
-@click.option("--insecure", is_flag=True, help="Let other machines in without TLS, or without proof of who calls.")
+@click.option("--insecure", is_flag=True, help="Allow remote access without TLS or without authentication.")
 @log_options
 @cluster_command
 def serve(
@@ -56,10 +56,10 @@ def serve(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Serve the HTTP API of VMs and hosts, in the foreground.
+    """Serve the HTTP API for VMs and hosts, in the foreground.
 
-    It keeps nothing: any number of them may run, on any machine that reaches the store. /schema/openapi.json
-    describes the API. The log goes to stderr.
+    The server is stateless: any number of instances can run, on any machine that can reach the store. The API is
+    described at /schema/openapi.json. Logs go to stderr.
     """
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import configure_logging
@@ -67,7 +67,7 @@ def serve(
     from plasmacloud.vmc.api import server
 
     if iam and token_file:
-        raise ConfigError("--iam and --token-file exclude each other: the token would let callers in without a role")
+        raise ConfigError("--iam and --token-file cannot be used together: the token would bypass role checks")
     configure_logging(log_level, log_format)
     raise_descriptor_limit()
     access = make_access(

@@ -1,4 +1,4 @@
-"""`plasma vm show`: one VM, why it is where it is, and how it got there, with the time of each step."""
+"""`plasma vm show`: a VM's state, the reason for its placement, and the timing of its recent moves."""
 
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -25,7 +25,7 @@ _STEPS = (
     ("start", "fenced_ns", "started_ns"),
     ("boot", "started_ns", "running_ns"),
 )
-"""Steps of a move, and the times between which each one lies. The last two are from the clock of the VM's host."""
+"""The steps of a move, each with its start and end field. The last two timestamps use the clock of the VM's host."""
 _LIVE_STEPS = (
     ("place", "detected_ns", "committed_ns"),
     ("fence", "committed_ns", "fenced_ns"),
@@ -33,7 +33,7 @@ _LIVE_STEPS = (
     ("boot", "", ""),
     ("still", "stopped_ns", "running_ns"),
 )
-"""The same for a VM that moved while it ran."""
+"""The steps of a live migration."""
 
 
 @click.command(
@@ -45,17 +45,17 @@ _LIVE_STEPS = (
 @click.argument("name", shell_complete=completion.vms)
 @cluster_command
 def show(settings: Settings, name: str) -> None:
-    """Show a VM: its state and host, why it is there, its disk, and its last moves.
+    """Show a VM's state, host, placement reason, disk and recent moves.
 
     \b
-    MOVES, the newest first (a terminal with less than 120 columns may have no room for the steps)
-      PROOF  what proved that no older copy could write when this one was started
-      PLACE  from when the cause was seen until the new generation was committed
-      FENCE  until the pool had closed the disk for all older generations
-      START  until the host had started QEMU
-      BOOT   until the guest's first instruction
-      STILL  of a VM that moved while it ran: how long its guest stood still. PLACE is then the copy of its memory
-      WHOLE  from the cause to the running guest
+    MOVES, newest first (the step columns may be hidden in terminals narrower than 120 columns)
+      PROOF  the evidence that no older instance could write when this one started
+      PLACE  time from detecting the cause to committing the new generation
+      FENCE  time until the pool had fenced all older generations from the disk
+      START  time until the host had started QEMU
+      BOOT   time until the guest's first instruction
+      STILL  downtime of a live migration; PLACE is then the memory copy
+      WHOLE  total time from the cause to the running guest
     """
     protections, moves, copies = settings.run(lambda client: _read(client, name))
     vm = protections.inventory.vms[name]
@@ -77,7 +77,7 @@ def show(settings: Settings, name: str) -> None:
 
 
 async def _read(client: "Client", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
-    """The last: of its disk, and None when it has none yet."""
+    """Read the protection status, the VM's moves, and its disk's replica status (None if it has no disk yet)."""
     from plasmacloud.vmc.model.records import disk_name
     from plasmacloud.vmc.model.replica_status import read_places
     from plasmacloud.vmc.service.protection import read_protections
@@ -93,7 +93,7 @@ async def _read(client: "Client", name: str) -> "tuple[Protections, tuple[Move, 
 
 
 def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> list[tuple[str, str]]:
-    """Label and value, in the order in which people ask."""
+    """Return (label, value) rows, most important first."""
     from plasmacloud.vmc.model.hardware import describe_version
     from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
@@ -109,13 +109,13 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
     if owner is not None and owner.stayed:
         facts.append(("did not move", safe(owner.stayed)))
     if why := _why(vm, inventory, moves):
-        facts.append(("why there" if owner and owner.host else "why nowhere", safe(why)))
+        facts.append(("placement" if owner and owner.host else "not placed", safe(why)))
     if spec is not None:
         size = format_size(spec.disk_bytes) if spec.disk_bytes else "as large as its image"
         facts.append(("size", f"{spec.cpus} CPU, {format_size(spec.memory_mib * MIB)} memory"))
         hardware = describe_version(spec.hardware)
         if vm.running_hardware not in (None, spec.hardware):
-            hardware += f" from its next start on; it runs with version {vm.running_hardware}"
+            hardware += f" after the next start; now running version {vm.running_hardware}"
         facts.append(("hardware", hardware))
         facts.append(("image", safe(spec.image)))
         facts.append(("disk", f"{size}, in pool {safe(spec.pool)}"))
@@ -124,14 +124,14 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
         if spec.cloud_init:
             facts.append(("cloud-init", "yes"))
         if order := _order(spec):
-            facts.append(("order", order))
+            facts.append(("scheduling", order))
     if export is not None and export.name:
         facts.append(("export", safe(f"{export.name} at {export.address}")))
     return facts
 
 
 def _network(spec: "VmSpec", inventory: "Inventory") -> str:
-    """With the address of its card, and who else is there; nothing: it has none."""
+    """Describe the VM's network, addresses and peers. Return "" if it has no NIC."""
     from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
 
     if wanted_network(spec) == "none":
@@ -141,21 +141,21 @@ def _network(spec: "VmSpec", inventory: "Inventory") -> str:
         return said
     others = [vm.name for vm in inventory.vms.values() if vm.spec and wanted_network(vm.spec) == wanted_network(spec)]
     others.remove(spec.name)
-    return f"{said} and {address}, with {', '.join(others) or 'nobody else'}"
+    return f"{said} and {address}, with {', '.join(others) or 'no other VMs'}"
 
 
 def _order(spec: "VmSpec") -> str:
-    """What distinguishes it from others when many are to be started; nothing: nothing does."""
+    """Describe the VM's priority, start order and anti-affinity. Return "" if all are defaults."""
     parts = [f"priority {spec.priority}"] if spec.priority else []
     if spec.after:
         parts.append(f"after {safe(', '.join(spec.after))}")
     if spec.spread:
-        parts.append(f"not where others of {safe(repr(spec.spread))} are")
+        parts.append(f"spread group {safe(repr(spec.spread))}")
     return "; ".join(parts)
 
 
 def _why(vm: "Vm", inventory: "Inventory", moves: "tuple[Move, ...]") -> str:
-    """What placement said when it chose the host; for a VM that waits: what it says now."""
+    """Return why the VM's host was chosen or, for a waiting VM, why no host fits now."""
     from plasmacloud.vmc.controller.capacity import where_now
     from plasmacloud.vmc.model.records import Phase
 
@@ -168,12 +168,15 @@ def _why(vm: "Vm", inventory: "Inventory", moves: "tuple[Move, ...]") -> str:
     last = next((move for move in moves if move.generation == owner.generation), None)
     if last is None or not owner.host:
         return ""
-    confirmed = f" ({last.from_host} is dead, says {last.confirmed})" if last.confirmed else ""
+    confirmed = f" ({last.from_host} confirmed dead by {last.confirmed})" if last.confirmed else ""
     return f"{last.cause}{confirmed}; {last.why}"
 
 
 def _seconds(move: "Move") -> dict[str, float | None]:
-    """Of each step and of the whole; None: it has not happened. Clocks of two hosts may differ: never below 0."""
+    """Return the duration of each step and of the whole move, or None for a step that has not happened.
+
+    Durations are clamped to 0, because the clocks of two hosts may differ.
+    """
     found: dict[str, float | None] = {}
     for step, begin, end in _LIVE_STEPS if move.stopped_ns else _STEPS:
         began_ns, ended_ns = (getattr(move, each) if each else 0 for each in (begin, end))

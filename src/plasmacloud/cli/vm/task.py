@@ -1,4 +1,4 @@
-"""`plasma task`: long work on VMs and hosts, whoever has ordered it."""
+"""`plasma task`: list, watch and cancel long-running operations on VMs and hosts."""
 
 import time
 from typing import TYPE_CHECKING
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     cls=LazyGroup, epilog=examples("plasma task list", "plasma task watch drain/h1", "plasma task cancel migrate/web1")
 )
 def task() -> None:
-    """List, watch and cancel long work: starts, stops, migrations, drains, second copies of disks."""
+    """List, watch and cancel long-running tasks: starts, stops, migrations, drains and replica syncs."""
 
 
 @task.command("list")
 @cluster_command
 def list_tasks(settings: Settings) -> None:
-    """Say what is under way, and how far it is."""
+    """List running tasks and their progress."""
     import msgspec
 
     from plasmacloud.vmc.service.tasks import read_tasks
@@ -35,17 +35,17 @@ def list_tasks(settings: Settings) -> None:
     if settings.output != "table":
         emit(msgspec.to_builtins(found), settings.output)
     elif found:
-        table(["TASK", "HOW FAR"], [[safe(each.id), safe(each.says)] for each in found])
+        table(["TASK", "PROGRESS"], [[safe(each.id), safe(each.says)] for each in found])
     else:
-        click.echo("nothing is under way")
+        click.echo("no tasks are running")
 
 
 @task.command()
 @click.argument("name", metavar="TASK")
-@click.option("--wait", "wait_s", type=Duration(), default="1h", show_default=True, metavar="TIME", help="At most.")
+@click.option("--wait", "wait_s", type=Duration(), default="1h", show_default=True, metavar="TIME", help="Timeout.")
 @cluster_command
 def watch(settings: Settings, name: str, wait_s: float) -> None:
-    """Follow TASK until it is over, however it ends. Ctrl-C does not cancel it."""
+    """Follow TASK until it ends, whether it succeeds or fails. Ctrl-C does not cancel the task."""
     from plasmacloud.operations.health.snapshot_watcher import follow
     from plasmacloud.vmc.service.tasks import find_tasks
 
@@ -60,7 +60,7 @@ def watch(settings: Settings, name: str, wait_s: float) -> None:
                 if says != said:
                     errors.say(safe(said := says))
                 if not await follower.changed(deadline_s - time.monotonic()):
-                    raise NotYet(f"{safe(name)} is not over after {wait_s:g} s, and goes on")
+                    raise NotYet(f"{safe(name)} is still running after {wait_s:g} s")
         if not said:
             raise _no_such_task(name)
 
@@ -72,7 +72,7 @@ def watch(settings: Settings, name: str, wait_s: float) -> None:
 @click.argument("name", metavar="TASK")
 @cluster_command
 def cancel(settings: Settings, name: str) -> None:
-    """Give TASK up: a VM that starts is stopped, one that moves stays, a drained host takes VMs again."""
+    """Cancel TASK: stop a starting VM, abort a migration, or undrain a host."""
     from plasmacloud.vmc.service import tasks
 
     async def work(client: "Client") -> None:
@@ -86,7 +86,7 @@ def cancel(settings: Settings, name: str) -> None:
 
 
 def _no_such_task(name: str) -> PlasmaError:
-    return PlasmaError(f"no task {name!r} is under way", hint="it may be over; plasma task list")
+    return PlasmaError(f"no task {name!r} is running", hint="it may have finished; see `plasma task list`")
 
 
 def _say(settings: Settings, name: str, state: str) -> None:

@@ -1,4 +1,4 @@
-"""`plasma vm set`: change what was said when a VM was launched."""
+"""`plasma vm set`: change the configuration of a VM."""
 
 from typing import TYPE_CHECKING
 
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     )
 )
 @click.argument("name", shell_complete=completion.vms)
-@click.option("--cpus", type=click.IntRange(1, 1024), help="Virtual processors.")
+@click.option("--cpus", type=click.IntRange(1, 1024), help="Number of vCPUs.")
 @click.option("--memory", type=Size(), metavar="SIZE", help="Memory.")
 @click.option("--priority", type=PRIORITY, help=PRIORITY_HELP)
 @click.option("--after", multiple=True, metavar="NAME", shell_complete=completion.vms, help=AFTER_HELP)
-@click.option("--no-after", is_flag=True, help="It waits for no other VM.")
+@click.option("--no-after", is_flag=True, help="Remove all start dependencies.")
 @click.option("--spread", metavar="WORD", help=SPREAD_HELP)
 @click.option("--network", type=NetworkName(), metavar="NAME", help=NETWORK_HELP)
 @click.option("--screen/--no-screen", default=None, help=SCREEN_HELP)
@@ -57,19 +57,20 @@ def set_vm(
     screen: bool | None,
     hardware: int | None,
 ) -> None:
-    """Change a VM. What is not given stays as it is.
+    """Change a VM's configuration. Omitted options are unchanged.
 
-    A running VM gets a new size, network, screen or hardware version at its next start, as by `plasma vm restart`.
+    For a running VM, a new size, network, screen or hardware version takes effect at the next start, for example after
+    `plasma vm restart`.
     """
     from plasmacloud.vmc.service import vms
 
     if memory is not None and memory < MIB:
-        raise click.UsageError("a VM has at least 1MiB of memory")
+        raise click.UsageError("--memory must be at least 1MiB")
     if after and no_after:
-        raise click.UsageError("--after and --no-after contradict each other")
+        raise click.UsageError("--after and --no-after cannot be used together")
     at_start = cpus or memory or network or screen is not None or hardware is not None
     if not any((at_start, priority is not None, after, no_after, spread is not None)):
-        raise click.UsageError("say what to change, for example --memory 4GiB")
+        raise click.UsageError("nothing to change; pass an option such as --memory 4GiB")
     wanted_after = after if after or no_after else None
 
     async def change(client: "Client") -> "VmSpec":
@@ -108,5 +109,5 @@ def set_vm(
             settings.output,
         )
         return
-    later = " (size, network, screen and hardware from its next start on)" if spec.running and at_start else ""
+    later = " (size, network, screen and hardware take effect at the next start)" if spec.running and at_start else ""
     click.echo(f"{name}: changed{later}")

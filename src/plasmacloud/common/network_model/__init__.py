@@ -1,4 +1,5 @@
-"""Networks as their users describe them, in the store: what PlasmaVMC and PrismNet both read.
+"""The network topology in the store, shared by PlasmaVMC and PrismNet.
 
-`changes` is the way to change them. Nothing here needs OVN; `plasmacloud.prismnet` makes it obey.
+All modifications go through `changes`. This package does not depend on OVN; `plasmacloud.prismnet` applies the topology
+to OVN.
 """

@@ -1,4 +1,4 @@
-"""Who has which address, and the next one that is free."""
+"""IP address allocation."""
 
 import asyncio
 import random
@@ -16,19 +16,19 @@ ATTEMPTS: Final = 30
 
 
 class Allocation(NamedTuple):
-    """``segment``: for the VM's record. ``txn``: to write it in; it fails if somebody else has been faster."""
+    """An allocated address: ``segment`` goes into the VM's record, in ``txn``, which fails on a concurrent change."""
 
     segment: str
     txn: Txn
 
 
 def holders(state: NetworkState, topology: Topology) -> Iterator[tuple[str, str]]:
-    """Each address that is taken, and by whom. Balancers may share one."""
+    """Yield each address in use with a description of its holder. Load balancers may share an address."""
     for name, network in topology.network.items():
         yield str(network.addresses[0]), f"the subnet of {name}"
         yield str(network.gateway), f"the gateway of {name}"
         yield str(network.prober), f"the health checks of {name}"
-        yield str(network.addresses[-1]), f"broadcasts of {name}"
+        yield str(network.addresses[-1]), f"the broadcast address of {name}"
     yield from ((card.address, f"the VM {vm}") for vm, segment in state.segments if (card := card_of(segment)))
     for name, router in topology.router.items():
         if router.outside is not None:
@@ -43,39 +43,39 @@ def holders(state: NetworkState, topology: Topology) -> Iterator[tuple[str, str]
 
 
 def free_address(name: str, network: Network, taken: Container[str]) -> str:
-    """The lowest. Raises `NetworkError`."""
+    """Return the lowest free address. Raises `NetworkError` if there is none."""
     for address in map(str, network.addresses):
         if address not in taken:
             return address
     raise NetworkError(
         f"all {network.addresses.num_addresses - 4} addresses of the network {name} ({network.subnet}) are taken",
-        hint=f"`plasma network show {name}` says by whom; VMs that are stopped keep theirs",
+        hint=f"see `plasma network show {name}`; stopped VMs keep their addresses",
     )
 
 
 def unchanged(state: NetworkState) -> Txn:
-    """Holds as long as neither the topology nor anybody's address is another one."""
+    """Return a transaction that succeeds only if the topology and the address allocations are unchanged."""
     keys = (records.TOPOLOGY, records.TRIAL, records.ALLOCATION)
     return Txn().when(*(mod_revision(key) == state.written_at(key) for key in keys))
 
 
 async def give_way(attempt: int) -> None:
-    """After somebody else has been faster so many times."""
+    """Back off for a random time after ``attempt`` conflicts."""
     await asyncio.sleep(random.uniform(0, 0.02 * attempt))
 
 
 async def allocate(client: Client, vm: str, name: str) -> Allocation:
-    """A VM's place on the network of this name, which need not be described. Raises `NetworkError`."""
+    """Allocate a VM's address on a network, which need not be in the topology. Raises `NetworkError`."""
     state = await read_state(client)
     network = state.topology.network.get(name)
     if network != state.confirmed.network.get(name):
-        raise NetworkError(f"the network {name} is on trial", hint="`plasma network confirm`, or `revert`")
+        raise NetworkError(f"network {name} has an unconfirmed change", hint="run `plasma network confirm` or `revert`")
     mark = put(records.ALLOCATION, b"")
     if network is None:
         same = (mod_revision(key) == state.written_at(key) for key in (records.TOPOLOGY, records.TRIAL))
         return Allocation(name, Txn().when(*same).then(mark))
     if any(vm in each.port or vm in each.balancer for each in (state.topology, state.confirmed)):
-        raise NetworkError(f"{vm} is the name of a port or a load balancer", hint="take another name")
+        raise NetworkError(f"{vm} is the name of a port or a load balancer", hint="choose another name")
     own = (card_of(segment) for each, segment in state.segments if each == vm)
     card = next((card for card in own if card and card.network == name), None)
     if card is None:

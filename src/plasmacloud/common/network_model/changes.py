@@ -1,6 +1,7 @@
-"""Changing the topology: all of a change or nothing, and on trial if it could lock somebody out.
+"""Atomic topology changes, with automatic rollback of changes that could lock users out.
 
-A trial is a key on a lease that nobody renews. So the store itself takes it back, whoever has died meanwhile.
+Such a change is first applied as a *trial*: a key on a lease that is never renewed. The store therefore rolls it back
+by itself, even if the client has died.
 """
 
 import asyncio
@@ -24,7 +25,10 @@ MAX_BYTES: Final = 1 << 20
 
 
 class Change(msgspec.Struct, frozen=True):
-    """``revision``: 0 if nothing was written. ``trial_s``: it is taken back then, unless it is confirmed."""
+    """The result of a change.
+
+    ``revision`` is 0 if nothing was written. Unless confirmed, the change is rolled back after ``trial_s`` seconds.
+    """
 
     differences: list[str]
     lockouts: list[str] = []
@@ -36,15 +40,18 @@ class Change(msgspec.Struct, frozen=True):
 async def change(
     client: Client, edit: Callable[[Topology], Topology], *, trial_s: int = TRIAL_S, dry_run: bool = False
 ) -> Change:
-    """``edit`` may be asked more than once. ``trial_s`` 0: it is confirmed already. Raises `NetworkError`."""
+    """Apply ``edit`` to the topology. It may be called more than once.
+
+    With ``trial_s=0`` the change needs no confirmation. Raises `NetworkError`.
+    """
     for attempt in range(ATTEMPTS):
         await give_way(attempt)
         state = await read_state(client)
         if state.on_trial:
-            raise NetworkError("the last change is on trial", hint="`plasma network confirm`, or `revert`")
+            raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
         wanted = checked(state, edit(state.topology))
         if len(value := msgspec.json.encode(wanted)) > MAX_BYTES:
-            raise InvalidNetwork(f"all networks and rules together may take {MAX_BYTES >> 20} MiB")
+            raise InvalidNetwork(f"the network topology exceeds the size limit of {MAX_BYTES >> 20} MiB")
         after = NetworkState(state.view, wanted)
         made = Change(differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)])
         if dry_run or not made.differences:
@@ -53,28 +60,28 @@ async def change(
         key, lease = (records.TRIAL, (await client.lease_grant(trial_s)).id) if tried else (records.TOPOLOGY, 0)
         if revision := await _write(client, unchanged(state).then(put(key, value, lease=lease)), key, value):
             return msgspec.structs.replace(made, revision=revision, trial_s=trial_s if tried else 0)
-    raise NetworkError("others change the networks all the time", hint="try again")
+    raise NetworkError("the network change kept conflicting with concurrent changes", hint="try again")
 
 
 def _remarks(before: Topology, after: NetworkState) -> Iterator[str]:
-    """What its author may not expect of a change."""
+    """Yield notes on effects of a change that the user may not expect."""
     for kind in KINDS:
         for name, it in after.topology.of(kind).items():
             if it == before.of(kind).get(name):
                 continue
             if absent := [member for member in members_named(it) if member not in after.members]:
-                yield f"{kind} {name}: there is no {', '.join(absent)} yet; it holds for whoever gets that name"
+                yield f"{kind} {name}: {', '.join(absent)} does not exist yet; it becomes a member once created"
             if kind == "network" and it.backend == "socket":
-                yield f"{name} is a socket network: addresses and DHCP, but no routers, groups, balancers or names"
+                yield f"{name} is a socket network: addresses and DHCP, but no routers, groups, balancers or DNS"
             elif kind == "network" and not after.hosts:
-                yield f"{name} waits for hosts that run `plasma network serve`"
+                yield f"{name} is inactive until a host runs `plasma network serve`"
             elif kind == "port":
                 port = after.members[name]
-                yield f"{name} is the interface {port.interface} of {it.host}; behind it: {port.mac}, {port.address}"
+                yield f"{name} is interface {port.interface} on {it.host}; configure it with {port.mac}, {port.address}"
 
 
 async def end_trial(client: Client, *, keep: bool) -> Change:
-    """Confirm the change that is on trial, or take it back. Raises `NetworkError`."""
+    """Confirm or roll back the pending change. Raises `NetworkError` if there is none."""
     state = await read_state(client, records.TOPOLOGY, records.TRIAL)
     if state.on_trial:
         dropped, kept = (state.confirmed, state.topology) if keep else (state.topology, state.confirmed)
@@ -82,15 +89,15 @@ async def end_trial(client: Client, *, keep: bool) -> Change:
         done = await client.txn(txn.then(put(records.TOPOLOGY, msgspec.json.encode(kept)), delete(records.TRIAL)))
         if done.succeeded:
             return Change(differences(dropped, kept), revision=done.header.revision)
-    raise NetworkError("no change is on trial", hint="one whose time is over has been taken back")
+    raise NetworkError("no change is awaiting confirmation", hint="an expired change has already been rolled back")
 
 
 async def _write(client: Client, txn: Txn, key: str, value: bytes) -> int:
-    """The revision; 0: somebody else has been faster."""
+    """Commit ``txn`` and return its revision, or 0 on a conflict."""
     try:
         done = await client.txn(txn)
     except OutcomeUnknown as unknown:
-        with still_unknown(unknown):  # once more: at most one of the two can succeed
+        with still_unknown(unknown):  # safe to retry: at most one of the two attempts can succeed
             await client.txn(txn)
             there = (await client.get(key)).kvs
         if not there or there[0].value != value:
@@ -100,9 +107,9 @@ async def _write(client: Client, txn: Txn, key: str, value: bytes) -> int:
 
 
 async def hosts_behind(client: Client, revision: int, within_s: float) -> list[str]:
-    """Wait until all living hosts forward as this revision says. Returns those that do not, and the dead ones."""
+    """Wait until all live hosts have applied ``revision``. Return the hosts that have not, including dead ones."""
     behind = ["any host"]
-    with contextlib.suppress(TimeoutError, ClientError):  # the change is made, whatever becomes of the wait
+    with contextlib.suppress(TimeoutError, ClientError):  # the change is stored even if the wait fails
         async with client.mirror([records.HOSTS, records.STATUS]) as mirror, asyncio.timeout(within_s):
             while True:
                 state = NetworkState(mirror.view)
@@ -115,13 +122,13 @@ async def hosts_behind(client: Client, revision: int, within_s: float) -> list[s
 
 
 async def remove_host(client: Client, name: str) -> None:
-    """Forget one that is gone for good; another one takes its part of OVN's databases. Raises `NetworkError`."""
+    """Remove a host permanently; another host takes over its OVN database replicas. Raises `NetworkError`."""
     state = await read_state(client, records.PREFIX)
     if name not in state.hosts:
-        raise UnknownName("host with OVN called", name, state.hosts)
+        raise UnknownName("OVN host", name, state.hosts)
     left = {each: voter for each, voter in state.central.voters.items() if each != name}
     same = mod_revision(records.CENTRAL) == state.written_at(records.CENTRAL)
     central = msgspec.json.encode(records.Central(state.central.cluster, left))
     txn = Txn().when(same, mod_revision(records.STATUS + name) == 0)
     if not (await client.txn(txn.then(delete(records.HOSTS + name), put(records.CENTRAL, central)))).succeeded:
-        raise NetworkError(f"{name} is alive, or another host is just joining", hint="stop its role, and try again")
+        raise NetworkError(f"{name} is still alive, or another host is joining", hint="stop its network role and retry")

@@ -1,4 +1,4 @@
-"""What is refused about networks. Nothing has changed then."""
+"""Errors for rejected network requests. When one is raised, nothing has been changed."""
 
 import difflib
 from collections.abc import Iterable
@@ -7,17 +7,17 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 
 
 class NetworkError(PlasmaError):
-    """As things are, it cannot be done."""
+    """The request conflicts with the current state of the networks."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
 
 class InvalidNetwork(NetworkError):
-    """It could not be done in any cloud."""
+    """The request is invalid, regardless of the current state."""
 
 
 class UnknownName(NetworkError):
-    """There is no such thing."""
+    """The named resource does not exist."""
 
     exit_code = ExitCode.FAILED
 

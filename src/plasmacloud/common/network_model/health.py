@@ -1,4 +1,4 @@
-"""Whether the networks work and could spare a host, by what the hosts report. Pure."""
+"""Network health and fault tolerance, computed from the hosts' reports. No I/O."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -15,7 +15,11 @@ HOST_COLUMNS: Final = ("host", *PIECES, "lag", "uplinks")
 
 
 class NetworkHealth(msgspec.Struct, frozen=True):
-    """``serving``: changes take effect. ``safe``: any one host may die. ``problems``: the worst first."""
+    """The health of the networks.
+
+    ``serving``: changes take effect. ``safe``: the networks survive the loss of any one host. ``problems`` lists the
+    most severe first.
+    """
 
     serving: bool
     safe: bool
@@ -24,7 +28,7 @@ class NetworkHealth(msgspec.Struct, frozen=True):
 
 
 def judge_networks(state: NetworkState) -> NetworkHealth:
-    """All is well where nobody uses OVN."""
+    """Assess the networks. OVN is not checked if nothing uses it."""
     try:
         used = bool(state.hosts) or any(each.backend == "ovn" for each in state.topology.network.values())
         stuck = [*_stuck(state)] if used else []
@@ -37,20 +41,20 @@ def judge_networks(state: NetworkState) -> NetworkHealth:
 
 
 def votes(state: NetworkState, database: str) -> tuple[str, int]:
-    """The host that leads a database, and how many servers take part."""
+    """Return the leader of an OVN database and the number of its working servers."""
     pieces = {name: it.pieces[database] for name, it in state.statuses.items() if database in it.pieces}
     leader = next((name for name, piece in pieces.items() if piece.state == "leader"), "")
     return leader, sum(piece.works for piece in pieces.values())
 
 
 def gateways(state: NetworkState) -> dict[str, str]:
-    """The host of each router's uplink."""
+    """Return the active gateway host of each router."""
     leader = votes(state, "sb")[0]
     return state.statuses[leader].gateways if leader else {}
 
 
 def host_rows(state: NetworkState) -> list[list[str]]:
-    """With `HOST_COLUMNS`."""
+    """Return one table row per host, matching `HOST_COLUMNS`."""
     rows = []
     for name, host in sorted(state.hosts.items()):
         status, cells = state.statuses.get(name), ["?"] * len(PIECES) + ["silent"]
@@ -64,19 +68,19 @@ def host_rows(state: NetworkState) -> list[list[str]]:
 
 def _stuck(state: NetworkState) -> Iterator[str]:
     if not state.statuses:
-        yield "no host runs `plasma network serve`, so changes wait"
+        yield "no host runs `plasma network serve`, so network changes are not applied"
         return
     for database, title in DATABASES.items():
         if not votes(state, database)[0]:
-            yield f"no host says that it leads {title}; if most of its copies are lost: `plasma network rebuild`"
+            yield f"{title} has no leader; if most of its replicas are lost, run `plasma network rebuild`"
 
 
 def problems_of_host(state: NetworkState, name: str) -> Iterator[str]:
-    """In words."""
+    """Yield a message for each OVN problem on a host."""
     if name not in state.hosts:
-        yield f"no host called {name} runs `plasma network serve`"
+        yield f"host {name} does not run `plasma network serve`"
     elif (status := state.statuses.get(name)) is None:
-        yield f"{name} is silent; if it is gone for good: `plasma network remove-host {name}`"
+        yield f"{name} is not reporting; if it is permanently gone, run `plasma network remove-host {name}`"
     else:
         yield from (f"{key} on {name}: {piece.state}" for key, piece in status.pieces.items() if not piece.works)
         if cut := [
@@ -84,7 +88,7 @@ def problems_of_host(state: NetworkState, name: str) -> Iterator[str]:
             for each, it in state.hosts.items()
             if it.tunnel_address in status.unreachable and each in state.statuses
         ]:
-            yield f"the tunnels from {name} to {', '.join(cut)} carry nothing"
+            yield f"the tunnels from {name} to {', '.join(cut)} are down"
 
 
 def _of_hosts(state: NetworkState) -> Iterator[str]:
@@ -93,7 +97,7 @@ def _of_hosts(state: NetworkState) -> Iterator[str]:
     for name in sorted(needed, key=lambda name: (name in state.statuses, name)):
         yield from problems_of_host(state, name)
     if (count := min(votes(state, database)[1] for database in DATABASES)) < VOTERS:
-        yield f"OVN's databases are on {count} of the {VOTERS} hosts that it takes to spare one"
+        yield f"OVN's databases run on {count} of the {VOTERS} hosts needed to survive a host failure"
 
 
 def _of_topology(state: NetworkState) -> Iterator[str]:
@@ -104,4 +108,4 @@ def _of_topology(state: NetworkState) -> Iterator[str]:
     for kind in ("group", "floating", "balancer"):
         for name, described in state.topology.of(kind).items():
             if members := out_of_reach(state, described):
-                yield f"{kind} {name} has no effect on {', '.join(members)}: not on a network that it reaches"
+                yield f"{kind} {name} has no effect on {', '.join(members)}: not on a network that it serves"

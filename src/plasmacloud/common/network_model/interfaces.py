@@ -1,4 +1,7 @@
-"""Interfaces of this host that belong to Open vSwitch, by the ioctls of netdevice(7) and ethtool. Raises `OSError`."""
+"""Query and configure the host interfaces that Open vSwitch uses, through netdevice(7) and ethtool ioctls.
+
+Errors are raised as `OSError`.
+"""
 
 import contextlib
 import ctypes
@@ -20,12 +23,12 @@ def _ask(name: str, request: int, pointer: int = 0) -> bytes:
 
 
 def interfaces() -> dict[str, int]:
-    """The index of each. One that was made anew has another."""
+    """Return the index of each interface by name. A recreated interface gets a new index."""
     return {name: index for index, name in socket.if_nameindex()}
 
 
 def has_carrier(name: str) -> bool:
-    """Whether it is there, and its cable is plugged in; of a tap, whether a process has it open."""
+    """Return whether the interface exists and its link is up. A tap's link is up while a process has it open."""
     try:
         return bool(struct.unpack_from("H", _ask(name, _SIOCGIFFLAGS), 16)[0] & _IFF_RUNNING)
     except OSError:
@@ -33,7 +36,7 @@ def has_carrier(name: str) -> bool:
 
 
 def address_on(name: str) -> str:
-    """Its first IPv4 address, if it is there and has one."""
+    """Return the interface's first IPv4 address, or "" if it has none or does not exist."""
     try:
         return socket.inet_ntoa(_ask(name, _SIOCGIFADDR)[20:24])
     except OSError:
@@ -41,9 +44,9 @@ def address_on(name: str) -> str:
 
 
 def shield_host(name: str) -> None:
-    """Have the kernel ignore what arrives there: a switch in user space only gets a copy.
+    """Make the kernel ignore packets on this interface, since a userspace switch only receives a copy of them.
 
-    An interface without an address fails every check of the reverse path.
+    This relies on an interface without an address failing every reverse-path check.
     """
     for family, setting, value in _SHIELD:
         if Path("/proc/sys/net", family).exists():
@@ -51,7 +54,7 @@ def shield_host(name: str) -> None:
 
 
 def switch_off_offloads(name: str) -> None:
-    """As far as it has them: a switch in user space takes neither merged frames nor unfinished checksums."""
+    """Disable checksum offload and GRO where supported: a userspace switch cannot handle either."""
     for command in (_ETHTOOL_STXCSUM, _ETHTOOL_SGRO):
         value = ctypes.create_string_buffer(struct.pack("II", command, 0))
         with contextlib.suppress(OSError):

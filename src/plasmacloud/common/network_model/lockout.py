@@ -1,4 +1,7 @@
-"""Whether a change takes SSH away from anybody who has it now. Where the operator comes from, nobody knows. Pure."""
+"""Detect changes that take SSH access away from any source that has it now. No I/O.
+
+Every source counts, because the operator's own address is unknown.
+"""
 
 from ipaddress import IPv4Network, collapse_addresses
 from typing import Final
@@ -10,16 +13,16 @@ SSH: Final = 22
 
 
 def lockouts(before: NetworkState, after: NetworkState) -> list[str]:
-    """In words."""
+    """Return a message for each member that would lose SSH access."""
     found = []
     old, new = ({each.to: each.address for each in state.topology.floating.values()} for state in (before, after))
     for name in sorted(before.members.keys() & after.members.keys()):
         had, has = _sources(before, name), _sources(after, name)
         if not all(any(map(source.subnet_of, has)) for source in had):
-            left = f"only from {', '.join(map(str, has[:4]))}{' …' * (len(has) > 4)}" if has else "from nobody"
-            found.append(f"{name} takes SSH {left}")
+            left = f"only from {', '.join(map(str, has[:4]))}{' …' * (len(has) > 4)}" if has else "from no address"
+            found.append(f"{name} would accept SSH {left}")
         elif had and name in old and old[name] != new.get(name):
-            found.append(f"{name} takes no SSH at {old[name]} any more")
+            found.append(f"{name} would no longer accept SSH at {old[name]}")
     return found
 
 

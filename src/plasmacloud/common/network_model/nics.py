@@ -1,6 +1,7 @@
-"""A VM's place on a described network, as the ``segment`` of its records says it: ``ovn:lan:10.0.0.5/24``.
+"""A VM's NIC on a topology network, encoded in the ``segment`` field of its records: ``ovn:lan:10.0.0.5/24``.
 
-So the address is taken and given back together with the VM, and a generation keeps the one that it was started with.
+Because the address is part of the VM's records, it is allocated and released with the VM, and each generation keeps the
+address that it was started with.
 """
 
 import hashlib
@@ -8,7 +9,7 @@ import re
 from typing import Final, NamedTuple
 
 INTERFACE_PREFIX: Final = "prism-"
-"""An interface of a host whose name begins so is plugged into the logical port of the same name."""
+"""A host interface with this prefix is plugged into the logical port of the same name."""
 VM_INTERFACE_PREFIX: Final = INTERFACE_PREFIX + "v"
 INTEGRATION_BRIDGE: Final = "br-int"
 _BYTE: Final = r"(?:25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)"
@@ -16,7 +17,7 @@ _CARD: Final = re.compile(rf"(ovn|socket):([a-z0-9-]+):({_BYTE}(?:\.{_BYTE}){{3}
 
 
 class Card(NamedTuple):
-    """See `card_of`."""
+    """A parsed ``segment``: a VM's attachment to a topology network."""
 
     backend: str
     network: str
@@ -28,36 +29,36 @@ class Card(NamedTuple):
 
 
 def card_of(segment: str) -> Card | None:
-    """None: it is on no described network."""
+    """Parse a segment. Return None if it does not refer to a topology network."""
     found = _CARD.fullmatch(segment)
     return Card(found[1], found[2], found[3], int(found[4])) if found else None
 
 
 def interface_address(segment: str) -> str:
-    """Such as ``10.0.0.5/24``; empty: it is on no described network."""
+    """Return the segment's address, such as ``10.0.0.5/24``, or "" if it is not on a topology network."""
     return f"{card.address}/{card.prefix_length}" if (card := card_of(segment)) else ""
 
 
 def is_on_ovn(segment: str) -> bool:
-    """Whether only a host with OVN can run it."""
+    """Return whether the segment is on an OVN network, and so needs a host that runs OVN."""
     return segment.startswith("ovn:")
 
 
 def mac_address(vm_uuid: str) -> str:
-    """Of a VM's card, for good."""
+    """Return the permanent MAC address of a VM's NIC."""
     return ":".join(("52:54:00", vm_uuid[:2], vm_uuid[2:4], vm_uuid[4:6]))
 
 
 def derived_mac(address: object) -> str:
-    """Of what is no VM: it follows from the IP address, so nobody's ARP cache is ever wrong."""
+    """Derive the MAC address of a non-VM endpoint from its IP address, so that ARP caches never go stale."""
     return "0a:50:" + ":".join(f"{int(part):02x}" for part in str(address).split("."))
 
 
 def vm_interface(vm_uuid: str) -> str:
-    """On its host."""
+    """Return the name of a VM's interface on its host."""
     return VM_INTERFACE_PREFIX + vm_uuid[:8]
 
 
 def port_interface(name: str) -> str:
-    """On its host, where names have 15 characters at most."""
+    """Return the name of a port's host interface, within Linux's limit of 15 characters."""
     return f"{INTERFACE_PREFIX}p{hashlib.sha256(name.encode()).hexdigest()[:8]}"

@@ -1,15 +1,15 @@
-"""What networks keep in the store, as JSON.
+"""The JSON records that networks keep in the store, and who writes them.
 
 ::
 
     /plasmacloud/vnet/v1/topology     `Topology`    users
-    /plasmacloud/vnet/v1/trial        `Topology`    users, on a lease: holds in its place, unless the lease runs out
-    /plasmacloud/vnet/v1/allocation   empty         written by whoever gives a VM an address, so that others notice
-    /plasmacloud/vnet/v1/central      `Central`     hosts: which of them keep OVN's databases
-    /plasmacloud/vnet/v1/hosts/HOST   `Host`        the host; stays when it is gone
+    /plasmacloud/vnet/v1/trial        `Topology`    users, on a lease: overrides the topology until the lease expires
+    /plasmacloud/vnet/v1/allocation   empty         every address allocation, so that concurrent ones conflict
+    /plasmacloud/vnet/v1/central      `Central`     hosts: which of them run OVN's databases
+    /plasmacloud/vnet/v1/hosts/HOST   `Host`        the host; remains while the host is down
     /plasmacloud/vnet/v1/status/HOST  `HostStatus`  the host, on a lease
 
-The prefix sorts next to that of VMs: one watch covers both, and nothing else.
+The prefix sorts next to the VM prefix, so one watch covers both and nothing else.
 """
 
 from typing import Final
@@ -35,30 +35,30 @@ VOTERS: Final = 3
 
 
 class Voter(msgspec.Struct, frozen=True):
-    """A host with OVN's databases. ``servers``: by database, the id that its file has in OVSDB's Raft."""
+    """A host that runs OVN's databases. ``servers`` maps each database to this host's OVSDB Raft server ID."""
 
     address: str
     tls: bool
     servers: dict[str, str] = {}
 
     def remote(self, port: int) -> str:
-        """As OVN's programs take it."""
+        """Return the address in OVN's remote syntax."""
         return f"{'ssl' if self.tls else 'tcp'}:{Address(self.address, port)}"
 
 
 class Central(msgspec.Struct, frozen=True):
-    """``cluster``: another one each time that the databases are made from nothing."""
+    """The hosts that run OVN's databases. ``cluster`` changes whenever the databases are recreated."""
 
     cluster: str = ""
     voters: dict[str, Voter] = {}
 
     def remotes(self, database: str) -> str:
-        """For ``ovn-nbctl --db`` and its like."""
+        """Return a database's remotes in the form that ``ovn-nbctl --db`` accepts."""
         return ",".join(voter.remote(CLIENT_PORTS[database]) for _, voter in sorted(self.voters.items()))
 
 
 class Host(msgspec.Struct, frozen=True):
-    """``uplinks``: those whose cable is plugged in."""
+    """A host that runs OVN. ``uplinks`` lists only those whose link is up."""
 
     address: str
     tunnel_address: str
@@ -66,20 +66,23 @@ class Host(msgspec.Struct, frozen=True):
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """One of OVN's processes. ``state``: running, leader, follower; else what is wrong with it."""
+    """The status of an OVN process. ``state`` is running, leader, follower, or a description of the problem."""
 
     state: str
     restarts: int = 0
 
     @property
     def works(self) -> bool:
-        """Whether nothing is wrong."""
+        """Whether the process is healthy."""
         return self.state in ("running", "leader", "follower")
 
 
 class HostStatus(msgspec.Struct, frozen=True):
-    """``revision``: of the store, up to which its switch has all changes. ``unreachable``: tunnel addresses that do
-    not answer BFD. ``gateways``: the host that each router's uplink is on; said by the southbound leader."""
+    """A live host's report.
+
+    ``revision``: the store revision up to which its switch has applied all changes. ``unreachable``: tunnel addresses
+    that do not answer BFD. ``gateways``: the active gateway host of each router, reported by the southbound leader.
+    """
 
     pieces: dict[str, Piece]
     revision: int = 0
@@ -88,7 +91,7 @@ class HostStatus(msgspec.Struct, frozen=True):
 
 
 class VmFacts(msgspec.Struct, frozen=True):
-    """What matters here of PlasmaVMC's `VmSpec`, and of its `Owner`."""
+    """The fields of PlasmaVMC's `VmSpec` and `Owner` that networks need."""
 
     uuid: str
     segment: str = ""

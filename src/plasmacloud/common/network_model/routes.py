@@ -1,4 +1,4 @@
-"""``/v1/networks``, ``/v1/routers`` and so on, and ``/v1/topology`` for all of them at once."""
+"""HTTP routes for each kind of network resource (``/v1/networks``, ``/v1/routers``, ...) and ``/v1/topology``."""
 
 from typing import Annotated, Any, Final
 
@@ -23,10 +23,10 @@ answer_network_refusal = answer_refusals({InvalidNetwork: problems.INVALID, Unkn
 Trial = Annotated[
     int,
     QueryParameter(
-        name="trial", ge=0, le=3600, description="Seconds to confirm a change that closes SSH; 0: it is confirmed."
+        name="trial", ge=0, le=3600, description="Seconds to confirm a change that blocks SSH; 0: no rollback."
     ),
 ]
-DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only say what would change.")]
+DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only report what would change.")]
 
 _KNOWN: Final = (problems.UNAUTHENTICATED, problems.FORBIDDEN, problems.NOT_FOUND, problems.CONFLICT, problems.STORE)
 _READ: Final[dict[str, Any]] = {"responses": refusals(*_KNOWN), "opt": needs("network.read"), "tags": ["networks"]}
@@ -39,7 +39,7 @@ _PATHS: Final = {"group": "security-groups", "floating": "floating-addresses", "
 
 
 class TopologyStatus(msgspec.Struct, frozen=True):
-    """A change is effective on the hosts whose revision is at least its own."""
+    """The status of the networks. A host has applied a change once its revision is at least that of the change."""
 
     health: NetworkHealth
     on_trial: bool
@@ -47,39 +47,39 @@ class TopologyStatus(msgspec.Struct, frozen=True):
 
 
 class TopologyRoutes(Controller):
-    """All networks, and all that belongs to them."""
+    """Routes for the topology as a whole."""
 
     path = "/v1/topology"
 
-    @get("/", summary="Networks, routers, groups and the rest", **_READ)
+    @get("/", summary="Get the whole topology", **_READ)
     async def get_topology(self, client: Client) -> Topology:
-        """As it holds now."""
+        """Return the topology in effect, including an unconfirmed change."""
         return (await read_state(client)).topology
 
-    @put("/", summary="Replace all of it", **_WRITE)
+    @put("/", summary="Replace the whole topology", **_WRITE)
     async def put_topology(
         self, client: Client, data: Topology, trial: Trial = TRIAL_S, dry_run: DryRun = False
     ) -> Change:
-        """At once. What is not named is deleted."""
+        """Replace the topology atomically. Resources that are not in the request are deleted."""
         return await change(client, lambda _: data, trial_s=trial, dry_run=dry_run)
 
-    @post("/confirm", summary="Keep the change that is on trial", **_WRITE)
+    @post("/confirm", summary="Confirm the pending change", **_WRITE)
     async def confirm_topology(self, client: Client) -> Change:
-        """Before its time is over."""
+        """Keep the unconfirmed change. This must be called before its trial period expires."""
         return await end_trial(client, keep=True)
 
-    @post("/revert", summary="Take back the change that is on trial", **_WRITE)
+    @post("/revert", summary="Roll back the pending change", **_WRITE)
     async def revert_topology(self, client: Client) -> Change:
-        """Before its time is over."""
+        """Roll the unconfirmed change back without waiting for its trial period to expire."""
         return await end_trial(client, keep=False)
 
-    @get("/status", summary="OVN on each host", **_READ)
+    @get("/status", summary="Get the status of OVN on each host", **_READ)
     async def get_topology_status(self, client: Client) -> TopologyStatus:
-        """As the hosts report it."""
+        """Return the network health and each live host's report."""
         state = await read_state(client)
         return TopologyStatus(judge_networks(state), state.on_trial, state.statuses)
 
-    @get("/trace", summary="Why a packet arrives or not", **_READ)
+    @get("/trace", summary="Explain why a packet is delivered or dropped", **_READ)
     async def trace_packet(
         self,
         client: Client,
@@ -87,7 +87,7 @@ class TopologyRoutes(Controller):
         destination: Annotated[str, QueryParameter(name="to", description="A name or an address.")],
         service: Annotated[str, QueryParameter(name="service", description="tcp/443, udp/53 or icmp.")],
     ) -> list[Step]:
-        """It arrives if it passes the last step."""
+        """Trace a packet. It is delivered if it passes the last step."""
         state = await read_state(client)
         return trace(state, make_packet(state, source, destination, service))
 
@@ -96,26 +96,26 @@ def _routes_of(kind: str, described: Any) -> Router:
     path = _PATHS.get(kind, f"{kind}s")
     words = path.replace("-", " ")
 
-    @get("/", summary=f"All {words}", operation_id=f"list_{kind}s", **_READ)
+    @get("/", summary=f"List {words}", operation_id=f"list_{kind}s", **_READ)
     async def list_all(client: Client) -> dict[str, described]:
-        """By name."""
+        """Return all resources of this kind, by name."""
         return (await read_state(client)).topology.of(kind)
 
-    @get("/{name:str}", summary=f"One of the {words}", operation_id=f"get_{kind}", **_READ)
+    @get("/{name:str}", summary=f"Get one of the {words}", operation_id=f"get_{kind}", **_READ)
     async def get_one(client: Client, name: str) -> described:
-        """As it holds now."""
+        """Return the resource as currently in effect."""
         return (await read_state(client)).topology.find(kind, name)
 
-    @put("/{name:str}", summary=f"Make or replace one of the {words}", operation_id=f"put_{kind}", **_WRITE)
+    @put("/{name:str}", summary=f"Create or replace one of the {words}", operation_id=f"put_{kind}", **_WRITE)
     async def put_one(
         client: Client, name: str, data: described, trial: Trial = TRIAL_S, dry_run: DryRun = False
     ) -> Change:
-        """The same call twice changes nothing more."""
+        """Create or replace the resource. The call is idempotent."""
         return await change(client, lambda now: now.with_one(kind, name, data), trial_s=trial, dry_run=dry_run)
 
     @delete("/{name:str}", summary=f"Delete one of the {words}", operation_id=f"delete_{kind}", **_WRITE)
     async def delete_one(client: Client, name: str, trial: Trial = TRIAL_S, dry_run: DryRun = False) -> Change:
-        """Unless something needs it."""
+        """Delete the resource, unless it is in use."""
         return await change(client, lambda now: now.without(kind, name), trial_s=trial, dry_run=dry_run)
 
     return Router(f"/v1/{path}", route_handlers=[list_all, get_one, put_one, delete_one])

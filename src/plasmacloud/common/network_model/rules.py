@@ -14,34 +14,34 @@ _RULE: Final = re.compile(r"(?:(any|icmp)|(tcp|udp)(?:/(\d{1,5})(?:-(\d{1,5}))?)
 
 
 class Rule(NamedTuple):
-    """``peer``: the other end; as text, the name of a group or of a network."""
+    """A parsed security group rule. ``peer`` is the remote subnet, or the name of a group or network."""
 
     protocol: str
     ports: range
     peer: IPv4Network | str
 
     def covers(self, protocol: str, port: int) -> bool:
-        """Whoever the peer is."""
+        """Return whether the rule matches this protocol and port, ignoring the peer."""
         return self.protocol in ("any", protocol) and port in self.ports
 
 
 def normalized(text: str) -> str:
-    """As rules are stored."""
+    """Return a rule in its stored form: lower case, with single spaces."""
     return " ".join(text.lower().split())
 
 
 @lru_cache(maxsize=4096)
 def parse_rule(text: str, direction: Direction) -> Rule:
-    """``direction``: the word before its peer. Raises `InvalidNetwork`."""
+    """Parse a rule. ``direction`` is the keyword expected before the peer. Raises `InvalidNetwork`."""
     found = _RULE.fullmatch(normalized(text))
     if found is None or found[5] not in (None, direction):
-        hint = f"such as tcp/443, 'udp/5000-5010 {direction} 10.0.0.0/8', 'icmp {direction} GROUP', any"
-        raise InvalidNetwork(f"{text!r} is no rule", hint=hint)
+        hint = f"examples: tcp/443, 'udp/5000-5010 {direction} 10.0.0.0/8', 'icmp {direction} GROUP', any"
+        raise InvalidNetwork(f"{text!r} is not a valid rule", hint=hint)
     ports = range(int(found[3]), int(found[4] or found[3]) + 1) if found[3] else ALL_PORTS
     if not ports or ports[0] not in ALL_PORTS or ports[-1] not in ALL_PORTS:
-        raise InvalidNetwork(f"{text!r}: ports go from 1 to 65535, the lower one first")
+        raise InvalidNetwork(f"{text!r}: ports must be between 1 and 65535, the lower one first")
     peer = found[6] or str(ANYWHERE)
     try:
         return Rule(found[1] or found[2], ports, IPv4Network(peer) if "." in peer or ":" in peer else peer)
     except ValueError as error:
-        raise InvalidNetwork(f"{text!r}: no IPv4 address or subnet: {error}") from None
+        raise InvalidNetwork(f"{text!r}: invalid IPv4 address or subnet: {error}") from None

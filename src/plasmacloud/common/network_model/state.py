@@ -1,4 +1,4 @@
-"""All that the store says of networks, as of one revision."""
+"""A view of all network records in the store at one revision."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
@@ -16,12 +16,15 @@ from plasmacloud.common.network_model.topology import Topology
 
 T = TypeVar("T")
 WANTED: Final = (records.TOPOLOGY, records.TRIAL, records.HOSTS, records.VMS, records.OWNERS)
-"""The keys from which OVN's northbound database follows."""
+"""The keys from which OVN's northbound database is derived."""
 
 
 class Member(NamedTuple):
-    """A VM or a port on a network. ``hosts``: where it is, and where it is moving to. ``moved``: it may have
-    connections whose beginning its host has not seen."""
+    """A VM or port on a network.
+
+    ``hosts``: its current host and, during a migration, the target. ``moved``: it may have connections that were opened
+    before it arrived on its host.
+    """
 
     network: str
     address: str
@@ -32,7 +35,7 @@ class Member(NamedTuple):
 
 
 class NetworkState:
-    """Decodes what is asked for. ``proposed``: as it would be with this topology."""
+    """Lazily decoded network records. ``proposed`` overrides the stored topology, to evaluate a change."""
 
     def __init__(self, view: Mapping[str, KeyValue], proposed: Topology | None = None) -> None:
         self.view = view
@@ -40,54 +43,54 @@ class NetworkState:
 
     @cached_property
     def confirmed(self) -> Topology:
-        """Raises `NetworkError` if it cannot be read."""
+        """The confirmed topology. Raises `NetworkError` if it cannot be decoded."""
         return self._one(records.TOPOLOGY, Topology)
 
     @cached_property
     def topology(self) -> Topology:
-        """What holds now. Raises `NetworkError` if it cannot be read."""
+        """The topology in effect, including an unconfirmed change. Raises `NetworkError` if it cannot be decoded."""
         if self._proposed is not None:
             return self._proposed
         return self._one(records.TRIAL, Topology) if self.on_trial else self.confirmed
 
     @property
     def on_trial(self) -> bool:
-        """Whether the last change waits to be confirmed."""
+        """Whether the last change is awaiting confirmation."""
         return records.TRIAL in self.view
 
     @cached_property
     def central(self) -> Central:
-        """Raises `NetworkError` if it cannot be read."""
+        """The hosts that run OVN's databases. Raises `NetworkError` if the record cannot be decoded."""
         return self._one(records.CENTRAL, Central)
 
     @cached_property
     def hosts(self) -> dict[str, Host]:
-        """With OVN, dead or alive."""
+        """All registered OVN hosts, alive or not."""
         return dict(self._all(records.HOSTS, Host))
 
     @cached_property
     def statuses(self) -> dict[str, HostStatus]:
-        """Of hosts that are alive."""
+        """The reports of the live hosts."""
         return dict(self._all(records.STATUS, HostStatus))
 
     @cached_property
     def vms(self) -> dict[str, VmFacts]:
-        """As they are wanted."""
+        """The VMs' desired state, from their specs."""
         return dict(self._all(records.VMS, VmFacts))
 
     @cached_property
     def _placed(self) -> dict[str, VmFacts]:
-        """As they were started."""
+        """The state that placed VMs were started with, from their owner records."""
         return {name: owner for name, owner in self._all(records.OWNERS, VmFacts) if owner.host}
 
     @cached_property
     def segments(self) -> list[tuple[str, str]]:
-        """Of each VM: what it is on now, and from its next start on."""
+        """(VM, segment) pairs for both the current and the next start of each VM."""
         return sorted({(name, vm.segment) for name, vm in (*self.vms.items(), *self._placed.items()) if vm.segment})
 
     @cached_property
     def members(self) -> dict[str, Member]:
-        """Of all described networks."""
+        """The VMs and ports on all topology networks."""
         found = {
             name: Member(it.network, it.address, nics.derived_mac(it.address), nics.port_interface(name), (it.host,))
             for name, it in self.topology.port.items()
@@ -103,7 +106,7 @@ class NetworkState:
 
     @cached_property
     def revision(self) -> int:
-        """Of the last write that OVN has to follow."""
+        """The revision of the last write that OVN must apply."""
         keys = [records.TOPOLOGY, records.TRIAL, *(records.HOSTS + host for host in self.hosts)]
         for vm, segment in self.segments:
             if nics.is_on_ovn(segment):
@@ -111,11 +114,11 @@ class NetworkState:
         return max(map(self.written_at, keys))
 
     def written_at(self, key: str) -> int:
-        """0: it is not there."""
+        """Return a key's modification revision, or 0 if it does not exist."""
         return self.view[key].mod_revision if key in self.view else 0
 
     def peers(self, rule: Rule) -> list[IPv4Network]:
-        """The addresses that a rule means."""
+        """Return the subnets that a rule's peer stands for."""
         if not isinstance(rule.peer, str):
             return [rule.peer]
         if rule.peer in self.topology.network:
@@ -124,7 +127,7 @@ class NetworkState:
         return [IPv4Network(self.members[name].address) for name in members if name in self.members]
 
     def behind(self, address: str, names: Iterable[str]) -> tuple[str, dict[str, Member]]:
-        """The router that answers for a floating or balanced address, and those of the members that it reaches."""
+        """Return the router that serves a floating or load-balancer address, and which of ``names`` it can reach."""
         there = {name: self.members[name] for name in names if name in self.members}
         for router in self.topology.routers_at(address):
             networks = self.topology.router[router].networks
@@ -136,7 +139,9 @@ class NetworkState:
         try:
             return msgspec.json.decode(self.view[key].value if key in self.view else b"{}", type=kind)
         except (msgspec.MsgspecError, UnicodeError) as error:
-            raise NetworkError(f"{key} cannot be read: {error}", hint="has a newer version written it?") from None
+            raise NetworkError(
+                f"{key} cannot be read: {error}", hint="it may have been written by a newer version"
+            ) from None
 
     def _all(self, prefix: str, kind: type[T]) -> Iterator[tuple[str, T]]:
         for key, kv in self.view.items():
@@ -148,7 +153,7 @@ class NetworkState:
 
 
 async def read_state(client: Client, *prefixes: str) -> NetworkState:
-    """Linearizably; everything, unless prefixes are named."""
+    """Read the network state linearizably, optionally limited to ``prefixes``."""
     reads = [get(prefix, prefix=True) for prefix in prefixes or (records.PREFIX, records.VMS, records.OWNERS)]
     results = [each for each in (await client.txn(Txn().then(*reads))).responses if isinstance(each, RangeResult)]
     return NetworkState({kv.key.decode(errors="surrogateescape"): kv for result in results for kv in result})

@@ -1,4 +1,4 @@
-"""The topology in rows, for terminals and for the console."""
+"""The topology as tables, for the CLI and the console."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ from plasmacloud.common.network_model.state import NetworkState
 
 
 class Table(NamedTuple):
-    """Each row begins with a name."""
+    """A titled table whose first column is a resource name."""
 
     title: str
     columns: list[str]
@@ -17,7 +17,7 @@ class Table(NamedTuple):
 
 
 def topology_tables(state: NetworkState) -> dict[str, Table]:
-    """By kind. Raises `NetworkError` if the topology cannot be read."""
+    """Return one table per kind of resource. Raises `NetworkError` if the topology cannot be decoded."""
     topology, active = state.topology, gateways(state)
     used = Counter(member.network for member in state.members.values())
 

@@ -1,6 +1,6 @@
-"""What users describe, with the same words in files, in the API and in the store.
+"""The network topology that users define. Files, the API and the store share this schema.
 
-Unknown fields are refused also in the store: a controller that does not understand a restriction must not lift it.
+Unknown fields are rejected even in the store: a controller that does not understand a restriction must not lift it.
 """
 
 from functools import lru_cache
@@ -16,36 +16,36 @@ _subnet = lru_cache(maxsize=4096)(IPv4Network)
 
 
 class Described(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, rename="kebab"):
-    """Base of all that follows."""
+    """Base class of all topology resources."""
 
 
 class Network(Described, frozen=True):
-    """One Ethernet. ``backend`` auto: OVN if a host runs it. ``dns``: asked for names that are not of VMs."""
+    """A layer 2 network. Backend ``auto`` means OVN if any host runs it. ``dns`` servers resolve non-VM names."""
 
     subnet: str
     backend: Literal["auto", "ovn", "socket"] = "auto"
     dns: tuple[str, ...] = ()
     mtu: Annotated[int, msgspec.Meta(ge=576, le=1500)] = 1442
-    """With OVN: 58 bytes less than between the hosts, for Geneve."""
+    """With OVN, this must be 58 bytes less than the MTU between hosts, to leave space for Geneve."""
 
     @property
     def addresses(self) -> IPv4Network:
-        """``subnet``."""
+        """The parsed ``subnet``."""
         return _subnet(self.subnet)
 
     @property
     def gateway(self) -> IPv4Address:
-        """Kept for its router."""
+        """The address reserved for the network's router."""
         return self.addresses[1]
 
     @property
     def prober(self) -> IPv4Address:
-        """Kept for the health checks of load balancers."""
+        """The address reserved as the source of load balancer health checks."""
         return self.addresses[-2]
 
 
 class Router(Described, frozen=True):
-    """Between networks. With an ``address`` (and its prefix length) on an ``uplink`` also outwards, with NAT."""
+    """A router between networks. With an ``address`` (in CIDR form) on an ``uplink``, it also provides NAT."""
 
     networks: tuple[str, ...]
     address: str = ""
@@ -54,12 +54,12 @@ class Router(Described, frozen=True):
 
     @property
     def outside(self) -> IPv4Interface | None:
-        """``address``."""
+        """The parsed external ``address``, if there is one."""
         return IPv4Interface(self.address) if self.address else None
 
 
 class SecurityGroup(Described, frozen=True):
-    """Its members, VMs and ports, accept and make only the connections that one of their groups allows."""
+    """A set of rules. Member VMs and ports can accept and open only connections that one of their groups allows."""
 
     members: tuple[str, ...] = ()
     allow: tuple[str, ...] = ()
@@ -67,14 +67,14 @@ class SecurityGroup(Described, frozen=True):
 
 
 class FloatingAddress(Described, frozen=True):
-    """An address on a router's uplink that leads ``to`` a VM or port."""
+    """An address on a router's uplink that is translated ``to`` a VM or port."""
 
     address: str
     to: str
 
 
 class LoadBalancer(Described, frozen=True):
-    """An address, in a routed network or on an uplink, whose connections are shared among VMs and ports."""
+    """A virtual IP, on a routed network or an uplink, whose connections are distributed across VMs and ports."""
 
     address: str
     port: PortNumber
@@ -84,7 +84,7 @@ class LoadBalancer(Described, frozen=True):
 
 
 class Port(Described, frozen=True):
-    """A place on a network for what is no VM, such as a container. Without an ``address`` it is given one."""
+    """A network attachment for something other than a VM, such as a container. An empty ``address`` is allocated."""
 
     network: str
     host: str
@@ -102,7 +102,7 @@ KINDS: Final[dict[str, type[Described]]] = {
 
 
 class Topology(Described, frozen=True):
-    """All of it, by kind and name. It changes as a whole."""
+    """All network resources, by kind and name. The topology is always updated as a whole."""
 
     network: dict[str, Network] = {}
     router: dict[str, Router] = {}
@@ -112,44 +112,44 @@ class Topology(Described, frozen=True):
     port: dict[str, Port] = {}
 
     def of(self, kind: str) -> dict[str, Any]:
-        """All of one of the `KINDS`."""
+        """Return all resources of one of the `KINDS`."""
         found: dict[str, Any] = getattr(self, kind)
         return found
 
     def find(self, kind: str, name: str) -> Any:
-        """Raises `UnknownName`."""
+        """Return a resource by kind and name. Raises `UnknownName` if it does not exist."""
         if name not in self.of(kind):
             raise UnknownName(kind, name, self.of(kind))
         return self.of(kind)[name]
 
     def with_one(self, kind: str, name: str, described: Described) -> "Topology":
-        """Added or replaced."""
+        """Return a copy with one resource added or replaced."""
         return msgspec.structs.replace(self, **{kind: self.of(kind) | {name: described}})
 
     def with_all(self, other: "Topology") -> "Topology":
-        """Added or replaced."""
+        """Return a copy with all resources of ``other`` added or replaced."""
         return Topology(**{kind: self.of(kind) | other.of(kind) for kind in KINDS})
 
     def without(self, kind: str, name: str) -> "Topology":
-        """Raises `UnknownName`."""
+        """Return a copy without one resource. Raises `UnknownName` if it does not exist."""
         self.find(kind, name)
         return msgspec.structs.replace(self, **{kind: {key: it for key, it in self.of(kind).items() if key != name}})
 
     def router_of(self, network: str) -> str:
-        """Empty: it has none."""
+        """Return the name of a network's router, or "" if it has none."""
         return next((name for name, router in self.router.items() if network in router.networks), "")
 
     def reachable_from(self, network: str) -> tuple[str, ...]:
-        """Networks, itself included."""
+        """Return the networks reachable from ``network``, including itself."""
         return self.router[router].networks if (router := self.router_of(network)) else (network,)
 
     def network_at(self, address: str) -> str:
-        """Empty: it is in none."""
+        """Return the name of the network that contains an address, or ""."""
         wanted = IPv4Address(address)
         return next((name for name, network in self.network.items() if wanted in network.addresses), "")
 
     def routers_at(self, address: str) -> list[str]:
-        """That can answer for an address: the one of its network, or those on its uplink."""
+        """Return the routers that can serve an address: the router of its network, or those on its uplink."""
         network, wanted = self.network_at(address), IPv4Address(address)
         return [
             name
@@ -158,12 +158,12 @@ class Topology(Described, frozen=True):
         ]
 
     def groups_of(self, member: str) -> dict[str, SecurityGroup]:
-        """Without any, nothing is forbidden to it."""
+        """Return a member's security groups. A member without any is unrestricted."""
         return {name: group for name, group in self.group.items() if member in group.members}
 
 
 def differences(before: Topology, after: Topology) -> list[str]:
-    """In words."""
+    """Return one line for each resource that was created, changed or deleted."""
     found = []
     for kind in KINDS:
         old, new = before.of(kind), after.of(kind)

@@ -1,4 +1,4 @@
-"""The topology as TOML: a table ``[KIND.NAME]`` for each thing."""
+"""The TOML format of the topology: one ``[KIND.NAME]`` table per resource."""
 
 import json
 import re
@@ -15,7 +15,7 @@ from plasmacloud.common.network_model.validation import check_one
 
 
 def read_topology(file: Path) -> Topology:
-    """Raises `InvalidNetwork`, with the line."""
+    """Read a topology file. Raises `InvalidNetwork` with the line number of the error."""
     try:
         with file.open("rb") as opened:
             data = opened.read(4 * MAX_BYTES + 1)
@@ -25,11 +25,11 @@ def read_topology(file: Path) -> Topology:
     except OSError as error:
         raise InvalidNetwork(f"cannot read {file}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
-        raise InvalidNetwork(f"{file} is no TOML: {error}") from None
+        raise InvalidNetwork(f"{file} is not valid TOML: {error}") from None
     topology = Topology()
     for kind, named in tables.items():
         if kind not in KINDS or not isinstance(named, dict):
-            hint = "tables are " + ", ".join(f"[{each}.NAME]" for each in KINDS)
+            hint = "valid tables: " + ", ".join(f"[{each}.NAME]" for each in KINDS)
             raise InvalidNetwork(f"{file}:{_line(text, kind)}: {kind!r} is not expected here", hint=hint)
         for name, values in named.items():
             try:
@@ -37,7 +37,7 @@ def read_topology(file: Path) -> Topology:
                 check_one(kind, name, topology.of(kind)[name])
             except msgspec.ValidationError as error:
                 key = re.findall(r"(?:unknown field `|`\$\.)([\w-]+)", str(error))
-                hint = f"[{kind}.NAME] has {', '.join(KINDS[kind].__struct_encode_fields__)}"
+                hint = f"valid keys of [{kind}.NAME]: {', '.join(KINDS[kind].__struct_encode_fields__)}"
                 raise InvalidNetwork(f"{file}:{_line(text, f'{kind}.{name}', *key)}: {error}", hint=hint) from None
             except InvalidNetwork as error:
                 raise InvalidNetwork(f"{file}:{_line(text, f'{kind}.{name}')}: {error}", hint=error.hint) from None
@@ -45,7 +45,10 @@ def read_topology(file: Path) -> Topology:
 
 
 def _line(text: str, *words: str) -> int:
-    """Where the last of them begins a line, each behind the one before; as far as they are written plainly."""
+    """Return the line number of the last of ``words``, each searched at a line start after the previous one.
+
+    This is a best effort: quoted or inline keys are not found.
+    """
     at = 0
     for word in words:
         if found := re.compile(rf"^[ \t\[]*{re.escape(word)}(?![\w-])", re.MULTILINE).search(text, at):
@@ -54,7 +57,7 @@ def _line(text: str, *words: str) -> int:
 
 
 def format_topology(topology: Topology) -> str:
-    """For `read_topology`. Checked values are the same in JSON and in TOML."""
+    """Format a topology for `read_topology`. Validated values are spelled the same in JSON and TOML."""
     return "\n".join(
         f"[{kind}.{name}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
         for kind, named in msgspec.to_builtins(topology).items()

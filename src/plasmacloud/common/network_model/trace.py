@@ -1,4 +1,4 @@
-"""Why the first packet of a connection arrives or not, step by step, by what the store says. Pure."""
+"""Explain step by step whether a connection's first packet is delivered, using only the store's records. No I/O."""
 
 from collections.abc import Iterator
 from ipaddress import IPv4Address
@@ -13,14 +13,14 @@ from plasmacloud.common.network_model.state import NetworkState
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One thing that a packet has to get past."""
+    """One check on a packet's path."""
 
     passes: bool
     text: str
 
 
 class Packet(NamedTuple):
-    """Between two addresses."""
+    """The first packet of a connection between two IP addresses."""
 
     source: str
     destination: str
@@ -29,20 +29,20 @@ class Packet(NamedTuple):
 
 
 def make_packet(state: NetworkState, source: str, destination: str, service: str) -> Packet:
-    """From names or addresses, and such as ``tcp/443``. Raises `NetworkError`."""
+    """Build a packet from names or addresses and a service such as ``tcp/443``. Raises `NetworkError`."""
     rule = parse_rule(service, "to")
     if rule.peer != ANYWHERE or (rule.protocol != "icmp" and len(rule.ports) != 1):
-        raise InvalidNetwork(f"{service!r} is not one packet", hint="tcp/443, udp/53 or icmp")
+        raise InvalidNetwork(f"{service!r} does not describe a single packet", hint="examples: tcp/443, udp/53 or icmp")
     return Packet(_address(state, source), _address(state, destination), rule.protocol, rule.ports[0])
 
 
 def member_at(state: NetworkState, address: str) -> str:
-    """Empty: no VM or port has it."""
+    """Return the name of the VM or port that has an address, or ""."""
     return next((name for name, member in state.members.items() if member.address == address), "")
 
 
 def trace(state: NetworkState, packet: Packet) -> list[Step]:
-    """Up to the first step that it does not pass."""
+    """Return the packet's steps, up to and including the first that fails."""
     steps = []
     for step in _steps(state, packet):
         steps.append(step)
@@ -52,7 +52,7 @@ def trace(state: NetworkState, packet: Packet) -> list[Step]:
 
 
 def host_troubles(state: NetworkState, packet: Packet) -> list[str]:
-    """What is wrong with the hosts of both ends, and may stop a packet that passes all steps."""
+    """Return problems on the hosts of both endpoints that could drop a packet even if it passes all steps."""
     ends = [it for it in state.members.values() if it.address in (packet.source, packet.destination)]
     hosts = {host for it in ends if state.topology.network[it.network].backend == "ovn" for host in it.hosts}
     return [problem for host in sorted(hosts) for problem in problems_of_host(state, host)]
@@ -65,24 +65,24 @@ def _address(state: NetworkState, name: str) -> str:
     try:
         return str(IPv4Address(name))
     except ValueError:
-        raise UnknownName("member of a network called", name, state.members) from None
+        raise UnknownName("network member", name, state.members) from None
 
 
 def _steps(state: NetworkState, packet: Packet) -> Iterator[Step]:
-    """Each may rely on all before it having passed."""
+    """Yield the steps lazily. Each step may assume that all earlier ones passed."""
     topology, sender = state.topology, member_at(state, packet.source)
     here, there = topology.network_at(packet.source), topology.network_at(packet.destination)
     if not here:
-        yield Step(True, f"{packet.source} is outside")
+        yield Step(True, f"{packet.source} is an external address")
         if there:
-            yield Step(False, f"{there} is private: from outside, take a floating address or a load balancer")
+            yield Step(False, f"{there} is private: from outside, use a floating address or a load balancer")
     else:
         yield _presence(state, packet.source)
         yield _groups(state, sender, packet, "to")
         router = topology.router_of(here)
         if there and there != here:
             joined = there in topology.reachable_from(here)
-            yield Step(joined, f"{f'the router {router}' if joined else 'no router'} joins {here} and {there}")
+            yield Step(joined, f"{f'the router {router}' if joined else 'no router'} connects {here} and {there}")
         elif not there:
             yield _way_out(state, router, packet)
     yield from _arrival(state, packet)
@@ -91,16 +91,16 @@ def _steps(state: NetworkState, packet: Packet) -> Iterator[Step]:
 def _way_out(state: NetworkState, name: str, packet: Packet) -> Step:
     router = state.topology.router.get(name)
     if router is None or router.outside is None:
-        return Step(False, "its network has no router with an address on an uplink")
+        return Step(False, "the network has no router with an address on an uplink")
     if not router.via and IPv4Address(packet.destination) not in router.outside.network:
-        return Step(False, f"the router {name} has no way beyond {router.outside.network}: it lacks --via")
+        return Step(False, f"the router {name} has no route beyond {router.outside.network}: set --via")
     if not any(router.uplink in host.uplinks for host in state.hosts.values()):
         return Step(False, f"no host has the uplink {router.uplink}")
-    return Step(True, f"the router {name} leads to the uplink {router.uplink}")
+    return Step(True, f"the router {name} forwards to the uplink {router.uplink}")
 
 
 def _translated(state: NetworkState, source: str) -> str:
-    """As the outside sees it."""
+    """Return the source address after NAT."""
     topology, sender = state.topology, member_at(state, source)
     if not sender:
         return source
@@ -117,7 +117,7 @@ def _arrival(state: NetworkState, packet: Packet) -> Iterator[Step]:
         balancer = balancers.get((packet.protocol, packet.port))
         router, members = state.behind(to, floating if balancer is None else balancer.members)
         members = {name: member for name, member in members.items() if member.hosts}
-        yield Step(bool(members), f"{to} leads to {', '.join(members) or 'nobody who runs, on this port'}")
+        yield Step(bool(members), f"{to} forwards to {', '.join(members) or 'no running member on this port'}")
         if floating or topology.network_at(packet.source) not in topology.router[router].networks:
             yield _way_out(state, router, packet._replace(destination=_translated(state, packet.source)))
             packet = packet._replace(source=_translated(state, packet.source))
@@ -130,16 +130,16 @@ def _arrival(state: NetworkState, packet: Packet) -> Iterator[Step]:
         yield _presence(state, to)
         yield _groups(state, member_at(state, to), packet, "from")
     elif member_at(state, packet.source):
-        yield Step(True, f"it leaves the cloud as {_translated(state, packet.source)}")
+        yield Step(True, f"the packet leaves the cloud as {_translated(state, packet.source)}")
     else:
-        yield Step(False, f"{to} is no floating address and no load balancer")
+        yield Step(False, f"{to} is neither a floating address nor a load balancer")
 
 
 def _presence(state: NetworkState, address: str) -> Step:
     if not (name := member_at(state, address)):
-        return Step(False, f"nobody has {address}")
+        return Step(False, f"no VM or port has the address {address}")
     member = state.members[name]
-    where = f"on the host {member.hosts[0]}" if member.hosts else "but it does not run"
+    where = f"on the host {member.hosts[0]}" if member.hosts else "but it is not running"
     return Step(bool(member.hosts), f"{name} is {address} in {member.network}, {where}")
 
 
@@ -147,11 +147,11 @@ def _groups(state: NetworkState, member: str, packet: Packet, direction: Directi
     groups = state.topology.groups_of(member)
     way, peer = ("in", packet.source) if direction == "from" else ("out", packet.destination)
     if not groups or state.topology.network[state.members[member].network].backend != "ovn":
-        return Step(True, f"no security group holds for {member}: everything may go {way}")
+        return Step(True, f"no security group applies to {member}: all {way}bound traffic is allowed")
     for name, group in groups.items():
         for text in group.allow if direction == "from" else group.allow_out:
             rule = parse_rule(text, direction)
             if rule.covers(packet.protocol, packet.port) and any(IPv4Address(peer) in it for it in state.peers(rule)):
-                return Step(True, f"the group {name} of {member} lets it {way}: {text}")
+                return Step(True, f"the group {name} of {member} allows it {way}: {text}")
     service = "icmp" if packet.protocol == "icmp" else f"{packet.protocol}/{packet.port}"
     return Step(False, f"no group of {member} ({', '.join(groups)}) allows '{service} {direction} {peer}'")

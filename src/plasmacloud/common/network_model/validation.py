@@ -1,6 +1,6 @@
-"""Whether a topology can be, by itself and with the VMs that there are. Pure.
+"""Validate a topology, on its own and against the existing VMs. No I/O.
 
-What passes here is safe to put into OVN's expressions: names and addresses have no other characters.
+Validated names and addresses contain no special characters, so they are safe to embed in OVN match expressions.
 """
 
 import re
@@ -32,14 +32,14 @@ MOST_OF_A_KIND: Final = 1000
 HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _SPECIAL: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")))
-_NEEDS_OVN: Final = "socket networks have addresses and DHCP only; `plasma network serve` on the hosts brings the rest"
+_NEEDS_OVN: Final = "socket networks only provide addresses and DHCP; for OVN, run `plasma network serve` on the hosts"
 
 
 def checked(state: NetworkState, wanted: Topology) -> Topology:
-    """With back ends and addresses where they were left open. Raises `NetworkError`."""
+    """Validate a topology, and return it with back ends and port addresses filled in. Raises `NetworkError`."""
     for kind in KINDS:
         if len(wanted.of(kind)) > MOST_OF_A_KIND:
-            raise InvalidNetwork(f"more than {MOST_OF_A_KIND} of the kind {kind!r}")
+            raise InvalidNetwork(f"more than {MOST_OF_A_KIND} resources of kind {kind!r}")
         for name, described in wanted.of(kind).items():
             check_one(kind, name, described)
     wanted = _with_backends(state, wanted)
@@ -53,14 +53,14 @@ def checked(state: NetworkState, wanted: Topology) -> Topology:
 
 
 def check_name(name: str, most: int = 32) -> None:
-    """Raises `InvalidNetwork`."""
+    """Raise `InvalidNetwork` unless ``name`` is a valid name of at most ``most`` characters."""
     if len(name) > most or not _NAME.fullmatch(name):
-        hint = f"up to {most} small letters, digits and hyphens, with a letter or digit at both ends"
-        raise InvalidNetwork(f"{name[:80]!r} cannot be a name", hint=hint)
+        hint = f"use up to {most} lower-case letters, digits and hyphens, with a letter or digit at both ends"
+        raise InvalidNetwork(f"{name[:80]!r} is not a valid name", hint=hint)
 
 
 def check_one(kind: str, name: str, described: Described) -> None:
-    """What can be told without looking at others. Raises `InvalidNetwork`."""
+    """Validate one resource in isolation. Raises `InvalidNetwork`."""
     check_name(name)
     try:
         match described:
@@ -73,7 +73,7 @@ def check_one(kind: str, name: str, described: Described) -> None:
             case Port():
                 check_name(described.network)
                 if not HOST_NAME.fullmatch(described.host):
-                    raise InvalidNetwork(f"{described.host!r} cannot be the name of a host")
+                    raise InvalidNetwork(f"{described.host!r} is not a valid host name")
                 if described.address:
                     IPv4Address(described.address)
             case FloatingAddress() | LoadBalancer():
@@ -81,13 +81,13 @@ def check_one(kind: str, name: str, described: Described) -> None:
         for member in members_named(described):
             check_name(member, 40)
     except ValueError as error:
-        raise InvalidNetwork(f"{kind} {name}: {error}", hint="addresses are IPv4: 10.0.0.5, 10.0.0.0/24") from None
+        raise InvalidNetwork(f"{kind} {name}: {error}", hint="use IPv4, such as 10.0.0.5 or 10.0.0.0/24") from None
     except InvalidNetwork as error:
         raise InvalidNetwork(f"{kind} {name}: {error}", hint=error.hint) from None
 
 
 def members_named(described: Described) -> tuple[str, ...]:
-    """VMs and ports, which need not be there yet."""
+    """Return the names of the VMs and ports that a resource refers to. They need not exist yet."""
     if isinstance(described, SecurityGroup | LoadBalancer):
         return described.members
     return (described.to,) if isinstance(described, FloatingAddress) else ()
@@ -104,11 +104,11 @@ def _tidy(group: SecurityGroup) -> SecurityGroup:
 
 def _check_network(name: str, network: Network) -> None:
     if name in ("none", "user"):
-        raise InvalidNetwork("this word means something else to `plasma vm launch --network`")
+        raise InvalidNetwork("this name is reserved by `plasma vm launch --network`")
     if not 8 <= network.addresses.prefixlen <= 29:
-        raise InvalidNetwork(f"{network.subnet} is no subnet of /8 to /29", hint="such as 10.0.0.0/24")
+        raise InvalidNetwork(f"{network.subnet} must have a prefix length from /8 to /29", hint="example: 10.0.0.0/24")
     if any(map(network.addresses.overlaps, _SPECIAL)):
-        raise InvalidNetwork(f"{network.subnet} has addresses that no machine can have")
+        raise InvalidNetwork(f"{network.subnet} overlaps a reserved address range")
     if len([*map(IPv4Address, network.dns)]) > 8:
         raise InvalidNetwork("more than 8 name servers")
 
@@ -118,9 +118,9 @@ def _check_router(router: Router) -> None:
         check_name(name)
     outside = router.outside
     if outside is not None and outside.network.prefixlen == 32:
-        raise InvalidNetwork(f"{router.address} lacks the length of its prefix", hint=f"such as {outside.ip}/24")
+        raise InvalidNetwork(f"{router.address} has no prefix length", hint=f"example: {outside.ip}/24")
     if router.via and (outside is None or IPv4Address(router.via) not in outside.network):
-        raise InvalidNetwork(f"to go via {router.via} it needs an address in the same subnet")
+        raise InvalidNetwork(f"next hop {router.via} requires an external address in the same subnet")
 
 
 def _with_backends(state: NetworkState, wanted: Topology) -> Topology:
@@ -142,22 +142,22 @@ def _check_subnets(wanted: Topology) -> None:
     }
     for (one, whose), (other, others) in pairwise(sorted(subnets)):
         if one.overlaps(other):
-            raise NetworkError(f"{other} of {others} overlaps {one} of {whose}", hint="take another subnet")
+            raise NetworkError(f"{other} of {others} overlaps {one} of {whose}", hint="choose another subnet")
 
 
 def _check_references(wanted: Topology) -> None:
     routed = [(f"router {name}", network) for name, router in wanted.router.items() for network in router.networks]
     for user, network in (*routed, *((f"port {name}", port.network) for name, port in wanted.port.items())):
         if network not in wanted.network:
-            raise NetworkError(f"{user} needs the network {network}, which would not be there")
+            raise NetworkError(f"{user} needs the network {network}, which would not exist")
         if wanted.network[network].backend != "ovn":
             raise NetworkError(f"{user}: {network} is a socket network", hint=_NEEDS_OVN)
     for name, group in wanted.group.items():
         if name in wanted.network:
-            raise NetworkError(f"a group and a network cannot both be called {name}: rules name either")
+            raise NetworkError(f"a group and a network cannot both be called {name}: rules would be ambiguous")
         for rule in _rules(group):
             if isinstance(rule.peer, str) and rule.peer not in wanted.group and rule.peer not in wanted.network:
-                raise NetworkError(f"group {name} needs a group or network {rule.peer!r}, which would not be there")
+                raise NetworkError(f"group {name} needs a group or network {rule.peer!r}, which would not exist")
     for words, names in (
         ("the network {} would have two routers", [network for _, network in routed]),
         ("{} would have two floating addresses", [each.to for each in wanted.floating.values()]),
@@ -171,15 +171,15 @@ def _check_references(wanted: Topology) -> None:
 
 def _check_vms(state: NetworkState, wanted: Topology) -> None:
     for vm, segment in state.segments:
-        hint = f"first put it elsewhere (`plasma vm set {vm} --network none`, and stop it), or delete it"
+        hint = f"first detach the VM (`plasma vm set {vm} --network none`, then stop it) or delete it"
         if segment in wanted.network and segment not in state.topology.network:
-            raise NetworkError(f"the VM {vm} is on a network {segment} that has no subnet of its own", hint=hint)
+            raise NetworkError(f"the VM {vm} already uses an implicit network named {segment}", hint=hint)
         if (card := card_of(segment)) and (before := state.topology.network.get(card.network)) is not None:
             after = wanted.network.get(card.network)
             if after is None or (after.subnet, after.backend) != (before.subnet, before.backend):
                 raise NetworkError(f"the VM {vm} is on the network {card.network}", hint=hint)
             if vm in wanted.port or vm in wanted.balancer:
-                raise NetworkError(f"{vm} is the name of a VM", hint="take another name")
+                raise NetworkError(f"{vm} is the name of a VM", hint="choose another name")
 
 
 def _with_addresses(state: NetworkState, wanted: Topology) -> Topology:
@@ -197,30 +197,30 @@ def _check_addresses(state: NetworkState, wanted: Topology) -> None:
     seen: dict[str, str] = {}
     for address, holder in holders(state, wanted):
         if seen.setdefault(address, holder) != holder:
-            raise NetworkError(f"{address} cannot be both for {seen[address]} and for {holder}")
+            raise NetworkError(f"{address} cannot be used for both {seen[address]} and {holder}")
     for name, port in wanted.port.items():
         if wanted.network_at(port.address) != port.network:
             raise NetworkError(f"port {name}: {port.address} is not in {wanted.network[port.network].subnet}")
     for name, floating in wanted.floating.items():
         if wanted.network_at(floating.address) or not wanted.routers_at(floating.address):
-            raise NetworkError(f"floating {name} needs a router on whose uplink {floating.address} is")
+            raise NetworkError(f"floating {name} needs a router whose uplink subnet contains {floating.address}")
     for name, balancer in wanted.balancer.items():
         if not wanted.routers_at(balancer.address):
-            raise NetworkError(f"balancer {name} needs a router on whose networks or uplink {balancer.address} is")
+            raise NetworkError(f"balancer {name} needs a router whose networks or uplink contain {balancer.address}")
 
 
 def _check_members(after: NetworkState, before: NetworkState) -> None:
-    """As far as this change is to blame: VMs may go elsewhere at any time, which `health` tells."""
+    """Reject members that this change makes unreachable. VMs that move away later are reported by `health`."""
     for kind in ("group", "floating", "balancer"):
         for name, described in after.topology.of(kind).items():
             old = before.topology.of(kind).get(name)
             if lost := {*out_of_reach(after, described)}.difference(out_of_reach(before, old) if old else ()):
-                where = "on no network of OVN" if kind == "group" else f"not behind the router of {described.address}"
-                raise NetworkError(f"{kind} {name}: {min(lost)} is {where} then", hint="see `plasma network list`")
+                where = "on an OVN network" if kind == "group" else f"behind the router of {described.address}"
+                raise NetworkError(f"{kind} {name}: {min(lost)} would not be {where}", hint="see `plasma network list`")
 
 
 def out_of_reach(state: NetworkState, described: Described) -> list[str]:
-    """Members that are there, and on which it has no effect."""
+    """Return the existing members on which a resource has no effect."""
     names = [name for name in members_named(described) if name in state.vms or name in state.members]
     if isinstance(described, FloatingAddress | LoadBalancer):
         reached = state.behind(described.address, names)[1]

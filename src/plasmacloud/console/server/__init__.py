@@ -1,1 +1,1 @@
-"""`plasma console serve`: the pages over HTTP, and the API of VMs beside them, through which their buttons go."""
+"""The HTTP server behind `plasma console serve`: the pages, and the VM API that their buttons call."""

@@ -1,4 +1,4 @@
-"""The console as one ASGI application: pages, their live news, sessions; and beside them the API of VMs, unchanged."""
+"""The console's ASGI application: pages, live updates and sessions, with the unmodified VM API mounted alongside."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
@@ -77,7 +77,7 @@ def _html(text: str, status: int = 200, headers: dict[str, str] | None = None) -
 
 
 def _page(request: AnyRequest, path: str, live: Live, verifier: Verifier | None) -> Page | None:
-    """Identities are not for everybody who may see VMs."""
+    """Render a page. The identity page requires ``iam.read`` in addition to ``vm.read``."""
     if path != IDENTITY:
         return live.page(path)
     if verifier is None or (caller := caller_of(request.scope)) is None:
@@ -89,10 +89,12 @@ def _page(request: AnyRequest, path: str, live: Live, verifier: Verifier | None)
 
 @get([*ROUTES, IDENTITY], opt=needs("vm.read"), sync_to_thread=False)
 def show_page(request: AnyRequest, live: Live, verifier: Verifier | None) -> Response[str]:
-    """As it is now; the browser then asks for `follow_page`."""
+    """Render a page in its current state. The browser then subscribes to `follow_page`."""
     page = _page(request, request.url.path, live, verifier)
     if page is None:
-        raise Problem(NOT_FOUND, f"nothing is at {request.url.path}", hint="it may have been deleted, or never existed")
+        raise Problem(
+            NOT_FOUND, f"there is no page at {request.url.path}", hint="it may have been deleted, or never existed"
+        )
     now, caller = live.scene.overview, caller_of(request.scope)
     on_wall = WALL in request.cookies and ACCESS not in request.cookies
     viewer = Viewer(name=caller.name if caller is not None and not on_wall else "", reads_only=on_wall)
@@ -101,7 +103,7 @@ def show_page(request: AnyRequest, live: Live, verifier: Verifier | None) -> Res
 
 @get("/live", opt=needs("vm.read"), sync_to_thread=False)
 def follow_page(request: AnyRequest, page: str, live: Live, waits: Waits, verifier: Verifier | None) -> ServerSentEvent:
-    """The parts of a page as they change, and a tick each second: after three silent ones the browser says so."""
+    """Stream the changed parts of a page, and a tick every second. The browser warns after three missed ticks."""
 
     def draw() -> Page | None:
         with contextlib.suppress(Problem):
@@ -126,7 +128,7 @@ async def _news(
     while goes_on():
         if shown != state():
             shown, page = state(), draw()
-            if page is None:  # what it was about is deleted
+            if page is None:  # the page's subject was deleted
                 yield ServerSentEventMessage(event="gone", data="{}")
                 return
             changed = {name: str(part) for name, part in page.parts.items() if told.get(name) != part}
@@ -142,9 +144,9 @@ async def _news(
 
 @get("/assets/{name:str}", opt=OPEN, sync_to_thread=False)
 def send_asset(name: str) -> Response[str]:
-    """Its address changes with it."""
+    """Serve a static asset. It can be cached forever, because its URL changes with its content."""
     if name not in ASSETS:
-        raise Problem(NOT_FOUND, f"there is no {name!r}")
+        raise Problem(NOT_FOUND, f"there is no asset {name!r}")
     kind, text = ASSETS[name]
     headers = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
     return Response(text, media_type=f"{kind}; charset=utf-8", headers=headers)
@@ -152,16 +154,16 @@ def send_asset(name: str) -> Response[str]:
 
 @get("/command", opt=needs("vm.read"), sync_to_thread=False)
 def read_command(line: str) -> Reply:
-    """What a line in the command bar means. Nothing is done yet."""
+    """Parse a line from the command bar, without executing it."""
     return understand(line[:1000])
 
 
-# -- consoles of VMs --
+# -- VM consoles --
 
 
 @get("/vms/{name:str}/serial", opt=needs("vm.console"), sync_to_thread=False)
 def read_serial(request: AnyRequest, name: str, consoles: Consoles, waits: Waits) -> ServerSentEvent:
-    """What the guest writes, as JSON strings."""
+    """Stream the guest's serial output as JSON strings."""
     return ServerSentEvent(_serial(name, consoles, lambda: not waits.over and still_admitted(request.scope)))
 
 
@@ -173,7 +175,7 @@ async def _serial(name: str, consoles: Consoles, goes_on: Callable[[], bool]) ->
 
 @post("/vms/{name:str}/serial", status_code=204, opt=needs("vm.console"))
 async def type_serial(request: AnyRequest, name: str, consoles: Consoles) -> None:
-    """The body is what was typed. That somebody types is recorded, but not each key."""
+    """Send the request body to the serial console. Only a user's first input is audited, not each keystroke."""
     caller = caller_of(request.scope)
     who = caller.name if caller is not None else ""
     if not await consoles.type(name, who, (await request.body())[:MAX_TYPED_BYTES]):
@@ -182,14 +184,14 @@ async def type_serial(request: AnyRequest, name: str, consoles: Consoles) -> Non
 
 @get("/vms/{name:str}/screen", opt=needs("vm.console"))
 async def show_screen(name: str, consoles: Consoles) -> Response[bytes]:
-    """As it is now."""
+    """Return a PNG screenshot of the VM."""
     headers = {**_HEADERS, "Cross-Origin-Resource-Policy": "same-origin"}
     return Response(await take_picture(consoles, name), media_type="image/png", headers=headers)
 
 
 @post("/vms/{name:str}/screen", status_code=204, opt=needs("vm.console"))
 async def use_screen(request: AnyRequest, name: str, data: list[Stroke], consoles: Consoles) -> None:
-    """Keys and clicks. That somebody uses it is recorded, but not each of them."""
+    """Send keys and clicks to the VM. The start of a user's session is audited, not each input."""
     await send_strokes(consoles, name, data)
     caller = caller_of(request.scope)
     if not consoles.begins_at_screen(name, caller.name if caller is not None else ""):
@@ -200,20 +202,20 @@ async def use_screen(request: AnyRequest, name: str, data: list[Stroke], console
 
 
 def _check_ours(request: AnyRequest) -> None:
-    """Nobody may sign a browser in or out from elsewhere."""
+    """Reject cross-origin requests, so that other sites cannot sign a browser in or out."""
     if not is_our_page(dict(request.scope["headers"])):
-        raise Problem(UNAUTHENTICATED, "this is for our own pages")
+        raise Problem(UNAUTHENTICATED, "cross-origin requests are not allowed here")
 
 
 @get(["/login", "/wall"], opt=OPEN, sync_to_thread=False)
 def show_sign_in(to: str = "/") -> Response[str]:
-    """`/wall#TOKEN` is the link for a screen on the wall: browsers send nobody what is behind the #."""
+    """Show the sign-in form. Wall displays use `/wall#TOKEN`, because browsers never send the URL fragment."""
     return _html(sign_in_page(own_path(to)))
 
 
 @post("/session", status_code=303, opt=OPEN)
 async def sign_in(request: AnyRequest, identities: IdentityService) -> Response[str]:
-    """The form of `show_sign_in`."""
+    """Handle the form from `show_sign_in`."""
     _check_ours(request)
     form = {name: values[-1] for name, values in parse_qs((await request.body()).decode(errors="replace")).items()}
     to = own_path(form.get("to", "/"))
@@ -227,18 +229,18 @@ async def sign_in(request: AnyRequest, identities: IdentityService) -> Response[
 
 @post("/session/renew", status_code=204, opt=OPEN)
 async def renew_session(request: AnyRequest, identities: IdentityService) -> Response[None]:
-    """The access token lives for minutes. Where nobody can renew it, services take it for longer."""
+    """Renew the short-lived access token. While no identity server is up, services accept it for longer."""
     _check_ours(request)
     token = request.cookies.get(REFRESH)
     if not token:
-        raise Problem(UNAUTHENTICATED, "nobody is signed in")
+        raise Problem(UNAUTHENTICATED, "not signed in")
     tokens = await identities.refresh(token)
     return Response(None, status_code=204, cookies=login_cookies(tokens, secure=_is_secure(request)))
 
 
 @post("/session/wall", status_code=204, opt=OPEN)
 async def sign_wall_in(request: AnyRequest, verifier: Verifier | None) -> Response[None]:
-    """With an API token; the browser may then read what its user may, and change nothing."""
+    """Sign a wall display in with an API token. It gets read-only access to what the token's user can see."""
     _check_ours(request)
     token = (await request.body()).decode("latin-1").strip()
     if verifier is not None:
@@ -251,13 +253,13 @@ async def sign_wall_in(request: AnyRequest, verifier: Verifier | None) -> Respon
 
 @post("/session/end", status_code=303, opt=OPEN)
 async def sign_out(request: AnyRequest, identities: IdentityService) -> Response[str]:
-    """The login ends everywhere; without an identity server at least here."""
+    """End the session everywhere or, if no identity server answers, at least in this browser."""
     _check_ours(request)
     if token := request.cookies.get(REFRESH):
         try:
             await identities.log_out(token)
         except Problem as problem:
-            log.warning("a login was forgotten by its browser only", problem=str(problem))
+            log.warning("sign-out could not revoke the session; only the cookies were cleared", problem=str(problem))
     return Response("", status_code=303, headers={"Location": "/login"}, cookies=no_cookies(secure=_is_secure(request)))
 
 
@@ -265,16 +267,16 @@ def _is_secure(request: AnyRequest) -> bool:
     return request.url.scheme == "https"
 
 
-# -- the whole --
+# -- application --
 
 
 def _answer(request: AnyRequest, problem: Problem) -> Response[Any]:
-    """A person gets a page, and who is not signed in the form for that."""
+    """Answer an error. Browsers get an HTML page, or a redirect to the sign-in form if they are not signed in."""
     if request.method != "GET" or "text/html" not in request.headers.get("accept", ""):
         return answer_problem(request, problem)
     if problem.kind is UNAUTHENTICATED:
         return Response("", status_code=303, headers={"Location": f"/login?to={quote(request.url.path)}"})
-    home = el("p", el("a", "To the overview", href="/"))
+    home = el("p", el("a", "Back to the overview", href="/"))
     text = plain_document(
         problem.kind.title, el("h1", problem.kind.title), el("p", f"{problem}. {problem.hint or ''}"), home
     )
@@ -282,21 +284,21 @@ def _answer(request: AnyRequest, problem: Problem) -> Response[Any]:
 
 
 class ConsoleApp:
-    """Requests of browsers: their cookies count as who they are, for the pages as for the API."""
+    """Routes requests to the pages or the API, after turning session cookies into an Authorization header."""
 
     def __init__(self, pages: ASGIApp, api: ASGIApp) -> None:
         self._pages = pages
         self._api = api
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """As ASGI has it."""
+        """Handle an ASGI request."""
         if scope["type"] == ScopeType.HTTP:
             scope = with_identity(scope)
         app = self._api if scope["path"].startswith(_OF_THE_API) else self._pages
         try:
             await app(scope, receive, send)
-        except Exception as defect:  # behind the head of an answer that takes long nobody else tells
-            log.error("defect", path=scope["path"], exc_info=defect)
+        except Exception as defect:  # nothing else logs an error raised after a streamed response has begun
+            log.error("unhandled error in a request", path=scope["path"], exc_info=defect)
             raise
 
 
@@ -310,8 +312,10 @@ def make_app(
     audit: Audit | None = None,
     hosts_tls: ClientTls | None = None,
 ) -> ConsoleApp:
-    """``verifier``: whoever looks needs an identity. ``audit``: what he does is recorded. ``hosts_tls``: for the serial
-    consoles of hosts.
+    """Build the console application.
+
+    With ``verifier``, users must sign in. With ``audit``, their actions are recorded. ``hosts_tls`` is used to connect
+    to the hosts' console servers.
     """
     routes = [show_page, follow_page, send_asset, read_command, read_serial, type_serial, show_screen, use_screen]
     sessions = [show_sign_in, sign_in, renew_session, sign_wall_in, sign_out]
@@ -319,7 +323,7 @@ def make_app(
     values = {"live": live, "waits": waits, "consoles": consoles, "identities": identities, "verifier": verifier}
     pages = make_application(
         title="PlasmaCloud console",
-        description="Pages for people. Programs use the API of VMs, which is here, too.",
+        description="The web console. Programs should use the VM API, which is served at the same address.",
         routes=[*routes, *sessions],
         values=values,
         max_body_bytes=MAX_TYPED_BYTES,

@@ -1,8 +1,8 @@
-"""Who a browser is: cookies that no script can read, and that count for our own pages only.
+"""Browser sessions: HttpOnly cookies that authorize changes only for same-origin requests.
 
-The API and its guard know one proof of who calls, the header ``Authorization``. Here it is made of the cookie, for
-reading always, and for changing only when the browser says that one of our own pages asks. So there is one place that
-decides who may do what, the same for browsers and programs.
+The API's guard accepts a single credential, the ``Authorization`` header. This module builds that header from the
+cookie: always for reads, and for changes only if the browser reports that the request comes from one of the console's
+own pages. Authorization is therefore decided in one place, for browsers and programs alike.
 """
 
 from collections.abc import Iterable
@@ -15,16 +15,16 @@ from litestar.datastructures import Cookie
 ACCESS: Final = "plasma-access"
 REFRESH: Final = "plasma-refresh"
 WALL: Final = "plasma-wall"
-"""Of a screen on the wall: reads, whatever its user may do elsewhere."""
+"""The cookie of a wall display. It grants read-only access, whatever the user's role."""
 _READING: Final = ("GET", "HEAD")
 _LOGIN_S: Final = 30 * 86_400
 _ACCESS_S: Final = 86_400
-"""The token expires by itself, and later while nobody can renew it."""
+"""The cookie's lifetime. The token in it expires by itself, but stays valid for longer while it cannot be renewed."""
 _WALL_S: Final = 365 * 86_400
 
 
 class Tokens(msgspec.Struct, frozen=True):
-    """What an identity server answers."""
+    """The tokens issued by an identity server."""
 
     access_token: str
     refresh_token: str
@@ -34,7 +34,7 @@ class Tokens(msgspec.Struct, frozen=True):
 
 
 def cookies_of(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
-    """By name."""
+    """Parse the request's cookies into a dict."""
     found: SimpleCookie = SimpleCookie()
     for name, value in headers:
         if name == b"cookie":
@@ -46,7 +46,7 @@ def cookies_of(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
 
 
 def with_identity(scope: Any) -> Any:
-    """The request, with the header that its cookie stands for. One that has the header is no browser's."""
+    """Return the scope with an Authorization header built from its cookie, unless it already has that header."""
     headers = scope["headers"]
     named = dict(headers)
     if b"authorization" in named:
@@ -60,7 +60,7 @@ def with_identity(scope: Any) -> Any:
 
 
 def is_our_page(headers: dict[bytes, bytes]) -> bool:
-    """Browsers send one of the two with whatever changes something; no page can make them up."""
+    """Return whether a request is same-origin, judged by headers that browsers set and pages cannot forge."""
     site, origin = headers.get(b"sec-fetch-site"), headers.get(b"origin")
     if site is not None and site != b"same-origin":
         return False
@@ -68,7 +68,7 @@ def is_our_page(headers: dict[bytes, bytes]) -> bool:
 
 
 def login_cookies(tokens: Tokens, *, secure: bool) -> list[Cookie]:
-    """For the browser to keep. ``secure``: over TLS only."""
+    """Return the session cookies. With ``secure``, browsers send them over TLS only."""
     return [
         _cookie(ACCESS, tokens.access_token, _ACCESS_S, secure=secure),
         _cookie(REFRESH, tokens.refresh_token, _LOGIN_S, secure=secure),
@@ -76,17 +76,17 @@ def login_cookies(tokens: Tokens, *, secure: bool) -> list[Cookie]:
 
 
 def wall_cookie(token: str, *, secure: bool) -> Cookie:
-    """Of a screen that only reads."""
+    """Return the cookie for a read-only wall display."""
     return _cookie(WALL, token, _WALL_S, secure=secure)
 
 
 def no_cookies(*, secure: bool) -> list[Cookie]:
-    """Forget who this was."""
+    """Return cookies that clear the session."""
     return [_cookie(name, "", 0, secure=secure) for name in (ACCESS, REFRESH, WALL)]
 
 
 def _cookie(name: str, value: str, lasts_s: int, *, secure: bool) -> Cookie:
-    """Who comes by a link from elsewhere is signed in, and can only read; the refresh token is for our pages only."""
+    """Build a cookie. Links from other sites arrive signed in (read-only), but never carry the refresh token."""
     refresh = name == REFRESH
     return Cookie(
         key=name,

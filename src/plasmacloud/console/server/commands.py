@@ -1,6 +1,6 @@
-"""What the command bar does with a line: the page that shows it, or the call of the API that carries it out.
+"""Translate a line from the command bar into a page to show or an API call to make.
 
-The commands are those of `plasma`. What a browser cannot do is said, and stays for a terminal.
+The commands are those of `plasma`. For a command that a browser cannot run, the reply refers the user to a terminal.
 """
 
 import shlex
@@ -16,12 +16,14 @@ from plasmacloud.base.units import parse_size
 _WAIT: Final = "30s"
 _VERBS: Final = ("start", "stop", "restart", "pause", "resume", "migrate")
 _MIB: Final = 1 << 20
-_NOBODY: Final = "somebody at the console"
-"""Where nobody signs in; else the API knows better."""
+_NOBODY: Final = "anonymous console user"
+"""The operator name used without sign-in. With sign-in, the API substitutes the caller's name."""
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """``page``: go there. ``method`` and ``path``: call that. Else ``says`` why neither."""
+    """The result of parsing a command: a ``page`` to open, an API call (``method``, ``path``), or an error
+    (``says``).
+    """
 
     page: str = ""
     method: str = ""
@@ -40,11 +42,11 @@ class _Misread(Exception):
 
 
 def understand(line: str) -> Reply:
-    """``line``: with or without ``plasma`` in front."""
+    """Parse a command line, with or without the leading ``plasma``."""
     try:
         words = shlex.split(line)
     except ValueError as error:
-        return Reply(says=f"This cannot be read: {error}.")
+        return Reply(says=f"Cannot parse the command: {error}.")
     words = words[1:] if words[:1] == ["plasma"] else words
     if words in ([], ["status"]):
         return Reply(page="/")
@@ -56,11 +58,11 @@ def understand(line: str) -> Reply:
 
 
 def _elsewhere(words: list[str]) -> str:
-    return f"`plasma {shlex.join(words)}` needs a terminal: run it there."
+    return f"`plasma {shlex.join(words)}` is not available in the console: run it in a terminal."
 
 
 def _read(words: list[str]) -> _Words:
-    """Names, and options with or without a value."""
+    """Split arguments into names and options."""
     names, options = [], {}
     rest = iter(words)
     for word in rest:
@@ -75,11 +77,11 @@ def _read(words: list[str]) -> _Words:
 
 
 def _one(words: _Words, *options: str) -> str:
-    """The name, in an address. Refuses what would not be obeyed."""
+    """Return the single name argument, URL-encoded. Reject any option not in ``options``."""
     if len(words.names) != 1 or not words.names[0]:
-        raise _Misread("One name is expected")
+        raise _Misread("Expected exactly one name")
     if unknown := set(words.options) - set(options):
-        raise _Misread(f"The console does not know --{min(unknown)}")
+        raise _Misread(f"The console does not support --{min(unknown)}")
     return quote(words.names[0], safe="")
 
 
@@ -96,7 +98,7 @@ def _delete_vm(_verb: str, words: _Words) -> Reply:
 
 def _launch_vm(_verb: str, words: _Words) -> Reply:
     if len(words.names) != 2:
-        raise _Misread("An image and a name are expected")
+        raise _Misread("Expected an image and a name")
     image, name = words.names
     wanted: dict[str, Any] = {"image": image}
     try:
@@ -119,7 +121,7 @@ def _host_order(verb: str, words: _Words) -> Reply:
 
 
 def _page_of(kind: str) -> Callable[[str, _Words], Reply]:
-    """Of one, or of all."""
+    """Return a handler that opens the named object's page, or the list page if no name is given."""
 
     def page(_verb: str, words: _Words) -> Reply:
         return Reply(page=f"/{kind}/{_one(words)}" if words.names else f"/{kind}")

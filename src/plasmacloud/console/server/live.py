@@ -1,6 +1,6 @@
-"""What all open pages are drawn from: one look at the store for all of them, however fast it changes.
+"""The live state behind all open pages: one shared snapshot of the store, refreshed at a limited rate.
 
-Nothing here grows with time: the newest happenings are kept, and one scene with the pages that were asked for.
+Memory use is bounded: only the latest events, one snapshot and its rendered pages are kept.
 """
 
 import asyncio
@@ -22,12 +22,12 @@ _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0
 _PAUSE_S: Final = 0.1
 _REST: Final = 4
-"""After a look, the next one waits for so many times as long as it took: a busy cloud does not get a busy console."""
+"""After a refresh, wait this many times its duration, so that a busy cluster does not overload the console."""
 _PAGES: Final = 100
 
 
 class Live:
-    """``version`` rises with each scene."""
+    """The current page context and its rendered pages. ``version`` increases with each refresh."""
 
     def __init__(self, follower: Follower) -> None:
         self._follower = follower
@@ -43,11 +43,11 @@ class Live:
 
     @property
     def age_s(self) -> float:
-        """Since the store was last heard of."""
+        """Seconds since the store last responded."""
         return self._follower.age_s
 
     async def run(self) -> None:
-        """For ever."""
+        """Refresh on every change, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await self._follower.changed(_AT_LEAST_S)
@@ -56,7 +56,7 @@ class Live:
             await asyncio.sleep(max(_PAUSE_S, _REST * (loop.time() - began_s)))
 
     async def changed(self, version: int, timeout_s: float) -> None:
-        """Wait for a scene that is newer than this one, or until the time is over."""
+        """Wait for a version newer than ``version``, or for the timeout."""
         try:
             async with asyncio.timeout(timeout_s):
                 while self.version <= version:
@@ -65,7 +65,7 @@ class Live:
             pass
 
     def page(self, path: str) -> Page | None:
-        """Drawn once for everybody who looks at it."""
+        """Return a page, rendered once per refresh for all viewers."""
         if path not in self._pages:
             if len(self._pages) >= _PAGES:
                 self._pages.clear()
@@ -73,7 +73,7 @@ class Live:
         return self._pages[path]
 
     def tell(self, troubles: Iterable[Advice]) -> None:
-        """What was found to hurt some day: shown from the next look on."""
+        """Set the warnings from the doctor checks. They appear with the next refresh."""
         self._troubles = tuple(troubles)
 
     def _look(self) -> None:
@@ -95,7 +95,7 @@ class Live:
 
 
 def _remembered(snapshot: Snapshot) -> Iterable[Happening]:
-    """What the moves of the VMs tell of the time before anybody looked; the oldest first."""
+    """Reconstruct the events from before the console started out of the VMs' move history, oldest first."""
     moves = [(move.detected_ns, vm, move) for vm, known in snapshot.moves.items() for move in known if move.detected_ns]
     for at_ns, vm, move in sorted(moves, key=lambda each: each[:2])[-_KEPT:]:
         yield Happening(

@@ -1,4 +1,4 @@
-"""The console's process, from its socket to its end."""
+"""Startup and shutdown of the console server."""
 
 import asyncio
 import contextlib
@@ -29,14 +29,14 @@ log = get_logger("console")
 
 
 async def _together(*tasks: Coroutine[None, None, None]) -> None:
-    """Until one of them fails."""
+    """Run the tasks concurrently until one of them fails."""
     async with asyncio.TaskGroup() as group:
         for task in tasks:
             group.create_task(task)
 
 
 async def _examine(client: Client, live: Live, tls: TlsFiles | None) -> None:
-    """Look for ever, and now and then, for what will hurt some day."""
+    """Run the doctor checks periodically, until cancelled."""
     while True:
         with contextlib.suppress(ClientError):
             live.tell(find_troubles(await examine(client, tls)))
@@ -52,10 +52,11 @@ async def serve(
     identity_servers: Sequence[Url] = (),
     identity_tls: ssl.SSLContext | None = None,
 ) -> None:
-    """Until a signal says stop. Raises `ConfigError`, and `ClientError` when there is no store to begin with.
+    """Serve the console until a stop signal arrives.
 
-    ``tls``: of this client, to ask machines. ``max_stale_s``: who looks needs an identity, which is good for
-    so long without the store.
+    ``tls`` is the client configuration for connections to other machines. If ``max_stale_s`` is set, users must sign
+    in, and identities stay valid for that long while the store is unreachable. Raises `ConfigError`, or `ClientError`
+    if the store is unreachable at startup.
     """
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(bind(access.listen))
@@ -81,7 +82,7 @@ async def serve(
         try:
             await asyncio.wait({looking, serving}, return_when=asyncio.FIRST_COMPLETED)
             if looking.done():
-                looking.result()  # raises what ended it
+                looking.result()  # re-raise the task's exception
         finally:
             stop()
             looking.cancel()

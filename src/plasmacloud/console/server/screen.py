@@ -1,4 +1,4 @@
-"""Screens of VMs for browsers: pictures out, keys and clicks in. Nothing is kept, so it follows a VM that moves."""
+"""VM screens for browsers: screenshots out, keys and clicks in. It is stateless, so it follows a VM that moves."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ _Pixel = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 
 
 class Stroke(msgspec.Struct, frozen=True):
-    """``keys``: keysyms of X11 that are pressed in this order and let go in the other. ``buttons``: of a click."""
+    """A key combination or click. ``keys`` are X11 keysyms, pressed in order and released in reverse."""
 
     keys: list[Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]] = []
     buttons: Annotated[int, msgspec.Meta(ge=0, le=0xFF)] = 0
@@ -27,13 +27,13 @@ class Stroke(msgspec.Struct, frozen=True):
 
 
 async def take_picture(consoles: Consoles, vm: str) -> bytes:
-    """A PNG. Raises `Problem`."""
+    """Return a PNG screenshot of a VM. Raises `Problem`."""
     async with _reached(consoles, vm, "screenshot") as host:
         return await host.recv(decode=False)
 
 
 async def send_strokes(consoles: Consoles, vm: str, strokes: Sequence[Stroke]) -> None:
-    """As a viewer does that shares the screen (RFC 6143). Raises `Problem`."""
+    """Send input to a VM as a shared VNC client (RFC 6143). Raises `Problem`."""
     async with _reached(consoles, vm, "screen") as host:
         heard = bytearray()
 
@@ -46,11 +46,11 @@ async def send_strokes(consoles: Consoles, vm: str, strokes: Sequence[Stroke]) -
         await hear(12)
         await host.send(b"RFB 003.008\n")
         await hear((await hear(1))[0])
-        await host.send(b"\x01\x01")  # no security beside the host's own; shared
+        await host.send(b"\x01\x01")  # security type None (the host authenticates); shared session
         await hear(int.from_bytes((await hear(4 + 24))[-4:]))
         raw_only, one_pixel = struct.pack("!BxHi", 2, 1, 0), struct.pack("!BB4H", 3, 0, 0, 0, 1, 1)
         await host.send(raw_only + b"".join(map(_events, strokes)) + one_pixel)
-        await hear(1)  # so all before it has been taken
+        await hear(1)  # the reply proves that all earlier input was processed
 
 
 def _events(stroke: Stroke) -> bytes:
@@ -62,11 +62,11 @@ def _events(stroke: Stroke) -> bytes:
 @contextlib.asynccontextmanager
 async def _reached(consoles: Consoles, vm: str, what: str) -> AsyncIterator[ClientConnection]:
     if (place := consoles.find(vm)) is None:
-        raise Problem(CONFLICT, f"{vm} runs nowhere now")
+        raise Problem(CONFLICT, f"{vm} is not running on any host")
     try:
         async with asyncio.timeout(_WITHIN_S), consoles.connect(place, vm, what) as host:
             yield host
     except (OSError, WebSocketException) as error:
         raise Problem(
-            CONFLICT, f"{place.host} has no screen of {vm}", hint="it gets one with its next start"
+            CONFLICT, f"{place.host} has no screen for {vm}", hint="a newly enabled screen needs a restart of the VM"
         ) from error

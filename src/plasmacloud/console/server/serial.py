@@ -1,4 +1,4 @@
-"""Serial consoles of VMs for browsers: what a host's console server says, as events of text, wherever the VM goes."""
+"""Serial consoles for browsers: relay a host's console server as text events, following the VM between hosts."""
 
 import asyncio
 import codecs
@@ -29,7 +29,7 @@ _CONTROLS: Final = re.compile(r"[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 
 
 class Place(NamedTuple):
-    """Where the console of a VM is."""
+    """The console server of a VM's host."""
 
     host: str
     address: str
@@ -37,14 +37,14 @@ class Place(NamedTuple):
 
 
 class PlainText:
-    """Bytes of a terminal as text, without what only a terminal understands. Sequences may come in pieces."""
+    """Decodes terminal output to plain text, dropping escape sequences even if they are split across chunks."""
 
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._rest = ""
 
     def read(self, data: bytes) -> str:
-        """What can be shown so far."""
+        """Consume a chunk, and return the text that is complete so far."""
         text = _SEQUENCE.sub("", self._rest + self._decoder.decode(data))
         unfinished = _UNFINISHED.search(text)
         self._rest = unfinished[0] if unfinished is not None else ""
@@ -52,9 +52,9 @@ class PlainText:
 
 
 class Consoles:
-    """Those that somebody looks at. What is typed goes through the connection that shows it.
+    """The open serial consoles. Input is sent over the connection that streams the output.
 
-    ``tls``: for hosts that speak it.
+    ``tls`` is used for hosts that require TLS.
     """
 
     def __init__(self, live: Live, tls: ClientTls | None = None) -> None:
@@ -62,24 +62,24 @@ class Consoles:
         self._tls = tls
         self._open: dict[str, ClientConnection] = {}
         self._at_screens: dict[tuple[str, str], float] = {}
-        self._typing: dict[str, set[str]] = {}  # who has typed into each of them
+        self._typing: dict[str, set[str]] = {}  # users who have typed, by VM
 
     async def type(self, vm: str, who: str, data: bytes) -> bool:
-        """Whether that is the first that he types there. Raises `Problem` when nobody looks at the console."""
+        """Send input, and return whether it is this user's first. Raises `Problem` if the console is not open."""
         connection = self._open.get(vm)
         if connection is None:
             raise Problem(CONFLICT, f"the console of {vm} is not open")
         try:
             await connection.send(data)
         except ConnectionClosed:
-            raise Problem(CONFLICT, f"the console of {vm} has ended") from None
+            raise Problem(CONFLICT, f"the console of {vm} was closed") from None
         typing = self._typing.setdefault(vm, set())
         is_first = who not in typing
         typing.add(who)
         return is_first
 
     async def follow(self, vm: str, goes_on: Callable[[], bool]) -> AsyncIterator[str | None]:
-        """Text as the guest writes it, from host to host. None: the text begins anew, or all is quiet."""
+        """Yield the guest's output, across hosts. None marks a new connection; "" is a keep-alive."""
         while goes_on():
             place = self.find(vm)
             if place is None:
@@ -111,7 +111,7 @@ class Consoles:
             yield plain.read(data)
 
     def connect(self, place: Place, vm: str, what: str) -> connect:
-        """To the console server of its host."""
+        """Connect to an endpoint of a VM on its host's console server."""
         url = f"{'wss' if place.tls else 'ws'}://{place.address}/v1/vms/{vm}/{what}"
         secure = self._tls.context if place.tls and self._tls is not None else None
         return connect(
@@ -119,13 +119,13 @@ class Consoles:
         )
 
     def begins_at_screen(self, vm: str, who: str) -> bool:
-        """Whether he has not used its screen within the last minutes; from now on he has."""
+        """Record a user's use of a screen, and return whether it starts a new five-minute session."""
         now_s = time.monotonic()
         self._at_screens = {each: at_s for each, at_s in self._at_screens.items() if now_s - at_s < 300}
         return self._at_screens.setdefault((vm, who), now_s) == now_s
 
     def find(self, vm: str) -> Place | None:
-        """None: it runs nowhere."""
+        """Return the console server of a VM's host, or None if the VM is not running on a live host."""
         inventory = self._live.scene.snapshot.inventory
         owner = inventory.vms[vm].owner if vm in inventory.vms else None
         host = inventory.hosts.get(owner.host) if owner is not None and owner.phase in HAS_GUEST else None

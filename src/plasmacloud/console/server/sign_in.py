@@ -1,4 +1,4 @@
-"""Signing in: a name and a password for tokens of the identity service, which the browser keeps as cookies."""
+"""Sign-in: exchange a name and password for tokens from the identity service, which the browser keeps as cookies."""
 
 from collections.abc import Sequence
 from http import HTTPStatus
@@ -17,22 +17,22 @@ _WITHIN_S: Final = 10.0
 
 
 class IdentityService:
-    """``servers``: one of them will do. ``tls``: an `ssl.SSLContext` that trusts them."""
+    """A client that uses any one of the identity ``servers``. ``tls`` is an `ssl.SSLContext` that trusts them."""
 
     def __init__(self, servers: Sequence[Url], tls: Any = None) -> None:
         self._breaker = CircuitBreaker(servers, tls)
         self._tls = tls
 
     async def log_in(self, name: str, password: str) -> Tokens:
-        """Raises `Problem`."""
+        """Exchange a name and password for tokens. Raises `Problem` on failure."""
         return await self._tokens({"grant_type": "password", "username": name, "password": password})
 
     async def refresh(self, token: str) -> Tokens:
-        """Raises `Problem`."""
+        """Exchange a refresh token for new tokens. Raises `Problem` on failure."""
         return await self._tokens({"grant_type": "refresh_token", "refresh_token": token})
 
     async def log_out(self, token: str) -> None:
-        """Raises `Problem` when no server answers."""
+        """Revoke a refresh token. Raises `Problem` if no server answers."""
         await self._ask("/v1/logout", {"refresh_token": token})
 
     async def _tokens(self, request: dict[str, str]) -> Tokens:
@@ -43,7 +43,7 @@ class IdentityService:
         return msgspec.json.decode(answer.body, type=Tokens)
 
     async def _ask(self, path: str, request: dict[str, str]) -> Answer:
-        """The first server that reaches the store; one that has heard it and says nothing is not passed over."""
+        """Try each server until one can reach the store. A request that was sent but not answered is not retried."""
         problem = "none is configured"
         for server in await self._breaker.in_order():
             url = server.below(path)
@@ -56,12 +56,15 @@ class IdentityService:
             else:
                 if answer.status != HTTPStatus.SERVICE_UNAVAILABLE:
                     return answer
-                problem = f"{url.netloc} cannot do it now"
-        raise Problem(STORE, f"no identity server answers: {problem}", hint="who is signed in goes on without it")
+                problem = f"{url.netloc} is unavailable"
+        raise Problem(STORE, f"no identity server answers: {problem}", hint="existing sessions keep working")
 
 
 def sign_in_page(to: str, refused: str = "") -> str:
-    """The form is shown by the script when the browser has no login that goes on; without scripts at once."""
+    """Render the sign-in page. The script shows the form only if the session cannot be renewed.
+
+    Without JavaScript, the form is shown immediately.
+    """
     form = el(
         "form",
         el("input", type="hidden", name="to", value=to),
@@ -81,6 +84,6 @@ def _field(label: str, name: str, kind: str) -> Markup:
 
 
 def own_path(to: str) -> str:
-    """Where to go on: a page of ours, or the first one."""
+    """Return ``to`` if it is a local path that is safe to redirect to, or else "/"."""
     ours = to.startswith("/") and not to.startswith(("//", "/\\")) and to.isprintable()
     return to if ours else "/"

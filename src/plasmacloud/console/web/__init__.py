@@ -1,1 +1,1 @@
-"""The console's pages: pure functions from what there is to HTML. `pages` knows which page is at which address."""
+"""The console's pages, as pure functions from cluster state to HTML. `pages` maps URLs to pages."""

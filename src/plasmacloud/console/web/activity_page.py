@@ -1,4 +1,4 @@
-"""What is under way, and what has happened: tasks, events and drills."""
+"""The activity page: running tasks, events and drills."""
 
 from shlex import quote
 
@@ -14,7 +14,7 @@ _DRILLS = 20
 
 
 def activity_page(scene: Scene) -> Page:
-    """The newest first."""
+    """Render the activity page, newest entries first."""
     now = scene.snapshot
     tasks: list[list[Child]] = [
         [
@@ -32,16 +32,16 @@ def activity_page(scene: Scene) -> Page:
         ]
         for each in now.drills[:_DRILLS]
     ]
-    said = {0: "Nothing is under way", 1: "1 task is under way"}.get(len(tasks), f"{len(tasks)} tasks are under way")
-    no_drill = ["None yet. On a machine that may die: ", el("code", "plasma lab drill host-death")]
-    no_task = "Starts, migrations, drains and copies of disks stand here while they last."
+    said = {0: "No tasks are running", 1: "1 task is running"}.get(len(tasks), f"{len(tasks)} tasks are running")
+    no_drill = ["None yet. On a machine that the cluster can lose, run ", el("code", "plasma lab drill host-death")]
+    no_task = "Starts, migrations, drains and replica syncs appear here while they run."
     return Page(
         title="Activity",
         at="/activity",
         said=said,
         top={
             "verdict": components.sentence(Level.PASS, said, None),
-            "tasks": components.listing("Tasks", ["task", "how far", "to give it up"], tasks, no_task),
+            "tasks": components.listing("Tasks", ["task", "progress", "to cancel"], tasks, no_task),
         },
         columns=(
             {"events": components.panel("Events", components.happening_list(scene.happenings[:_EVENTS], now.now_ns))},

@@ -1,4 +1,4 @@
-"""What several pages show: the sentence, clocks, commands, hosts with their VMs, advice."""
+"""HTML components shared by several pages: the status banner, clocks, command buttons, the host map and advice."""
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
@@ -17,41 +17,41 @@ _DAY_NS: Final = 86_400 * 10**9
 
 
 def link(kind: str, name: str, *children: Child) -> Markup:
-    """To the page of a host, a VM or an incident. ``kind``: as in its address."""
+    """Render a link to the page of a host, VM or incident. ``kind`` is the first segment of the URL."""
     return el("a", *(children or (name,)), href=f"/{kind}/{quote(name, safe='')}")
 
 
 def command(text: str) -> Markup:
-    """An action is its command: the button says what it types into the bar."""
+    """Render an action button, labelled with the command that it enters into the command bar."""
     return el("button", el("code", text), type="button", class_="do")
 
 
 def size(mib: int) -> str:
-    """``8 GiB``, ``400 MiB``, never on two lines."""
+    """Format a size as ``8 GiB`` or ``400 MiB``, with a no-break space."""
     return f"{mib / 1024:.3g}\N{NO-BREAK SPACE}GiB" if mib >= 1024 else f"{mib}\N{NO-BREAK SPACE}MiB"
 
 
 def of_size(mib: int, whole_mib: int) -> str:
-    """``14 of 30 GiB``, ``64 MiB of 30 GiB``."""
+    """Format usage as ``14 of 30 GiB`` or ``64 MiB of 30 GiB``."""
     same_unit = (mib >= 1024) == (whole_mib >= 1024)
     return f"{size(mib).split()[0] if same_unit else size(mib)} of {size(whole_mib)}"
 
 
 def running_clock(since_ns: int, now_ns: int) -> Markup:
-    """The browser goes on counting."""
+    """Render an elapsed time that keeps counting in the browser."""
     took_ns = max(0, now_ns - since_ns)
     return el("time", clock(took_ns), role="timer", data_ms=took_ns // 1_000_000)
 
 
 def moment(at_ns: int, now_ns: int) -> Markup:
-    """A time of today, or else the day; in UTC, as logs have it."""
+    """Render a UTC timestamp: the time if it is less than a day old, or else the date."""
     at = datetime.fromtimestamp(at_ns / 1e9, UTC)
     text = f"{at:%H:%M:%S}" if now_ns - at_ns < _DAY_NS else f"{at.day} {at:%b}"
     return el("time", text, datetime=at.isoformat(timespec="seconds"), title=f"{at:%Y-%m-%d %H:%M:%S} UTC")
 
 
 def sentence(level: Level, headline: Child, count: Child, *below: Child) -> Markup:
-    """The first thing that anybody sees."""
+    """Render the status banner at the top of a page."""
     sign = el("span", level.sign, aria_hidden="true")
     counted = el("p", count, class_="count") if count else None
     say = el("div", el("h1", sign, " ", headline, class_="two"), counted, class_="say")
@@ -59,11 +59,11 @@ def sentence(level: Level, headline: Child, count: Child, *below: Child) -> Mark
 
 
 def verdict(found: Verdict, advice: tuple[Advice, ...], running: Incident | None, now_ns: int) -> Markup:
-    """The sentence with its reason and the first cure; while a host's VMs come back, with the steps of that."""
+    """Render the cluster's verdict with its reason and first remedy or, during a failover, its steps."""
     headline = [found.headline, [" ", running_clock(found.since_ns, now_ns), " ago"] if found.since_ns else None]
     count = [f"{found.up} of {found.wanted} ", el("small", "VMs up")]
     if running is not None:
-        more = el("p", link("incidents", running.id, "VM by VM"), class_="more") if running.detected_ns else None
+        more = el("p", link("incidents", running.id, "Per-VM details"), class_="more") if running.detected_ns else None
         return sentence(found.level, headline, count, step_list(running, now_ns), more, figures(found.figures))
     cure = command(advice[0].command) if advice and advice[0].cures and found.level is not Level.PASS else None
     why = el("p", el("span", f"{_sentence_case(found.why)}."), cure, class_="why") if found.why else None
@@ -71,17 +71,17 @@ def verdict(found: Verdict, advice: tuple[Advice, ...], running: Incident | None
 
 
 def _sentence_case(text: str) -> str:
-    """Names keep their letters: only our own words begin with a capital."""
+    """Capitalize the first word, unless it could be the name of a host or VM."""
     return f"{text[0].upper()}{text[1:]}" if text.startswith(("the ", "it ", "no ", "nothing ")) else text
 
 
 def figures(found: Iterable[Figure]) -> Markup:
-    """Numbers that can be read from afar, and what they count."""
+    """Render key figures in large type, each with its caption."""
     return el("dl", (el("div", el("dt", each.value), el("dd", each.says)) for each in found), class_="figures")
 
 
 def step_list(incident: Incident, now_ns: int) -> Markup:
-    """The steps of a failover, each with its time."""
+    """Render the steps of a failover with their durations."""
     items = []
     for step in steps(incident, now_ns):
         state = "done" if step.done else "run" if step.took_ns is not None else "todo"
@@ -94,7 +94,7 @@ def step_list(incident: Incident, now_ns: int) -> Markup:
 
 
 def host_map(lines: tuple[HostLine, ...]) -> Markup:
-    """Each host as a lane, with its VMs as wide as their memory."""
+    """Render each host as a lane, with its VMs as blocks whose width is their memory."""
     return el("ul", map(_host, lines), class_="hosts")
 
 
@@ -142,7 +142,7 @@ def _block(block: Block, memory_mib: int) -> Markup:
 
 
 def advice_list(found: tuple[Advice, ...], nothing: str) -> Markup:
-    """Each with the command that cures it."""
+    """Render each piece of advice with its command, or ``nothing`` if there is none."""
     if not found:
         return el("p", nothing, class_="soft")
     return el("ul", map(_advice, found), class_="list")
@@ -156,9 +156,9 @@ def _advice(advice: Advice) -> Markup:
 
 
 def happening_list(found: Iterable[Happening], now_ns: int) -> Markup:
-    """The newest first."""
+    """Render a list of events, in the given order."""
     items = [el("li", moment(each.at_ns, now_ns), el("span", _named(each), f" {each.what}")) for each in found]
-    return el("ol", items, class_="log") if items else el("p", "Nothing yet.", class_="soft")
+    return el("ol", items, class_="log") if items else el("p", "No events yet.", class_="soft")
 
 
 def _named(happening: Happening) -> Child:
@@ -167,7 +167,7 @@ def _named(happening: Happening) -> Child:
 
 
 def table(head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str = "") -> Markup:
-    """The first cell of a row names it."""
+    """Render a table. The first cell of each row is its row header."""
     body = []
     for row in rows:
         first, *rest = row
@@ -178,10 +178,10 @@ def table(head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str 
 
 
 def panel(title: str, *children: Child) -> Markup:
-    """A titled part of a page."""
+    """Render a titled section of a page."""
     return join([el("h2", title), children])
 
 
 def listing(title: str, head: Iterable[Child], rows: Sequence[Iterable[Child]], nothing: Child) -> Markup:
-    """A titled table; ``nothing``: what stands there in place of an empty one."""
+    """Render a titled table, or ``nothing`` if it has no rows."""
     return panel(title, table(head, rows, label=title) if rows else el("p", nothing, class_="soft"))

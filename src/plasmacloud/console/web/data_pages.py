@@ -1,4 +1,4 @@
-"""Objects and metrics: whether all their copies are there."""
+"""The Objects and Metrics pages: replication health of LightningStor and FlareDB."""
 
 from plasmacloud.base.markup import el
 from plasmacloud.console.web import components
@@ -10,7 +10,7 @@ from plasmacloud.operations.health.verdict import Level
 
 
 def objects_page(scene: Scene) -> Page:
-    """LightningStor's disks and servers."""
+    """Render LightningStor's disks and servers."""
     layout = scene.snapshot.objects
     health, servers = judge_objects(layout), [[each.name, each.url] for each in layout.servers.values()]
     nothing = ["Give three machines the role ", el("code", "[objects]"), ", or try ", el("code", "plasma up --s3")]
@@ -24,13 +24,13 @@ def objects_page(scene: Scene) -> Page:
             "disks": components.listing(
                 "Disks", ["disk", "machine", "path", "state", "size", "free"], disk_rows(layout), nothing
             ),
-            "servers": components.listing("Endpoints", ["machine", "URL"], servers, "No server is there."),
+            "servers": components.listing("Endpoints", ["machine", "URL"], servers, "No server is running."),
         },
     )
 
 
 def series_page(scene: Scene) -> Page:
-    """FlareDB's regions and stores."""
+    """Render FlareDB's regions and stores."""
     now = scene.snapshot.metrics
     health = judge_metrics(now)
     stores = sorted([each.name, each.url, str(len(each.replicas))] for each in now.stores.values())
@@ -44,7 +44,7 @@ def series_page(scene: Scene) -> Page:
             "verdict": components.sentence(_level(health, used=bool(now.tenants)), health.sentence, None),
             "regions": components.listing("Regions", heads, region_rows(now), nothing),
             "stores": components.listing(
-                "Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is there."
+                "Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is running."
             ),
         },
     )

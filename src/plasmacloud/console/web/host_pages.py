@@ -1,4 +1,4 @@
-"""Hosts: all of them, and what would happen if one died."""
+"""The host list, and the page of one host with its failover plan."""
 
 from shlex import quote
 
@@ -15,7 +15,7 @@ _SHOWN = 20
 
 
 def hosts_page(scene: Scene) -> Page:
-    """Those that must not die first."""
+    """Render the host list, starting with the hosts that the cluster cannot afford to lose."""
     now = scene.overview
     lines = tuple(sorted(now.hosts, key=lambda line: (line.may_die is not False, line.may_die is None)))
     alive = [line for line in lines if line.may_die is not None]
@@ -40,13 +40,13 @@ def hosts_page(scene: Scene) -> Page:
         top={
             "verdict": components.sentence(level, f"{safe} of {len(alive)} hosts may die", count),
             "hosts": components.host_map(lines),
-            "table": components.table(["host", "state", "acceleration", "QEMU", "drained for"], rows, label="Hosts"),
+            "table": components.table(["host", "state", "acceleration", "QEMU", "drain reason"], rows, label="Hosts"),
         },
     )
 
 
 def host_page(scene: Scene, name: str) -> Page | None:
-    """Where its VMs would go."""
+    """Render a host's page, or return None if there is no such host."""
     line = next((line for line in scene.overview.hosts if line.status.name == name), None)
     if line is None:
         return None
@@ -72,7 +72,7 @@ def host_page(scene: Scene, name: str) -> Page | None:
             "what-if": components.panel(f"If {name} died now", _what_if(scene, name)),
         },
         columns=(
-            {"incidents": components.panel("Its failovers", incident_table(lost[:_SHOWN], now_ns))},
+            {"incidents": components.panel("Failovers", incident_table(lost[:_SHOWN], now_ns))},
             {"events": components.panel("Events", components.happening_list(happened[:_SHOWN], now_ns))},
         ),
     )
@@ -85,14 +85,14 @@ def _figures(line: HostLine) -> Markup:
         free = max(0, status.memory_mib - status.memory_taken_mib)
         found.append(Figure(components.size(free), f"of its {components.size(status.memory_mib)} are free for VMs"))
     if status.cpus is not None:
-        found.append(Figure(f"{status.cpus}", f"processors, with {status.cpus_taken or 0} virtual ones promised"))
+        found.append(Figure(f"{status.cpus}", f"CPUs, with {status.cpus_taken or 0} vCPUs allocated"))
     if status.accelerator is not None:
         found.append(Figure(status.accelerator, f"runs its guests, with QEMU {status.qemu}"))
     return components.figures(found)
 
 
 def _actions(line: HostLine) -> Markup:
-    """What makes sense now."""
+    """Render the actions that apply to the host's current state."""
     name = quote(line.status.name)
     commands = [f"plasma host undrain {name}" if line.status.drain else f"plasma host drain {name}"]
     if line.may_die is None:
@@ -103,7 +103,7 @@ def _actions(line: HostLine) -> Markup:
 def _what_if(scene: Scene, name: str) -> Markup:
     choices = elsewhere(scene.snapshot.inventory, name)
     if not choices:
-        return el("p", "Nothing would happen to VMs: it has none.", class_="soft")
+        return el("p", "No VMs would be affected: this host has none.", class_="soft")
     rows: list[list[Child]] = [
         [
             components.link("vms", vm),

@@ -1,4 +1,4 @@
-"""Who may do what."""
+"""The identity page: users, roles, API tokens and policies."""
 
 import time
 from typing import Final
@@ -15,10 +15,10 @@ IDENTITY: Final = "/identity"
 
 
 def identity_page(directory: Directory | None) -> Page:
-    """None: this console asks nobody who he is."""
+    """Render the identity page. ``directory`` is None if the console runs without IAM."""
     if directory is None:
-        said = "Nobody has to sign in to this console"
-        how = ["For users and roles: ", el("code", "plasma iam init NAME"), ", and start it with ", el("code", "--iam")]
+        said = "This console does not require sign-in"
+        how = ["To enable IAM, run ", el("code", "plasma iam init NAME"), " and restart with ", el("code", "--iam")]
         return Page(
             title="Identity",
             at=IDENTITY,
@@ -26,7 +26,7 @@ def identity_page(directory: Directory | None) -> Page:
             top={"verdict": components.sentence(Level.WARN, said, None, el("p", how))},
         )
     administrators = directory.administrators()
-    said = f"{len(administrators)} of {len(directory.users)} users may change everything"
+    said = f"{len(administrators)} of {len(directory.users)} users are administrators"
     tokens = [
         [
             each.user,
@@ -43,11 +43,11 @@ def identity_page(directory: Directory | None) -> Page:
         said=said,
         top={
             "verdict": components.sentence(Level.PASS if administrators else Level.WARN, said, None),
-            "users": components.listing("Users", ["user", "is", "roles", "groups"], users, "There are none."),
+            "users": components.listing("Users", ["user", "type", "roles", "groups"], users, "No users."),
         },
         columns=(
-            {"tokens": components.listing("API tokens", ["of", "for", "ends"], tokens, "No machine has one.")},
-            {"policies": components.listing("Policies", ["name", "text"], policies, "Roles alone decide.")},
+            {"tokens": components.listing("API tokens", ["user", "purpose", "expires"], tokens, "No API tokens.")},
+            {"policies": components.listing("Policies", ["name", "text"], policies, "None: only roles apply.")},
         ),
     )
 
@@ -57,5 +57,5 @@ def _user(directory: Directory, user: User) -> list[str]:
         f"{role} of {'everything' if where == EVERYWHERE else where}"
         for where, role in roles_of(directory, user.name).items()
     )
-    kind = "disabled" if user.disabled else "a machine" if user.machine else "a person"
+    kind = "disabled" if user.disabled else "machine" if user.machine else "person"
     return [user.name, kind, ", ".join(roles) or "–", ", ".join(directory.groups_of(user.name)) or "–"]

@@ -1,4 +1,4 @@
-"""Incidents: a host that was lost, and each of its VMs against the clock. Live while it happens, and kept."""
+"""Incident pages: a lost host and the recovery timeline of each of its VMs, live and in retrospect."""
 
 from typing import Final
 
@@ -11,16 +11,16 @@ from plasmacloud.operations.health.incidents import Incident, Return, Way
 from plasmacloud.operations.health.verdict import Figure, Level, clock
 
 _SAME_NS: Final = 60 * 10**9
-"""An address was perhaps made before the controller had written down when it saw the loss."""
+"""Tolerance for the time in an incident URL, which may predate the controller's record of when it saw the loss."""
 
 
 def incidents_page(scene: Scene) -> Page:
-    """As far back as the VMs remember their moves."""
+    """Render all incidents that are still in the VMs' move history."""
     now = scene.overview
     running = next((each for each in now.incidents if each.under_way), None)
-    headline = running.what if running is not None else "No failover is under way"
+    headline = running.what if running is not None else "No failover is in progress"
     level = Level.FAIL if running is not None else Level.PASS
-    count = [f"{len(now.incidents)} ", el("small", "kept")]
+    count = [f"{len(now.incidents)} ", el("small", "recorded")]
     return Page(
         title="Incidents",
         at="/incidents",
@@ -33,7 +33,7 @@ def incidents_page(scene: Scene) -> Page:
 
 
 def incident_page(scene: Scene, name: str) -> Page | None:
-    """The clock runs while VMs are on their way. Then it stands still, and stays."""
+    """Render an incident. Its clock runs while VMs are recovering, and then shows the total time."""
     incident = _find(scene.overview.incidents, name)
     if incident is None:
         return None
@@ -64,13 +64,13 @@ def incident_page(scene: Scene, name: str) -> Page | None:
                 components.figures(_figures(scene, incident)),
             ),
             "race": components.panel(
-                f"VM by VM, seconds since {incident.host} was last heard of", _race(incident, now_ns)
+                f"Recovery per VM, in seconds since {incident.host} was last seen", _race(incident, now_ns)
             ),
         },
         columns=(
             {
                 "advice": components.panel(
-                    f"If {incident.host} stays away", components.advice_list(advice, "Nothing to do.")
+                    f"If {incident.host} stays down", components.advice_list(advice, "Nothing to do.")
                 )
             },
         ),
@@ -93,22 +93,22 @@ def _figures(scene: Scene, incident: Incident) -> list[Figure]:
         if each.took_ns and each is not incident and each.detected_ns < incident.detected_ns and not each.restarted
     ]
     waiting = [each.vm for each in incident.returns if each.way is Way.WAITS]
-    found = [Figure("Nothing", "is for you to do: VMs start elsewhere when their disks are closed to the old host")]
+    found = [Figure("No action", "is needed: VMs restart elsewhere once the old host is fenced from their disks")]
     if waiting:
         found = [
-            Figure(str(len(waiting)), f"{'waits' if len(waiting) == 1 else 'wait'} for room or for {incident.host}")
+            Figure(str(len(waiting)), f"{'waits' if len(waiting) == 1 else 'wait'} for capacity or for {incident.host}")
         ]
     if earlier:
-        found.append(Figure(clock(max(earlier[:3])), "was the longest of the last failovers"))
+        found.append(Figure(clock(max(earlier[:3])), "was the longest recent failover"))
     return found
 
 
 def _race(incident: Incident, now_ns: int) -> Markup:
-    """A lane for each VM, all on one scale."""
+    """Render a timeline for each VM, all on the same scale."""
     end_ns = now_ns if incident.under_way else incident.began_ns + incident.took_ns
     span_ns = max(end_ns - incident.began_ns, 1)
     rows: list[list[Child]] = [_lane(each, incident, end_ns, span_ns) for each in incident.returns]
-    return components.table(["VM", "", "back after", "now on"], rows, label="VM by VM")
+    return components.table(["VM", "", "back after", "now on"], rows, label="Recovery per VM")
 
 
 def _lane(each: Return, incident: Incident, end_ns: int, span_ns: int) -> list[Child]:
@@ -124,6 +124,6 @@ def _lane(each: Return, incident: Incident, end_ns: int, span_ns: int) -> list[C
         aria_hidden="true",
     )
     if each.way is Way.WAITS:
-        return [components.link("vms", each.vm), "", el("b", "! waits", class_="warn"), each.why]
-    took: Child = ["✓ ", clock(each.back_ns - incident.began_ns)] if each.back_ns else "starts"
+        return [components.link("vms", each.vm), "", el("b", "! waiting", class_="warn"), each.why]
+    took: Child = ["✓ ", clock(each.back_ns - incident.began_ns)] if each.back_ns else "starting"
     return [components.link("vms", each.vm), lane, took, components.link("hosts", each.to) if each.to else ""]

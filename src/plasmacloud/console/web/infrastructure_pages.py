@@ -1,4 +1,4 @@
-"""What VMs stand on: their disks, and the store."""
+"""The Storage and Store pages: VM disks, and the control plane's key-value store."""
 
 from plasmacloud.base.markup import Child, el
 from plasmacloud.base.units import format_size
@@ -10,7 +10,7 @@ from plasmacloud.operations.health.verdict import Level
 
 
 def storage_page(scene: Scene) -> Page:
-    """Disks with one copy first."""
+    """Render disks, pools and images, unreplicated disks first."""
     disks = scene.snapshot.disks
     found = sorted(disks.copies.values(), key=lambda copies: (disks.is_safe(copies), copies.vm))
     safe = sum(map(disks.is_safe, found))
@@ -27,27 +27,30 @@ def storage_page(scene: Scene) -> Page:
         top={
             "verdict": components.sentence(Level.PASS if safe == len(found) else Level.WARN, said, None),
             "disks": components.listing(
-                "Disks", ["VM", "pool", "size", "copies"], rows, "A VM gets one at its first start."
+                "Disks",
+                ["VM", "pool", "size", "copies"],
+                rows,
+                "No disks yet. A VM's disk is created at its first start.",
             ),
         },
         columns=(
             {"pools": components.panel("Pools", pool_table(scene.snapshot))},
-            {"images": components.listing("Images", ["image", "pool"], images, "No pool is served.")},
+            {"images": components.listing("Images", ["image", "pool"], images, "No pool is online.")},
         ),
     )
 
 
 def store_page(scene: Scene) -> Page:
-    """Its members, and its backups."""
+    """Render the store's members and backups."""
     store, now_ns = scene.snapshot.store, scene.snapshot.now_ns
-    level, said = Level.WARN, "The store does not tell how its members are"
+    level, said = Level.WARN, "The store does not report the health of its members"
     members = []
     if store is not None:
         level = Level.PASS if store.spare > 0 else Level.WARN if store.spare == 0 else Level.FAIL
         said = f"{len(store.members) - len(store.silent)} of {len(store.members)} members answer"
         for member in store.members:
             role = "leader" if member.name == store.leader else "follower"
-            members.append([member.name, role if member.answers else "✕ silent"])
+            members.append([member.name, role if member.answers else "✕ unreachable"])
     backups: list[list[Child]] = [
         [
             each.machine,
@@ -64,10 +67,10 @@ def store_page(scene: Scene) -> Page:
         said=said,
         top={
             "verdict": components.sentence(level, said, None),
-            "backups": components.listing("Backups", ["by", "into", "last proven", "problem"], backups, nothing),
+            "backups": components.listing("Backups", ["machine", "target", "verified", "problem"], backups, nothing),
         },
         columns=(
             {"members": components.listing("Members", [], members, el("code", "etcdctl endpoint health --cluster"))},
-            {"store": components.panel("Votes", store_table(store))},
+            {"store": components.panel("Quorum", store_table(store))},
         ),
     )

@@ -1,4 +1,4 @@
-"""The frame of every page, and the policy that lets nothing in but our own style and script."""
+"""The layout shared by all pages, and a Content Security Policy that allows only the console's own assets."""
 
 import hashlib
 from collections.abc import Iterator, Mapping
@@ -16,7 +16,7 @@ POLICY: Final = "; ".join(
         "default-src 'none'",
         "script-src 'self'",
         "style-src 'self'",
-        "style-src-attr 'unsafe-inline'",  # how wide a VM is
+        "style-src-attr 'unsafe-inline'",  # for the widths of VM blocks
         "connect-src 'self'",
         "img-src 'self'",
         "form-action 'self'",
@@ -41,13 +41,13 @@ _PAGES: Final = (
 )
 
 Parts = Mapping[str, Markup]
-"""By the name that each has in the page. A part is replaced when it has changed."""
+"""HTML fragments by element ID. The browser replaces a fragment when it changes."""
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):
-    """``top`` goes from edge to edge, ``columns`` stand side by side where there is room.
+    """A rendered page. ``top`` spans the full width, and ``columns`` are side by side if there is space.
 
-    ``said``: what those hear who listen to the page, when it changes. ``hint``: for the command bar.
+    ``said`` is announced by screen readers when it changes. ``hint`` is the placeholder of the command bar.
     """
 
     title: str
@@ -59,7 +59,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def parts(self) -> dict[str, Markup]:
-        """All that can change."""
+        """All fragments that are updated live."""
         found = {"said": join(self.said), **self.top}
         for column in self.columns:
             found |= column
@@ -67,14 +67,14 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Viewer(msgspec.Struct, frozen=True, kw_only=True):
-    """Who looks. ``name`` empty: nobody asks. ``reads_only``: a screen on the wall."""
+    """The user viewing a page. ``name`` is empty without sign-in. ``reads_only`` marks a wall display."""
 
     name: str = ""
     reads_only: bool = False
 
 
 def asset(name: str) -> str:
-    """Our own style or script."""
+    """Return the text of a bundled stylesheet or script."""
     text = (files("plasmacloud.console.web") / name).read_text(encoding="utf-8")
     return (
         (files("plasmacloud.base") / "colours.css").read_text(encoding="utf-8") + text if name.endswith("css") else text
@@ -82,7 +82,7 @@ def asset(name: str) -> str:
 
 
 def _icon(level: Level, colour: str) -> str:
-    """For the browser's tab: how things are can be seen while one looks at something else."""
+    """Render the favicon, which shows the cluster's status even in a background tab."""
     stroke = {Level.PASS: "M4 9l3 3 5-8", Level.WARN: "M8 3v6M8 11.5v1.5", Level.FAIL: "M4 4l8 8M12 4l-8 8"}[level]
     path = el("path", d=stroke, stroke="white", stroke_width="2", fill="none")
     return el("svg", el("rect", width="16", height="16", rx="3", fill=colour), path, xmlns=_SVG, viewBox="0 0 16 16")
@@ -96,11 +96,11 @@ ASSETS: Final[Mapping[str, tuple[str, str]]] = {
     "console.js": ("text/javascript", asset("console.js")),
 }
 VERSION: Final = hashlib.sha256("".join(text for _, text in ASSETS.values()).encode()).hexdigest()[:12]
-"""A page that was opened before the console was upgraded loads itself again."""
+"""A hash of the assets. A page that was opened before an upgrade reloads when it changes."""
 
 
 def document(page: Page, viewer: Viewer, level: Level, now_ns: int) -> str:
-    """The whole page. ``level``: of the cloud, whatever the page is about."""
+    """Render a full HTML document. ``level`` is the status of the whole cluster, not of the page's subject."""
     body = [
         el("a", "Skip to the content", class_="skip", href="#main"),
         _bar(page, viewer, now_ns),
@@ -112,7 +112,7 @@ def document(page: Page, viewer: Viewer, level: Level, now_ns: int) -> str:
 
 
 def plain_document(title: str, *body: Markup) -> str:
-    """One that does not change: signing in, and what went wrong."""
+    """Render a static document, for the sign-in and error pages."""
     return _html(title, [el("main", body, id="main", class_="narrow")])
 
 
@@ -131,7 +131,7 @@ def _html(title: str, body: list[Markup], *, level: Level | None = None) -> str:
 
 
 def icon_of(level: Level) -> str:
-    """Its address."""
+    """Return the URL of the favicon for a status level."""
     return f"/assets/{level.value}.svg?{VERSION}"
 
 
@@ -152,7 +152,7 @@ def _bar(page: Page, viewer: Viewer, now_ns: int) -> Markup:
         "form",
         el("label", el("code", "plasma"), for_="command"),
         el("input", id="command", placeholder=page.hint, autocomplete="off", autocapitalize="off", spellcheck="false"),
-        el("kbd", "/", title="goes here"),
+        el("kbd", "/", title="Press / to focus the command bar"),
         el("button", "Run", type="submit"),
         id="bar",
     )
@@ -175,7 +175,7 @@ def _bar(page: Page, viewer: Viewer, now_ns: int) -> Markup:
 
 
 def _silence() -> Markup:
-    """Shown by the browser when it has heard nothing for three seconds."""
-    say = el("h1", el("span", "?", aria_hidden="true"), " No news for ", el("time", "3 s", id="silent-for"))
-    rest = el("p", "What you see below may have changed since. Or ask from a shell: ", el("code", "plasma status"))
+    """Render the warning that the browser shows after three seconds without updates."""
+    say = el("h1", el("span", "?", aria_hidden="true"), " No updates for ", el("time", "3 s", id="silent-for"))
+    rest = el("p", "The data below may be out of date. To check from a shell, run ", el("code", "plasma status"))
     return el("section", say, rest, id="silence", class_="verdict off", hidden=True)

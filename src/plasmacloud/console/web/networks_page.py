@@ -1,4 +1,4 @@
-"""Networks: what is described, OVN's processes on each host, and which VM has which address."""
+"""The networks page: the topology, OVN's processes on each host, and the addresses of the VMs."""
 
 import contextlib
 
@@ -15,7 +15,7 @@ from plasmacloud.vmc.service.vm_state import state_of
 
 
 def networks_page(scene: Scene) -> Page:
-    """Only those tables that have rows."""
+    """Render the networks page, omitting empty tables."""
     inventory, state = scene.snapshot.inventory, scene.snapshot.networks
     cards = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
     cards = sorted((card for card in cards if card[0] != "none"), key=lambda card: (card[0], card[1].name))
@@ -35,12 +35,12 @@ def networks_page(scene: Scene) -> Page:
         if state.hosts or not health.safe
         else f"{len(rows)} of {len(inventory.vms)} VMs are on a network"
     )
-    remarks = health.problems[1:] + ["The last change is on trial: `plasma network confirm` keeps it."] * state.on_trial
+    remarks = health.problems[1:] + ["The last change is unconfirmed: run `plasma network confirm`."] * state.on_trial
     level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
     panels = [components.listing("OVN on the hosts", HOST_COLUMNS, host_rows(state), "")] if state.hosts else []
-    with contextlib.suppress(NetworkError):  # the sentence says it
+    with contextlib.suppress(NetworkError):  # the banner already shows this error
         panels += [components.listing(*table, "") for table in topology_tables(state).values() if table.rows]
-    nothing = ["A network is there as soon as a VM names it: ", el("code", "plasma vm set NAME --network lan")]
+    nothing = ["A network is created when a VM first uses it: ", el("code", "plasma vm set NAME --network lan")]
     return Page(
         title="Networks",
         at="/networks",
@@ -48,6 +48,6 @@ def networks_page(scene: Scene) -> Page:
         top={
             "verdict": components.sentence(level, said, None, [el("p", each, class_="why") for each in remarks]),
             "described": el("div", [el("div", panel) for panel in panels], class_="stack"),
-            "cards": components.listing("Cards", ["network", "VM", "address", "MAC", "state"], rows, nothing),
+            "cards": components.listing("NICs", ["network", "VM", "address", "MAC", "state"], rows, nothing),
         },
     )

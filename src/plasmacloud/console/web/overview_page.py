@@ -1,4 +1,4 @@
-"""The first page: may a machine die now, and what to do about it?"""
+"""The overview page: whether the cluster can survive the loss of a machine, and what to do if not."""
 
 from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.console.web import components
@@ -13,7 +13,7 @@ _EVENTS = 12
 
 
 def overview_page(scene: Scene) -> Page:
-    """All of it at one glance."""
+    """Render the overview page."""
     now, snapshot = scene.overview, scene.snapshot
     verdict = now.verdict
     running = next((incident for incident in now.incidents if incident.under_way), None)
@@ -30,15 +30,15 @@ def overview_page(scene: Scene) -> Page:
         columns=(
             {
                 "advice": components.panel("Advice", components.advice_list(now.advice, "Nothing to do.")),
-                "troubles": components.panel("Before it hurts", components.advice_list(scene.troubles, ""))
+                "troubles": components.panel("Warnings", components.advice_list(scene.troubles, ""))
                 if scene.troubles
                 else join(None),
-                "incidents": components.panel("Last failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
+                "incidents": components.panel("Recent failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
             },
             {
                 "store": components.panel("Control plane", store_table(now.store)),
                 "pools": components.panel("Pools", pool_table(snapshot)),
-                "tried": components.panel("Tried for real", components.table([], tried, label="Tried for real")),
+                "tried": components.panel("Recovery tests", components.table([], tried, label="Recovery tests")),
             },
             {"events": components.panel("Events", components.happening_list(scene.happenings[:_EVENTS], now.now_ns))},
         ),
@@ -46,9 +46,9 @@ def overview_page(scene: Scene) -> Page:
 
 
 def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
-    """The newest first."""
+    """Render a table of failovers, in the given order."""
     if not incidents:
-        text = "None yet. Try one: pull the plug of a host that may die."
+        text = "None yet. To test a failover, power off a host that is marked 'may die'."
         return el("p", text, class_="soft")
     rows = []
     for each in incidents:
@@ -61,29 +61,29 @@ def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
                 "now" if each.under_way else clock(each.took_ns) if each.took_ns else "–",
             ]
         )
-    return components.table(["when", "what", "VMs back", "in"], rows, label="Failovers")
+    return components.table(["when", "incident", "VMs back", "took"], rows, label="Failovers")
 
 
 def store_table(store: StoreHealth | None) -> Markup:
-    """Its votes and its leader."""
+    """Render the store's quorum and leader."""
     if store is None:
-        return el("p", "The store is an etcd, which does not tell how its members are.", class_="soft")
+        return el("p", "The store is etcd, which does not report the health of its members here.", class_="soft")
     answering = len(store.members) - len(store.silent)
     spare = {0: "none may be lost", 1: "one may be lost"}.get(store.spare, f"{store.spare} may be lost")
     rows: list[list[Child]] = [
-        ["votes", f"{answering} of {len(store.members)}; {spare if store.spare >= 0 else 'no majority'}"],
+        ["votes", f"{answering} of {len(store.members)}; {spare if store.spare >= 0 else 'no quorum'}"],
         ["leader", f"{store.leader or 'none'}, term {store.term}"],
     ]
     if store.silent:
-        rows.append(["silent", ", ".join(store.silent)])
+        rows.append(["unreachable", ", ".join(store.silent)])
     return components.table([], rows, label="Control plane")
 
 
 def pool_table(snapshot: Snapshot) -> Markup:
-    """Each pool in a row."""
+    """Render a table of the pools."""
     pools, disks = snapshot.inventory.pools, snapshot.disks
     if not pools:
-        return el("p", "None is served.", class_="soft")
+        return el("p", "No pool is online.", class_="soft")
     rows = []
     for name, pool in pools.items():
         servers = sorted(server.name for server in disks.servers.values() if server.pool == name)
@@ -96,4 +96,4 @@ def pool_table(snapshot: Snapshot) -> Markup:
                 f"{sum(c.in_sync for c in copies)} of {len(copies)}",
             ]
         )
-    return components.table(["pool", "free", "servers", "disks on two"], rows, label="Pools")
+    return components.table(["pool", "free", "servers", "replicated disks"], rows, label="Pools")

@@ -1,4 +1,4 @@
-"""What all pages of one moment are drawn from."""
+"""The data from which all pages are rendered."""
 
 import msgspec
 
@@ -8,7 +8,7 @@ from plasmacloud.operations.health.snapshot import Snapshot
 
 
 class Happening(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that has happened to a host, a pool or a VM (``kind``)."""
+    """A timestamped event of a host, pool or VM (``kind``)."""
 
     at_ns: int
     kind: str
@@ -17,7 +17,7 @@ class Happening(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Scene(msgspec.Struct, frozen=True, kw_only=True):
-    """``happenings``: the newest first. ``troubles``: what will hurt if nobody does anything, as `checkup` has it."""
+    """The state shown by the pages. ``happenings`` are events, newest first; ``troubles`` are doctor warnings."""
 
     snapshot: Snapshot
     overview: Overview

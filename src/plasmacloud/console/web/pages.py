@@ -1,4 +1,4 @@
-"""Which page is at which address."""
+"""The mapping from URL paths to pages."""
 
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -36,7 +36,7 @@ ROUTES: Final = (*_LISTS, *(f"/{kind}/{{name:str}}" for kind in _ONES))
 
 
 def draw(path: str, scene: Scene) -> Page | None:
-    """None: there is nothing at this address."""
+    """Render the page at ``path``, or return None if there is none."""
     if path in _LISTS:
         return _LISTS[path](scene)
     _, kind, name = (*path.split("/", 2), "")[:3]

@@ -1,4 +1,4 @@
-"""VMs: all of them, and whether one is protected; if not, why, and what cures it."""
+"""The VM list, and the page of one VM with its protection status and remedies."""
 
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components
@@ -15,7 +15,7 @@ _SHOWN = 20
 
 
 def vms_page(scene: Scene) -> Page:
-    """Those that need somebody first."""
+    """Render the VM list, starting with the VMs that need attention."""
     inventory, verdict = scene.snapshot.inventory, scene.overview.verdict
     protections = scene.overview.protections
     rows: list[tuple[int, str, list[Child]]] = []
@@ -59,7 +59,7 @@ def _protected(protection: Protection | None) -> Child:
 
 
 def vm_page(scene: Scene, name: str) -> Page | None:
-    """One VM."""
+    """Render a VM's page, or return None if there is no such VM."""
     inventory = scene.snapshot.inventory
     vm = inventory.vms.get(name)
     if vm is None:
@@ -90,12 +90,12 @@ def vm_page(scene: Scene, name: str) -> Page | None:
             "facts": _facts(vm),
             "actions": _actions(vm, state),
             "screen": _screen(name) if runs and vm.spec is not None and vm.spec.screen else el("div"),
-            "console": _console(name) if runs else el("p", "It has no console now.", class_="soft"),
+            "console": _console(name) if runs else el("p", "No console: the VM is not running.", class_="soft"),
         },
         columns=(
-            {"needs": components.panel("What protection needs", _needs(scene, vm, protection))},
+            {"needs": components.panel("Protection requirements", _needs(scene, vm, protection))},
             {"events": components.panel("Events", components.happening_list(happened[:_SHOWN], now_ns))},
-            {"moves": components.panel("Its moves", _moves(scene.snapshot.moves.get(name, ()), now_ns))},
+            {"moves": components.panel("Moves", _moves(scene.snapshot.moves.get(name, ()), now_ns))},
         ),
     )
 
@@ -121,9 +121,9 @@ def _figures(scene: Scene, vm: Vm) -> list[Figure]:
     took = [move for move in scene.snapshot.moves.get(vm.name, ()) if move.running_ns and move.detected_ns]
     if took:
         last = took[-1]
-        found.append(Figure(clock(last.running_ns - last.detected_ns), f"took its last start ({last.cause})"))
+        found.append(Figure(clock(last.running_ns - last.detected_ns), f"for its last start ({last.cause})"))
     if vm.owner is not None:
-        found.append(Figure(str(vm.owner.generation), "is its generation: only this one can write to its disk"))
+        found.append(Figure(str(vm.owner.generation), "is its generation: older ones cannot write to its disk"))
     return found
 
 
@@ -134,7 +134,7 @@ def _copies(scene: Scene, vm: Vm) -> Copies | None:
 def _facts(vm: Vm) -> Markup:
     spec = vm.spec
     if spec is None:
-        return el("p", "It is being deleted.", class_="soft")
+        return el("p", "This VM is being deleted.", class_="soft")
     facts = [f"{spec.cpus} CPU", components.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
     facts += [f"network {wanted_network(spec)}"] if wanted_network(spec) != "none" else []
     facts += [f"priority {spec.priority}"] if spec.priority else []
@@ -142,7 +142,7 @@ def _facts(vm: Vm) -> Markup:
 
 
 def _actions(vm: Vm, state: str) -> Markup:
-    """What makes sense now."""
+    """Render the actions that apply to the VM's current state."""
     verbs = ["start"]
     if vm.spec is not None and vm.spec.running and state != "failed":
         verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "pause", "migrate"]
@@ -151,37 +151,37 @@ def _actions(vm: Vm, state: str) -> Markup:
 
 
 def _screen(name: str) -> Markup:
-    """The browser draws it."""
+    """Render the canvas on which the script draws the VM's screen."""
     canvas = el(
         "canvas", class_="screen", tabindex="0", role="application", aria_label=f"Screen of {name}", data_vm=name
     )
-    keys = "Click into it to type. Esc, then Tab leaves it. Ctrl+Alt+End is Ctrl+Alt+Del."
+    keys = "Click to type. Press Esc, then Tab to leave. Ctrl+Alt+End sends Ctrl+Alt+Del."
     return el("section", el("h2", "Screen ", el("small", keys)), canvas)
 
 
 def _console(name: str) -> Markup:
-    """The browser fills it."""
+    """Render the element into which the script streams the serial console."""
     log = el("pre", class_="serial", tabindex="0", role="log", aria_label=f"Serial console of {name}", data_vm=name)
-    keys = "Click into it to type. Esc, then Tab leaves it."
+    keys = "Click to type. Press Esc, then Tab to leave."
     return el("section", el("h2", "Console ", el("small", keys)), log)
 
 
 def _needs(scene: Scene, vm: Vm, protection: Protection | None) -> Markup:
-    """Each condition, and whether it holds."""
+    """Render each requirement for protection, and whether it is met."""
     if protection is None:
-        return el("p", "It is not to run, and needs no protection.", class_="soft")
+        return el("p", "This VM is not meant to be running, so it needs no protection.", class_="soft")
     store, copies, inventory = scene.snapshot.store, _copies(scene, vm), scene.snapshot.inventory
     pool = vm.spec.pool if vm.spec is not None else ""
     spare = store is None or store.spare > 0
     room = protection.protected or not spare
     rows: list[list[Child]] = [
-        ["room elsewhere", _holds(room, "another host has it" if room else protection.why)],
-        ["its pool", _holds(pool in inventory.pools, f"{pool} is {'' if pool in inventory.pools else 'not '}served")],
-        ["votes", _holds(spare, "the store can lose a member" if spare else "the store can lose no member")],
+        ["failover capacity", _holds(room, "available on another host" if room else protection.why)],
+        ["pool", _holds(pool in inventory.pools, f"{pool} is {'' if pool in inventory.pools else 'not '}online")],
+        ["quorum", _holds(spare, "the store can lose a member" if spare else "the store cannot lose a member")],
     ]
     if copies is not None:
-        rows.append(["second copy", _holds(scene.snapshot.disks.is_safe(copies), scene.snapshot.disks.say(copies))])
-    return components.table([], rows, label="What protection needs")
+        rows.append(["disk replica", _holds(scene.snapshot.disks.is_safe(copies), scene.snapshot.disks.say(copies))])
+    return components.table([], rows, label="Protection requirements")
 
 
 def _holds(good: bool, says: str) -> Markup:
@@ -189,9 +189,9 @@ def _holds(good: bool, says: str) -> Markup:
 
 
 def _moves(moves: tuple[Move, ...], now_ns: int) -> Markup:
-    """The newest first."""
+    """Render the VM's moves, newest first."""
     if not moves:
-        return el("p", "It has not moved yet.", class_="soft")
+        return el("p", "No moves yet.", class_="soft")
     rows: list[list[Child]] = [
         [
             components.moment(move.detected_ns, now_ns) if move.detected_ns else "–",
@@ -201,4 +201,4 @@ def _moves(moves: tuple[Move, ...], now_ns: int) -> Markup:
         ]
         for move in moves[::-1][:_SHOWN]
     ]
-    return components.table(["when", "why", "where", "took"], rows, label="Its moves")
+    return components.table(["when", "why", "where", "took"], rows, label="Moves")

@@ -1,1 +1,1 @@
-"""Backups, each restored for a trial: as files in a folder or in S3, with what is known of each beside it."""
+"""Backups to a folder or to S3, each verified by a test restore and stored with a metadata file."""

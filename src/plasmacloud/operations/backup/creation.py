@@ -1,4 +1,4 @@
-"""Takes a backup: made on this machine, kept in its place, read back from there and restored for a trial."""
+"""Create a backup: build it locally, store it at its destination, then read it back and verify it by a test restore."""
 
 import asyncio
 import hashlib
@@ -38,20 +38,20 @@ async def take(
     trial: bool,
     keep: int,
 ) -> Backup:
-    """A new backup; then old ones go. ``key``: to encrypt it with. What a trial finds is in the result.
+    """Take a backup, then prune old ones. Raises `PlasmaError`.
 
-    Raises `PlasmaError`.
+    ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result.
     """
     taken_ns = time.time_ns()
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
-        try:  # on this machine's own disk, because it is not encrypted yet
+        try:  # stage on the local disk, because the data is not encrypted yet
             with tempfile.NamedTemporaryFile(prefix="plasma-backup-") as plain:
                 facts = await subject.save(client, cast(BinaryIO, plain))
                 plain.flush()
                 size_bytes, digest = await asyncio.to_thread(_copy, Path(plain.name), draft, key)
         except OSError as error:
             raise StorageError(
-                f"cannot write to {tempfile.gettempdir()}: {error.strerror}", hint="TMPDIR names another place"
+                f"cannot write to {tempfile.gettempdir()}: {error.strerror}", hint="set TMPDIR to another directory"
             ) from error
         backup = Backup(
             name=name,
@@ -68,12 +68,12 @@ async def take(
             backup = await prove(place, subject, backup, key)
         for old in find_superfluous(await place.backups(), keep):
             await place.remove(old)
-            log.info("removed", backup=old.name)
+            log.info("removed old backup", backup=old.name)
     return backup
 
 
 async def prove(place: BackupPlace, subject: BackupSubject, backup: Backup, key: bytes | None) -> Backup:
-    """Restore what lies in the place for a trial, and write down what came of it. Raises `PlasmaError`."""
+    """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`."""
     began_s, problem = time.monotonic(), ""
     try:
         async with fetched(place, backup, key) as file:
@@ -87,9 +87,9 @@ async def prove(place: BackupPlace, subject: BackupSubject, backup: Backup, key:
 
 @asynccontextmanager
 async def fetched(place: BackupPlace, backup: Backup, key: bytes | None) -> AsyncIterator[Path]:
-    """What is in a backup, as a file in a directory of its own. Raises `PlasmaError`."""
+    """Fetch, check and decrypt a backup into a temporary directory, and yield the file. Raises `PlasmaError`."""
     if backup.sealed and key is None:
-        raise StorageError(f"{backup.name} is encrypted", hint="name the key it was made with: --key-file")
+        raise StorageError(f"{backup.name} is encrypted", hint="pass its key with --key-file")
     with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
         async with place.opened(backup) as source:
             await asyncio.to_thread(_open, source, backup, key, target := Path(scratch) / "snapshot")
@@ -101,7 +101,7 @@ def _open(source: Path, backup: Backup, key: bytes | None, target: Path) -> None
         with source.open("rb") as data, open(target, "xb", opener=private) as output:
             if hashlib.file_digest(data, "sha256").hexdigest() != backup.sha256:
                 raise StorageError(
-                    f"{source.name} is not as it was written", hint="take another one of `plasma backup list`"
+                    f"{source.name} is corrupt: checksum mismatch", hint="choose another from `plasma backup list`"
                 )
             data.seek(0)
             if key is not None and backup.sealed:
@@ -113,7 +113,7 @@ def _open(source: Path, backup: Backup, key: bytes | None, target: Path) -> None
 
 
 def _copy(plain: Path, draft: Path, key: bytes | None) -> tuple[int, str]:
-    """Returns size and SHA-256 of what lies there now."""
+    """Copy ``plain`` to ``draft``, encrypted if there is a key. Return the size and SHA-256 of the copy."""
     try:
         with plain.open("rb") as source, open(draft, "xb+", opener=private) as output:
             if key is None:
