@@ -1,4 +1,4 @@
-"""PrismNet: OVN on each host, kept alive and made to obey what `plasmacloud.common.network_model` has in the store.
+"""PrismNet: supervises OVN on each host, and configures it from the records of `plasmacloud.common.network_model`.
 
-Nothing here is in the way of a packet, and nothing is kept that cannot be made again from the store.
+Nothing in this package is on the data path, and all of its state can be rebuilt from the store.
 """

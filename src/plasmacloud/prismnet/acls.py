@@ -1,7 +1,8 @@
-"""Security groups as OVN's port groups and ACLs, in the expressions of ovn-sb(5). Pure.
+"""Translate security groups into OVN port groups and ACLs, in the match syntax of ovn-sb(5). No I/O.
 
-Answers pass because the host has tracked their connection, and that knowledge does not migrate with a VM. So for a VM
-that has moved, each rule also lets TCP segments pass the other way which cannot open a connection.
+Replies are normally allowed by the host's connection tracking, whose state does not migrate with a VM. For a VM that
+has moved, each rule therefore also allows TCP segments in the reverse direction, as long as they cannot open a
+connection.
 """
 
 from collections.abc import Iterable, Iterator
@@ -14,12 +15,12 @@ from plasmacloud.prismnet.rows import Ref, Rows
 
 _MOVED: Final = "moved"
 _MID_STREAM: Final = "tcp.flags == 0x010/0x012"  # ACK, and not SYN
-_FIRST_CLIENT_PORT: Final = 32768  # of Linux; Windows begins higher
+_FIRST_CLIENT_PORT: Final = 32768  # Linux's first ephemeral port; Windows starts higher
 _IN, _OUT = "to-lport", "from-lport"
 
 
 def group_rows(state: NetworkState) -> Rows:
-    """Of all groups."""
+    """Return the port group and ACL rows of all security groups."""
     rows: Rows = {}
     members = {name: it for name, it in state.members.items() if state.topology.network[it.network].backend == "ovn"}
 
@@ -70,7 +71,7 @@ def _acls(topology: Topology, group: SecurityGroup) -> Iterator[tuple[str, str, 
 
 
 def _match(topology: Topology, rule: Rule, *, peer: str, service: str) -> str:
-    """``peer``, ``service``: at which end of the packet they are."""
+    """Build a rule's match. ``peer`` and ``service`` say whether each is the packet's "src" or "dst"."""
     parts = ["ip4"]
     if isinstance(rule.peer, str):
         network = topology.network.get(rule.peer)

@@ -1,4 +1,4 @@
-"""This host's switch: its processes, its bridges, the address of its tunnels, and the cards that are plugged in."""
+"""This host's Open vSwitch: its processes, bridges, tunnel address and attached interfaces."""
 
 import contextlib
 import hashlib
@@ -27,7 +27,7 @@ log = get_logger("network")
 
 
 class Chassis:
-    """``revision``, ``unreachable``: as in `HostStatus`. Its methods raise `OvnError`."""
+    """The local OVN chassis. ``revision`` and ``unreachable`` are as in `HostStatus`. Methods raise `OvnError`."""
 
     def __init__(self, config: HostConfig) -> None:
         self._config = config
@@ -44,15 +44,15 @@ class Chassis:
         self.unreachable: tuple[str, ...] = ()
 
     async def start(self) -> None:
-        """What runs already, and is as it should be, is not touched."""
+        """Start the configuration database. Processes that already run correctly are left alone."""
         file = self._config.directory / "conf.db"
-        if not (self.conf.pid or (self.vswitchd.pid and file.exists())):  # so it is of this release, and not damaged
+        if not (self.conf.pid or (self.vswitchd.pid and file.exists())):  # recreate it, so it is current and undamaged
             file.unlink(missing_ok=True)
             await self._run("ovsdb-tool", "create", file.name, SCHEMAS["conf"])
         self.conf.want(("ovsdb-server", "conf.db", "--remote=punix:db.sock", "--unixctl=conf.ctl"))
 
     async def step(self) -> None:
-        """One look, and what follows from it."""
+        """Reconcile the switch once, and refresh its status."""
         if not self.conf.answers:
             return
         if not self.vswitchd.wanted:
@@ -61,7 +61,7 @@ class Chassis:
         there, address = interfaces(), self._config.tunnel_address
         if TUNNEL_BRIDGE in self._cables and TUNNEL_BRIDGE in there and self.vswitchd.answers:
             if address_on(TUNNEL_BRIDGE) != str(address.ip):
-                log.info("setting the address of the tunnels", address=str(address))
+                log.info("setting the tunnel endpoint address", address=str(address))
                 await self._run("ip", "-4", "address", "flush", "dev", TUNNEL_BRIDGE)
                 await self._run("ip", "address", "add", str(address), "dev", TUNNEL_BRIDGE)
             if not has_carrier(TUNNEL_BRIDGE):
@@ -79,7 +79,7 @@ class Chassis:
         self.unreachable = tuple(sorted(as_map(tunnel["options"])["remote_ip"] for tunnel in down))
 
     async def connect(self, remote: str) -> None:
-        """Have ovn-controller run, with this southbound server."""
+        """Point ovn-controller at this southbound server, and start it if necessary."""
         changes = [
             ["external_ids", "delete", "ovn-remote"],
             ["external_ids", "insert", ["map", [["ovn-remote", remote]]]],
@@ -90,7 +90,7 @@ class Chassis:
         self.controller.want(("ovn-controller", "unix:db.sock", *tls_flags(self._config.tls)))
 
     async def stop(self) -> None:
-        """With its bridges."""
+        """Stop the switch and delete its bridges."""
         await self.controller.stop()
         with contextlib.suppress(OvnError):
             await self._vsctl(
@@ -103,7 +103,7 @@ class Chassis:
         return await run_tool(self._config.directory, *words)
 
     async def _vsctl(self, commands: Sequence[Sequence[str]], *, wait: bool = False) -> str:
-        """In one transaction."""
+        """Run ovs-vsctl commands in one transaction."""
         words = [word for command in commands for word in ("--", *command)]
         return await self._run("ovs-vsctl", "--timeout=5", *(() if wait else ("--no-wait",)), *words)
 
@@ -116,7 +116,7 @@ class Chassis:
             "ovn-encap-ip": str(config.tunnel_address.ip),
             "ovn-bridge-datapath-type": datapath,
             "ovn-bridge-mappings": ",".join(f"{name}:{bridge}" for name, bridge in self._uplinks.items()),
-            "ovn-monitor-all": "true",  # a new ovn-controller knows everything before it replaces the flows
+            "ovn-monitor-all": "true",  # so a restarted ovn-controller has all data before it replaces flows
         }
         for bridge in {*(await self._vsctl([["init"], ["list-br"]])).split()} - {INTEGRATION_BRIDGE}:
             if self._cables.get(bridge) not in (await self._vsctl([["list-ports", bridge]])).split():
@@ -125,7 +125,7 @@ class Chassis:
         for bridge in (INTEGRATION_BRIDGE, *self._cables):
             commands += [["--may-exist", "add-br", bridge], ["set", "Bridge", bridge, f"datapath_type={datapath}"]]
         commands.append(["set", "Bridge", INTEGRATION_BRIDGE, "fail_mode=secure", "other_config:disable-in-band=true"])
-        if config.tunnel_interface:  # the same for good: other switches remember it for a quarter of an hour
+        if config.tunnel_interface:  # use a stable MAC address: other switches cache it for 15 minutes
             card = "0e" + derived_mac(config.tunnel_address.ip)[2:]
             commands.append(["set", "Bridge", TUNNEL_BRIDGE, f'other_config:hwaddr="{card}"'])
         for bridge, interface in self._cables.items():
@@ -137,7 +137,7 @@ class Chassis:
         await self._vsctl(commands)
 
     async def _plug(self, cards: dict[str, int]) -> None:
-        """One that was made anew under its old name has to be taken out first."""
+        """Attach these interfaces to the integration bridge. One recreated under the same name is detached first."""
         (rows,) = await self._database.transact(_DATABASE, select("Interface", "name", "external_ids"))
         plugged = {row["name"]: int(ids[_INDEX]) for row in rows if _INDEX in (ids := as_map(row["external_ids"]))}
         if gone := plugged.items() - cards.items():

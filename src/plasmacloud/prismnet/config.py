@@ -1,4 +1,4 @@
-"""What a host was told about its part in the networks, and how OVN's programs are run there."""
+"""A host's OVN configuration, and helpers for running OVN's programs."""
 
 import asyncio
 import os
@@ -22,7 +22,11 @@ _COMMAND_S: Final = 20.0
 
 
 class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """``address``: of its databases. ``userspace``: the kernel has no Open vSwitch. ``uplinks``: their interfaces."""
+    """The OVN settings of one host.
+
+    ``address`` is where its databases listen. ``userspace`` selects the userspace datapath. ``uplinks`` maps uplink
+    names to interfaces.
+    """
 
     name: str
     directory: Path
@@ -35,12 +39,12 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def search_path() -> str:
-    """With the programs of administrators."""
+    """Return PATH with the sbin directories appended."""
     return f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/sbin:/sbin"
 
 
 def environment(directory: Path) -> dict[str, str]:
-    """In which OVN's programs use nothing of another installation."""
+    """Return an environment that isolates OVN's programs from any other installation."""
     places = {
         f"{whose}_{what}DIR": str(directory) for whose in ("OVS", "OVN") for what in ("RUN", "DB", "LOG", "SYSCONF")
     }
@@ -48,7 +52,7 @@ def environment(directory: Path) -> dict[str, str]:
 
 
 def tls_flags(tls: TlsFiles | None) -> list[str]:
-    """For any of OVN's programs."""
+    """Return the TLS flags that all of OVN's programs accept."""
     if tls is None:
         return []
     files = {"private-key": tls.key, "certificate": tls.certificate, "ca-cert": tls.authority}
@@ -56,7 +60,7 @@ def tls_flags(tls: TlsFiles | None) -> list[str]:
 
 
 async def run_tool(directory: Path, *words: str, timeout: float = _COMMAND_S) -> str:
-    """What it prints. Raises `OvnError`."""
+    """Run a tool and return its output. Raises `OvnError`."""
 
     def run() -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -66,9 +70,9 @@ async def run_tool(directory: Path, *words: str, timeout: float = _COMMAND_S) ->
     try:
         done = await asyncio.to_thread(run)
     except subprocess.TimeoutExpired:
-        raise OvnError(f"{words[0]} has no answer after {timeout:g} s") from None
+        raise OvnError(f"{words[0]} timed out after {timeout:g} s") from None
     except OSError as error:
         raise OvnError(f"cannot run {words[0]}: {error.strerror}") from error
     if done.returncode:
-        raise OvnError(done.stderr.strip().rpartition("\n")[2] or f"{words[0]} ended with status {done.returncode}")
+        raise OvnError(done.stderr.strip().rpartition("\n")[2] or f"{words[0]} exited with status {done.returncode}")
     return done.stdout.strip()

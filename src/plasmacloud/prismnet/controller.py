@@ -1,10 +1,12 @@
-"""Makes the northbound database what the store says, on each host that has a copy of it.
+"""Reconcile OVN's northbound database with the store. This runs on every host that has a replica of the database.
 
-There is no election to wait for. A controller's *epoch* is the revision of the store that it has seen, and the
-database keeps the epoch of its last write. A controller writes only if its own is not lower, in a transaction that
-fails if anybody has written since it looked. So one that is cut off or frozen never undoes what another has done.
+There is no election to wait for. A controller's *epoch* is the store revision that it has seen, and the database
+records the epoch of its last write. A controller writes only if its own epoch is not lower, in a transaction that fails
+if the database has been written since it was read. A partitioned or frozen controller therefore never undoes the work
+of another.
 
-The controller beside the database's leader goes first, and mends drift. The others step in if a change has waited.
+The controller on the database's leader acts first, and also repairs drift. The others step in if a change is still
+pending after a delay.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ log = get_logger("network")
 
 
 class Northbound:
-    """The database as of one moment. Raises `NotNow` if northd has not begun it yet."""
+    """A snapshot of the northbound database. Raises `NotNow` if northd has not initialized it yet."""
 
     def __init__(self, tables: list[Any]) -> None:
         if not tables[0]:
@@ -45,7 +47,7 @@ class Northbound:
         self.epoch = int(written) if written.isdecimal() else 0
 
     def transaction(self, state: NetworkState, epoch: int) -> list[dict[str, Any]]:
-        """Fenced. Empty: all is as it should be."""
+        """Return the fenced operations that bring the database up to date, or [] if it already is."""
         changes = operations(wanted_rows(state), self._found)
         options, ids = as_map(self._global["options"]), self._global["external_ids"]
         if not changes and state.revision <= self.epoch <= epoch and OPTIONS.items() <= options.items():
@@ -59,19 +61,19 @@ class Northbound:
             "rows": [{"external_ids": ids}],
         }
         marks = as_map(ids) | {EPOCH: str(epoch), "plasma:write": secrets.token_hex(8)}
-        row = {"external_ids": ["map", [*marks.items()]], "nb_cfg": epoch}  # hosts report which nb_cfg they obey
+        row = {"external_ids": ["map", [*marks.items()]], "nb_cfg": epoch}  # hosts report the nb_cfg they applied
         tuned = [["options", "delete", ["set", [*OPTIONS]]], ["options", "insert", ["map", [*OPTIONS.items()]]]]
         own = (fence, {"op": "update", "row": row}, {"op": "mutate", "mutations": tuned})
         return [*(everything | each for each in own), *changes]
 
 
 async def read_northbound(database: JsonRpc) -> Northbound:
-    """Raises `OvnError`."""
+    """Read a snapshot of the northbound database. Raises `OvnError`."""
     return Northbound(await database.transact(_NB, *map(select, ("NB_Global", *TABLES)), timeout=_TIMEOUT_S))
 
 
 class Controller:
-    """``database``, ``status``: of this host's server."""
+    """The northbound reconciler. ``database`` and ``status`` refer to this host's database server."""
 
     def __init__(self, client: Client, database: JsonRpc, status: Callable[[], RaftStatus]) -> None:
         self._client = client
@@ -79,7 +81,7 @@ class Controller:
         self._status = status
 
     async def run(self) -> None:
-        """As long as the database has a leader. Raises `PlasmaError`: run it again."""
+        """Reconcile for as long as the database has a leader. After a `PlasmaError`, call it again."""
         if not self._status().leader:
             return
         async with self._client.mirror(WANTED) as mirror:
@@ -97,10 +99,10 @@ class Controller:
                 await mirror.changed(mirror.revision, _TURN_S)
 
     async def reconcile(self, mirror: Mirror) -> bool:
-        """Once. False: this host is behind another one. Raises `PlasmaError`."""
+        """Reconcile once. Return False if this host's view of the store is stale. Raises `PlasmaError`."""
         found = await read_northbound(self._database)
         if mirror.revision < found.epoch:
-            # An epoch that the store has not reached even now is from before the store was restored.
+            # An epoch beyond the store's current revision was written before the store was restored.
             newest = (await self._client.get(TOPOLOGY, count_only=True)).header.revision
             if not await mirror.reached(newest, _DRIFT_EVERY_S):
                 return False
@@ -108,6 +110,6 @@ class Controller:
         if transaction := await asyncio.to_thread(found.transaction, state, epoch):
             await self._database.transact(_NB, *transaction, timeout=_TIMEOUT_S)
             tables = sorted({each["table"] for each in transaction} - {"NB_Global"})
-            what = "a change is" if state.revision > found.epoch else "drift is mended, or something has ended,"
+            what = "applied a change" if state.revision > found.epoch else "repaired drift or applied a deletion"
             log.info(f"{what} in the northbound database", epoch=epoch, tables=",".join(tables))
         return True

@@ -1,7 +1,8 @@
-"""One of OVN's processes, kept alive. It outlives its supervisor, and the next one adopts it.
+"""Supervise one OVN process. The process outlives its supervisor, and the next supervisor adopts it.
 
-A process is known by the lock on its pid file and held by a pidfd, so a number that was used again is never hit. One
-that does not answer is replaced soon if it does nothing at all, and late if it computes or waits for a disk.
+A process is identified by the lock on its pid file and held through a pidfd, so a reused PID is never signalled. An
+unresponsive process is replaced quickly if it is idle, and only after a long time if it is computing or waiting for a
+disk.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ log = get_logger("network")
 
 
 class Daemon:
-    """Does nothing before `want` and `run`."""
+    """A supervised process. Nothing is started until `want` and `run` are called."""
 
     def __init__(self, name: str, directory: Path) -> None:
         self.name = name
@@ -57,44 +58,44 @@ class Daemon:
 
     @property
     def piece(self) -> Piece:
-        """For the host's status."""
-        state = "running" if self.answers else f"fails, see {self.name}.log" if self._failures > 1 else "starting"
+        """The process's entry in the host's status."""
+        state = "running" if self.answers else f"failing, see {self.name}.log" if self._failures > 1 else "starting"
         return Piece(state, self._restarts)
 
     @property
     def wanted(self) -> bool:
-        """Whether it is to run."""
+        """Whether the process should be running."""
         return bool(self._wanted)
 
     def want(self, words: Sequence[str]) -> None:
-        """Its command; none: it is not to run. One that runs with another is replaced."""
+        """Set the command to run; an empty one stops the process. A process with another command is replaced."""
         own = (f"--pidfile={self.name}.pid", "-vconsole:info", "-vsyslog:off")
         if (wanted := (*words, *own) if words else ()) != self._wanted:
             self._wanted = wanted
             self._news.set()
 
     def restart(self, why: str) -> None:
-        """If it runs."""
+        """Restart the process if it is running."""
         if self.pid:
-            log.info("restarting", process=self.name, why=why)
+            log.info("restarting an OVN process", process=self.name, why=why)
             self._running, self.answers = ("obsolete",), False
             self._news.set()
 
     async def stop(self) -> None:
-        """For good, unless it is wanted again."""
+        """Stop the process until `want` is called again."""
         self.want(())
         await self._kill()
 
     async def run(self) -> None:
-        """Until cancelled, which leaves the process running."""
+        """Supervise the process until cancelled. Cancellation leaves it running."""
         while True:
             self._news.clear()
             if self.pid and self._has_ended():
-                how = describe_ending(self._child.wait(_START_S)) if self._child is not None else "has ended"
+                how = describe_ending(self._child.wait(_START_S)) if self._child is not None else "has exited"
                 self._forget()
                 self._restarts += 1
                 self._failures = self._failures + 1 if time.monotonic() < self._started_s + _STEADY_S else 0
-                log.warning(f"a process {how}", process=self.name, log=str(self._file("log")))
+                log.warning(f"an OVN process {how}", process=self.name, log=str(self._file("log")))
                 await asyncio.sleep(min(5.0, 0.1 * self._failures**2))
             if self._wanted not in (None, self._running):
                 await self._kill()
@@ -114,10 +115,10 @@ class Daemon:
             kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
             if kind != fcntl.F_UNLCK:
                 self._hold(pid, tuple(Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").split("\0")))
-                log.info("adopted", process=self.name, pid=pid)
+                log.info("adopted a running OVN process", process=self.name, pid=pid)
 
     def _start(self, words: tuple[str, ...]) -> None:
-        self._adopt()  # the last supervisor may have started one with its last breath
+        self._adopt()  # the previous supervisor may have started one just before it died
         if self.pid:
             return
         for stale in self._directory.glob(f"ovn-{self.name}.*.ctl"):
@@ -153,13 +154,13 @@ class Daemon:
         self.pid, self.answers, self._running, self._child = 0, False, (), None
 
     async def _kill(self) -> None:
-        """Without asking: an ovn-controller that ends in order takes its host out of the network."""
+        """Kill the process with SIGKILL, because a clean exit of ovn-controller removes its host from the network."""
         pid, deadline_s = self.pid, time.monotonic() + _START_S
         while pid and self.pid == pid:
             if self._has_ended():
                 self._forget()
             elif time.monotonic() > deadline_s:
-                raise OvnError(f"{self.name} (process {pid}) does not end")
+                raise OvnError(f"{self.name} (process {pid}) did not exit after SIGKILL")
             else:
                 with contextlib.suppress(ProcessLookupError):
                     signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
@@ -185,7 +186,7 @@ class Daemon:
 
 
 def _work_done(pid: int) -> int | None:
-    """How often its threads have been on a processor; None while one of them is, or waits for one or for a disk."""
+    """Return the process's voluntary context switches, or None while any thread is runnable or waiting for a disk."""
     switches = 0
     try:
         for thread in Path(f"/proc/{pid}/task").iterdir():

@@ -1,7 +1,8 @@
-"""This host's servers of OVN's two databases, and northd.
+"""This host's servers for OVN's two databases, and northd.
 
-northd talks to leaders only, and looks for a new one with pauses of up to eight seconds. So it runs beside the
-southbound leader and nowhere else, is told where the northbound one is, and starts anew with each term of either.
+northd talks only to leaders, and backs off for up to eight seconds when it looks for a new one. To avoid that delay, it
+runs only on the southbound leader's host, is given the northbound leader's address, and is restarted on each new term
+of either database.
 """
 
 import asyncio
@@ -18,11 +19,11 @@ from plasmacloud.prismnet.northbound import uplink_port
 from plasmacloud.prismnet.raft_status import RaftStatus, parse_status
 
 _APART_S: Final = 2.0
-"""Longer than an election: 1.2 s at most."""
+"""How long the southbound leader may go without a northbound leader. An election takes at most 1.2 s."""
 
 
 class Databases:
-    """All three are by database: ``servers``, ``status``, and ``clients`` of those servers."""
+    """The local database servers. ``servers``, ``status`` and ``clients`` are keyed by database."""
 
     def __init__(self, config: HostConfig) -> None:
         self._config = config
@@ -35,7 +36,7 @@ class Databases:
         self._together_s = time.monotonic()
 
     def serve(self) -> None:
-        """Their files are there."""
+        """Start the servers. Their database files must exist."""
         config = self._config
         for name, server in self.servers.items():
             listen = f"p{'tcp' if config.tls is None else 'ssl'}:{CLIENT_PORTS[name]}:{config.address}"
@@ -43,14 +44,14 @@ class Databases:
             server.want(("ovsdb-server", f"{name}.db", *remotes, *tls_flags(config.tls)))
 
     async def discard(self) -> None:
-        """With their files."""
+        """Stop the servers and delete their database files."""
         for name, server in self.servers.items():
             await server.stop()
             self.status[name] = RaftStatus()
             (self._config.directory / f"{name}.db").unlink(missing_ok=True)
 
     def pieces(self) -> dict[str, Piece]:
-        """For the host's status."""
+        """Return the entries of these processes for the host's status."""
         found = {"northd": self.northd.piece} if self.northd.wanted else {}
         for name, server in self.servers.items():
             if server.wanted:
@@ -58,7 +59,7 @@ class Databases:
         return found
 
     async def follow_leaders(self) -> None:
-        """One look."""
+        """Poll the Raft status once, and start, stop or restart northd accordingly."""
         await asyncio.gather(*map(self._ask, DATABASES))
         north, south = self.status["nb"], self.status["sb"]
         if north.leader or not south.leads:
@@ -75,10 +76,10 @@ class Databases:
             self._terms = north.term, south.term
         elif time.monotonic() > self._together_s + _APART_S:
             self._together_s = time.monotonic()
-            self.servers["sb"].restart("a host that reaches the northbound leader should lead")
+            self.servers["sb"].restart("giving up leadership: cannot reach the northbound leader")
 
     async def _ask(self, name: str) -> None:
-        """One that is only busy keeps its last status."""
+        """Refresh a server's Raft status. A server that is merely busy keeps its last status."""
         server = self.servers[name]
         if not server.answers:
             self.status[name] = RaftStatus()
@@ -87,7 +88,7 @@ class Databases:
             self.status[name] = parse_status(await server.control.call("cluster/status", DATABASES[name], timeout=0.2))
 
     async def find_gateways(self) -> None:
-        """One look. Raises `OvnError`."""
+        """Refresh the active gateway host of each router. Raises `OvnError`."""
         if not self.status["sb"].leads:
             self.gateways = {}
             return

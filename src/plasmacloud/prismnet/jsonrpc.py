@@ -1,6 +1,7 @@
-"""JSON-RPC 1.0 as OVSDB (RFC 7047) and the control sockets of OVN's daemons speak it.
+"""A JSON-RPC 1.0 client for OVSDB (RFC 7047) and the control sockets of OVN's daemons.
 
-Every call has its own deadline and there is no back-off: how soon a dead server is left is what a failover takes.
+Every call has its own deadline and there is no back-off, because failover time depends on how quickly a dead server is
+abandoned.
 """
 
 import asyncio
@@ -20,15 +21,15 @@ _DECODER: Final = json.JSONDecoder()
 
 
 class OvnError(PlasmaError):
-    """One of OVN's programs has refused, or does not answer."""
+    """An OVN program returned an error or did not answer."""
 
 
 class NotNow(OvnError):
-    """The database is not as a transaction needs it; nothing is written."""
+    """A transaction's precondition failed. Nothing was written."""
 
 
 class JsonRpc:
-    """Connects when it has to. One call at a time is on the wire."""
+    """A connection that is opened on demand and carries one call at a time."""
 
     def __init__(self, where: Path | Address, tls: TlsFiles | None = None) -> None:
         self.where = where
@@ -39,13 +40,13 @@ class JsonRpc:
         self._text = ""
 
     async def call(self, method: str, *params: object, timeout: float = 1.0) -> Any:
-        """Raises `OvnError`."""
+        """Call a method and return its result. Raises `OvnError`."""
         try:
             async with asyncio.timeout(timeout), self._turn:
                 try:
                     answer = await self._exchange({"id": 0, "method": method, "params": params})
                 except BaseException:
-                    self.close()  # a late answer must not be taken for the next one
+                    self.close()  # a late reply must not be mistaken for the next call's
                     raise
         except OSError as error:
             raise OvnError(f"{self.where}: {error.strerror or str(error) or 'no answer'}") from error
@@ -54,16 +55,16 @@ class JsonRpc:
         return answer.get("result")
 
     async def transact(self, database: str, *operations: Mapping[str, Any], timeout: float = 1.0) -> list[Any]:
-        """All or nothing; the rows of each operation. Raises `OvnError`."""
+        """Run an atomic OVSDB transaction, and return the rows of each operation. Raises `OvnError`."""
         results = await self.call("transact", database, *operations, timeout=timeout)
         for result in results:
             if result and "error" in result:
-                kind = NotNow if result["error"] == "timed out" else OvnError  # of the operation "wait"
+                kind = NotNow if result["error"] == "timed out" else OvnError  # from a "wait" operation
                 raise kind(f"{database}: {result['error']}: {result.get('details', '')}")
         return [result.get("rows", []) for result in results]
 
     def close(self) -> None:
-        """The next call connects again."""
+        """Close the connection. The next call reconnects."""
         if self._streams is not None:
             self._streams[1].transport.abort()
         self._streams, self._text = None, ""
@@ -73,7 +74,7 @@ class JsonRpc:
         if isinstance(self.where, Address):
             context = None if self._tls is None else ClientTls(self._tls, check_server_name=False).context
             return await asyncio.open_connection(*self.where, ssl=context)
-        directory = os.open(self.where.parent, os.O_PATH)  # the path of a socket may have 107 bytes
+        directory = os.open(self.where.parent, os.O_PATH)  # socket paths are limited to 107 bytes
         try:
             return await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/{self.where.name}")
         finally:
@@ -91,7 +92,7 @@ class JsonRpc:
         return message
 
     async def _receive(self, reader: asyncio.StreamReader) -> Any:
-        """Nothing separates messages: one is complete when it parses."""
+        """Read one message. Messages have no delimiter, so one is complete when it parses."""
         while True:
             if self._text.endswith("}"):
                 try:
@@ -102,16 +103,16 @@ class JsonRpc:
                     self._text = self._text[end:]
                     return message
             if len(self._text) > _MAX_CHARS or not (data := await reader.read(1 << 20)):
-                raise ConnectionError("the connection has ended")
+                raise ConnectionError("connection closed")
             self._text += self._utf8.decode(data)
 
 
 def select(table: str, *columns: str, **equal: object) -> dict[str, Any]:
-    """An operation that reads these columns, or all, of the rows with these values."""
+    """Build an OVSDB select of ``columns`` (default: all) from the rows that match ``equal``."""
     where = [[column, "==", value] for column, value in equal.items()]
     return {"op": "select", "table": table, "where": where} | ({"columns": columns} if columns else {})
 
 
 def as_map(value: Any) -> dict[str, str]:
-    """A column of pairs."""
+    """Convert an OVSDB map value to a dict."""
     return dict(value[1])

@@ -1,7 +1,8 @@
-"""Which hosts keep OVN's databases: the first three, as one record in the store says.
+"""Membership of OVN's database clusters: the first three hosts, as listed in one record in the store.
 
-A host writes the ids of its new files there before it serves them, and leaders remove every server that is not
-written there. So a host that has lost its files never votes as the one it was, and nobody has to be told about it.
+A host records the server IDs of its new database files there before it serves them, and leaders remove every server
+that is not recorded. A host that has lost its files therefore never votes under its old identity, and needs no manual
+intervention.
 """
 
 import contextlib
@@ -20,13 +21,13 @@ from plasmacloud.prismnet.databases import Databases
 from plasmacloud.prismnet.jsonrpc import OvnError, select
 
 _ELECTION_MS: Final = 200
-"""ovsdb-server adds up to a second at random."""
+"""The Raft election timer. ovsdb-server adds a random delay of up to one second."""
 
 log = get_logger("network")
 
 
 class Membership:
-    """``central``: as last seen, also by an earlier supervisor: a host starts without the store."""
+    """This host's database membership. ``central`` is cached on disk, so that the host can start without the store."""
 
     def __init__(self, config: HostConfig, client: Client, databases: Databases) -> None:
         self._config = config
@@ -35,22 +36,22 @@ class Membership:
         self._file = config.directory / "central.json"
         self._own = Voter(config.address, config.tls is not None)
         self.central = Central()
-        self.is_registered = True  # not if it was removed while it was cut off
+        self.is_registered = True  # False if the host was removed while it was partitioned
         with contextlib.suppress(OSError, ValueError):
             self.central = msgspec.json.decode(self._file.read_bytes(), type=Central)
 
     async def resume(self) -> None:
-        """Serve the files that are here."""
+        """Serve the existing database files, if they match the cached membership."""
         with contextlib.suppress(OvnError):
             await self._read_ids()
         if self.central.voters.get(self._config.name) == self._own:
             self._databases.serve()
 
     async def step(self) -> None:
-        """One look at the store. Raises `PlasmaError`."""
+        """Reconcile the membership with the store once. Raises `PlasmaError`."""
         leading = {name: status for name, status in self._databases.status.items() if status.leads}
         chassis = await self._chassis() if "sb" in leading else set()
-        state = await read_state(self._client, records.CENTRAL, records.HOSTS)  # newer than both
+        state = await read_state(self._client, records.CENTRAL, records.HOSTS)  # read last, so it is the newest
         self.is_registered = self._config.name in state.hosts
         if state.central != self.central:
             self.central = state.central
@@ -66,7 +67,7 @@ class Membership:
         for name, status in leading.items():
             for server, address in status.servers:
                 if not any(voter.servers[name].startswith(server) for voter in voters.values()):
-                    log.info("removing a server that is gone for good", database=name, server=address)
+                    log.info("removing an unregistered server from an OVN database", database=name, server=address)
                     await self._databases.servers[name].control.call("cluster/kick", DATABASES[name], server)
         for gone in chassis - state.hosts.keys():
             where = [["name", "==", gone]]
@@ -82,7 +83,7 @@ class Membership:
         self._own = msgspec.structs.replace(self._own, servers=ids)
 
     async def _join(self, state: NetworkState) -> None:
-        """Or begin, if nobody else has. Whether it is written, the next step finds out."""
+        """Join the database clusters, or create them if this is the first host. The next `step` sees if that worked."""
         others = {name: voter for name, voter in self.central.voters.items() if name != self._config.name}
         for name, title in DATABASES.items():
             addresses = [voter.remote(RAFT_PORTS[name]) for voter in (self._own, *others.values())]
@@ -97,4 +98,4 @@ class Membership:
         if (
             await self._client.txn(Txn().when(same).then(put(records.CENTRAL, msgspec.json.encode(central))))
         ).succeeded:
-            log.info("keeps OVN's databases", others=",".join(others))
+            log.info("joined OVN's database clusters", others=",".join(others))

@@ -1,4 +1,4 @@
-"""The rows of OVN's northbound database (ovn-nb(5)) that follow from the store. Pure."""
+"""Compute the desired rows of OVN's northbound database (ovn-nb(5)) from the store. No I/O."""
 
 import hashlib
 from ipaddress import IPv4Address
@@ -12,7 +12,7 @@ from plasmacloud.prismnet.rows import Ref, Rows
 
 DOMAIN: Final = "internal"
 OPTIONS: Final = {"bfd-min-rx": "100", "bfd-min-tx": "100", "bfd-mult": "3"}
-"""Of NB_Global: a gateway is given up after 300 ms of silence."""
+"""Options for NB_Global: BFD declares a gateway dead after 300 ms."""
 _LEASE_S: Final = 86400
 _MOST_GATEWAYS: Final = 5
 _NO_HOST: Final = "-"
@@ -20,7 +20,7 @@ _HEALTH_CHECK: Final = {"interval": "1", "timeout": "1", "success_count": "1", "
 
 
 def wanted_rows(state: NetworkState) -> Rows:
-    """Raises `NetworkError` if the topology cannot be read."""
+    """Return the desired rows. Raises `NetworkError` if the topology cannot be decoded."""
     builder = _Builder(state)
     for name, network in state.topology.network.items():
         if network.backend == "ovn":
@@ -37,18 +37,18 @@ def wanted_rows(state: NetworkState) -> Rows:
 
 
 def uplink_port(router: str) -> str:
-    """The name of a router's port towards the outside."""
+    """Return the name of a router's external port."""
     return f"{router}.uplink.port"
 
 
 def gateway_order(state: NetworkState, name: str) -> list[str]:
-    """The hosts for a router's uplink, the best first. Routers spread, and most stay when a host is added."""
+    """Rank the gateway hosts of a router by hash, so that routers spread out and few move when a host is added."""
     hosts = [each for each, host in state.hosts.items() if state.topology.router[name].uplink in host.uplinks]
     return sorted(hosts, key=lambda host: hashlib.sha256(f"{name} {host}".encode()).digest())[:_MOST_GATEWAYS]
 
 
 class _Builder:
-    """Names of users have no dots, so those made here with dots are nobody's."""
+    """Builds the rows. Generated names contain dots, so they cannot collide with user-chosen names."""
 
     def __init__(self, state: NetworkState) -> None:
         self._state = state
@@ -72,7 +72,7 @@ class _Builder:
         self._switch(switch)["ports"].append(port)
 
     def network(self, name: str, network: Network) -> None:
-        """With its members, DHCP and names."""
+        """Add a network with its members, DHCP options and DNS records."""
         gateway, router = str(network.gateway), self._state.topology.router_of(name)
         options = {
             "server_id": gateway,
@@ -102,7 +102,7 @@ class _Builder:
                 records |= _names(called, member.address)
 
     def router(self, name: str, router: Router) -> None:
-        """Between networks it works on every host; outwards on one at a time."""
+        """Add a router. Routing between networks is distributed; external traffic uses one gateway host at a time."""
         row, networks = self._router(name), self._state.topology.network
         for each in router.networks:
             self._attach(
@@ -118,7 +118,7 @@ class _Builder:
         port = self._attach(name, switch, uplink_port(name), str(router.outside), {"nat-addresses": "router"})
         self.rows[port]["gateway_chassis"] = chassis
         mtu = min((networks[each].mtu for each in router.networks), default=1500)
-        self.rows[port]["options"] = {"gateway_mtu": str(mtu)}  # who sends more than a tunnel takes is told so
+        self.rows[port]["options"] = {"gateway_mtu": str(mtu)}  # oversized packets get an ICMP error
         for each in router.networks:
             self.nat(name, "snat", str(router.outside.ip), networks[each].subnet)
             match = f'inport == "{switch}.cable" && ip4.dst == {networks[each].subnet}'  # NAT alone would route it
@@ -138,11 +138,11 @@ class _Builder:
         return port
 
     def nat(self, router: str, kind: str, outside: str, inside: str) -> None:
-        """On the router's gateway."""
+        """Add a NAT rule on the router's gateway."""
         self._router(router)["nat"].append(self._add("NAT", inside, type=kind, external_ip=outside, logical_ip=inside))
 
     def balancer(self, name: str, balancer: LoadBalancer) -> None:
-        """For VMs on their own hosts, for others on the gateway."""
+        """Add a load balancer. VMs are balanced on their own hosts, and external clients on the gateway."""
         topology = self._state.topology
         router, members = self._state.behind(balancer.address, balancer.members)
         if not router:

@@ -1,4 +1,4 @@
-"""What OVN's own logical flows do with a packet, by ovn-trace(8): a second opinion on `common.network_model.trace`."""
+"""Trace a packet through OVN's logical flows with ovn-trace(8), to cross-check `common.network_model.trace`."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -11,14 +11,14 @@ from plasmacloud.prismnet.config import run_tool, tls_flags
 
 
 class Flows(NamedTuple):
-    """``text``: each table that the packet meets."""
+    """The result of ovn-trace. ``text`` lists each table that the packet passes through."""
 
     delivered: bool
     text: str
 
 
 async def trace_flows(state: NetworkState, packet: Packet, tls: TlsFiles | None) -> Flows | None:
-    """None: it is not between two members that run on OVN. Raises `OvnError`."""
+    """Trace a packet, or return None unless both ends are running OVN members. Raises `OvnError`."""
     remotes = state.central.remotes("sb")
     sender, receiver = (state.members.get(member_at(state, each)) for each in (packet.source, packet.destination))
     if sender is None or receiver is None or sender == receiver or not (remotes and sender.hosts and receiver.hosts):

@@ -1,12 +1,15 @@
-"""What ``cluster/status`` of ovsdb-server(1) says."""
+"""Parse the output of ovsdb-server(1)'s ``cluster/status`` command."""
 
 import re
 from typing import NamedTuple
 
 
 class RaftStatus(NamedTuple):
-    """``leader``: its Raft address; empty if none is known. ``log``: changes with each write. ``servers``: their
-    addresses, by the beginning of their ids."""
+    """The Raft status of a database server.
+
+    ``leader``: the leader's Raft address, or empty if unknown. ``log``: changes with each write. ``servers``: pairs of
+    server ID prefix and address.
+    """
 
     leads: bool = False
     leader: str = ""
@@ -17,7 +20,7 @@ class RaftStatus(NamedTuple):
 
 
 def parse_status(text: str) -> RaftStatus:
-    """Pure."""
+    """Parse the output of ``cluster/status``."""
     said = dict(re.findall(r"^([A-Z][\w ]*): (.*)$", text, re.MULTILINE))
     servers = tuple(re.findall(r"^\s+\S+ \((\w+) at (\S+)\)", text, re.MULTILINE))
     if (status := said.get("Status", "unknown")) != "cluster member":

@@ -1,6 +1,7 @@
-"""Rows that are wanted, and the operations that turn a database into them. Pure.
+"""Diff the desired OVSDB rows against a database, producing the operations to apply. No I/O.
 
-A row is ours by a key in its ``external_ids``. Rows of others are left alone, but are taken off ours.
+PrismNet marks its rows with a key in ``external_ids``. Foreign rows are left alone, but references to them from
+PrismNet's rows are removed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,7 +11,7 @@ from plasmacloud.prismnet.jsonrpc import as_map
 
 KEY: Final = "plasma:key"
 ROOTS: Final = ("Logical_Switch", "Logical_Router", "Port_Group", "Load_Balancer", "DHCP_Options", "DNS")
-"""Rows of the other tables go by themselves with the last reference."""
+"""The root tables. OVSDB garbage-collects rows of the other tables when their last reference is removed."""
 TABLES: Final = (
     *ROOTS,
     *("Logical_Switch_Port", "Logical_Router_Port", "Logical_Router_Static_Route"),
@@ -20,18 +21,18 @@ _UNIQUE_NAMES: Final = ("Logical_Switch_Port", "Logical_Router_Port", "Port_Grou
 
 
 class Ref(NamedTuple):
-    """A wanted row. Where names are unique, ``key`` is the name."""
+    """A reference to a desired row. In tables with unique names, ``key`` is the name."""
 
     table: str
     key: str
 
 
 Rows = dict[Ref, dict[str, Any]]
-"""Values are atoms, lists of atoms or of `Ref`, and dicts. Columns that are not named may have any value."""
+"""Desired rows. Values are atoms, lists of atoms or of `Ref`, and dicts. Omitted columns may have any value."""
 
 
 def operations(wanted: Rows, found: Mapping[str, Sequence[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """``found``: all rows of the `TABLES`, as OVSDB gives them. None, if they are as wanted."""
+    """Return the operations that turn ``found`` (all rows of the `TABLES`, in OVSDB's encoding) into ``wanted``."""
     there: Rows = {}
     made: list[dict[str, Any]] = []
     for table, rows in found.items():
@@ -62,6 +63,6 @@ def _encode(value: object, ids: Mapping[Ref, list[str]]) -> object:
 
 
 def _elements(value: Any) -> set[object]:
-    """A set of one may be written as that one (RFC 7047, 5.1)."""
+    """Normalize an OVSDB value to a set. A one-element set may be encoded as its element (RFC 7047, 5.1)."""
     many = value[1] if isinstance(value, list) and value[0] in ("set", "map") else [value]
     return {tuple(each) if isinstance(each, list) else each for each in many}

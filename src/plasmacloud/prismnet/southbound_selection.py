@@ -1,7 +1,7 @@
-"""Keeps ovn-controller on a southbound server that works.
+"""Keep ovn-controller connected to a working southbound server.
 
-By itself it takes ten seconds to notice a silent server, and tries again with pauses of up to eight. Another value of
-``ovn-remote`` makes it connect at once.
+On its own, ovn-controller takes ten seconds to notice an unresponsive server, and then backs off for up to eight.
+Changing ``ovn-remote`` makes it reconnect immediately.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ log = get_logger("network")
 
 
 class Steering:
-    """``connected``: ovn-controller has a server that is part of a majority."""
+    """Chooses ovn-controller's southbound server. ``connected``: it is connected to a server that has quorum."""
 
     def __init__(self, config: HostConfig, chassis: Chassis, central: Central) -> None:
         self._config = config
@@ -40,30 +40,30 @@ class Steering:
         self.connected = False
 
     async def step(self, central: Central) -> None:
-        """One look. Raises `OvnError`."""
+        """Check the current server once, and switch if necessary. Raises `OvnError`."""
         chassis, server = self._chassis, self._server
         if not (chassis.vswitchd.wanted and chassis.vswitchd.answers and chassis.conf.answers):
             return
         if server is None or server not in central.voters.values() or await self._probe(server) is None:
             server = await self._find(central)
-        if server is None:  # what ovn-controller knows is all that this host has now: it must not be restarted
+        if server is None:  # ovn-controller holds this host's only copy of the state: do not restart it
             self.connected = False
             return
         if (switch := (chassis.vswitchd.pid, chassis.conf.pid)) != self._switch or central.cluster != self._cluster:
-            chassis.controller.restart("the switch or a database is a new one")
+            chassis.controller.restart("the switch restarted or the databases were recreated")
             self._switch, self._cluster = switch, central.cluster
         with contextlib.suppress(OvnError):
             said = await chassis.controller.control.call("connection-status", timeout=0.1)
-            self.connected = said.strip() == "connected"  # OVN 23.03 ends the line, 25.03 does not
+            self.connected = said.strip() == "connected"  # OVN 23.03 appends a newline, 25.03 does not
         if server != self._server or (not self.connected and time.monotonic() > self._told_s + _CONNECT_S):
             remote = server.remote(_PORT)
             if server != self._server:
-                log.info("southbound server", remote=remote)
+                log.info("switching to a southbound server", remote=remote)
             await chassis.connect(remote := f"{remote},{remote}" if remote == self._remote else remote)
             self._server, self._remote, self._told_s = server, remote, time.monotonic()
 
     async def _find(self, central: Central) -> Voter | None:
-        """The first that answers."""
+        """Return the first working server to answer."""
         voters = random.sample([*central.voters.values()], len(central.voters))
         probes = [asyncio.create_task(self._probe(voter)) for voter in voters]
         try:
@@ -75,7 +75,7 @@ class Steering:
             await cancel_all(*probes)
 
     async def _probe(self, voter: Voter) -> Voter | None:
-        """Itself, if it works."""
+        """Return ``voter`` if its southbound server works, or else None."""
         if voter.address not in self._probes:
             self._probes[voter.address] = JsonRpc(Address(voter.address, _PORT), self._config.tls)
         read = select("Database", "name", name=DATABASES["sb"], connected=True)

@@ -1,4 +1,4 @@
-"""`plasma network serve`: all that one host does for the networks. Its parts do not wait for each other."""
+"""The supervisor behind `plasma network serve`. Its tasks run concurrently and do not wait for each other."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ log = get_logger("network")
 
 
 async def serve(client: Client, config: HostConfig) -> None:
-    """Until cancelled. Raises `PlasmaError` if it cannot begin."""
+    """Run OVN on this host until cancelled. Raises `PlasmaError` if it cannot start."""
     with contextlib.ExitStack() as stack:
         try:
             config.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -45,20 +45,18 @@ async def serve(client: Client, config: HostConfig) -> None:
 
 
 def check_newcomer(config: HostConfig, state: NetworkState) -> None:
-    """Whether it fits to the other hosts. Raises `ConfigError`."""
+    """Raise `ConfigError` if this host's configuration conflicts with a registered host."""
     for name, other in state.hosts.items():
-        hint = f"if that one is gone for good: `plasma network remove-host {name}`"
+        hint = f"if that host is permanently gone, run `plasma network remove-host {name}`"
         if name == config.name:
             if other.address != config.address:
-                raise ConfigError(f"the host at {other.address} is called {name} already", hint=hint)
+                raise ConfigError(f"the host at {other.address} is already named {name}", hint=hint)
         elif is_loopback(other.address) or is_loopback(config.address):
-            raise ConfigError(
-                f"{name} is there too, and on loopback a host can only be alone: see --address", hint=hint
-            )
+            raise ConfigError(f"{name} is also registered, but a loopback --address supports only one host", hint=hint)
         elif other.address == config.address or other.tunnel_address == str(config.tunnel_address.ip):
-            raise ConfigError(f"{name} has the same address, or the same for its tunnels", hint=hint)
+            raise ConfigError(f"{name} has the same address or tunnel address", hint=hint)
         elif name in state.central.voters and state.central.voters[name].tls != (config.tls is not None):
-            raise ConfigError(f"of this host and {name} only one has a certificate", hint=hint)
+            raise ConfigError(f"this host and {name} must both use TLS, or neither", hint=hint)
 
 
 class _Supervisor:
@@ -74,7 +72,7 @@ class _Supervisor:
         self._registered: Host | None = None
 
     async def run(self) -> None:
-        """A host that was never part of the networks starts nothing before the store has taken it."""
+        """Run all tasks. A host that has never joined starts nothing until it has registered in the store."""
         if not self._membership.central.voters:
             await self._enter()
         await self._membership.resume()
@@ -86,14 +84,14 @@ class _Supervisor:
                 repeat("setting up the switch", self._chassis.step, _TURN_S),
                 repeat("following the leaders", self._databases.follow_leaders, _TURN_S / 2),
                 repeat("finding the gateways", self._databases.find_gateways, _SLOW_TURN_S),
-                repeat("steering ovn-controller", lambda: self._steering.step(self._membership.central), _TURN_S),
+                repeat("selecting a southbound server", lambda: self._steering.step(self._membership.central), _TURN_S),
                 self._with_store(),
             )
         finally:
             for daemon in self._central:
                 await daemon.stop()
             if cards := [name for name in interfaces() if name.startswith(VM_INTERFACE_PREFIX) and has_carrier(name)]:
-                log.warning("the switch goes on for the VMs that run here; the next start adopts it", vms=len(cards))
+                log.warning("leaving the switch running for local VMs; the next start adopts it", vms=len(cards))
             else:
                 await self._chassis.stop()
 
@@ -102,18 +100,18 @@ class _Supervisor:
         controller = Controller(self._client, self._databases.clients["nb"], lambda: self._databases.status["nb"])
         await run_until_first_ends(
             repeat("registering", self._register, _TURN_S),
-            repeat("taking part in the databases", self._membership.step, _SLOW_TURN_S),
+            repeat("updating the database membership", self._membership.step, _SLOW_TURN_S),
             repeat("writing the northbound database", controller.run, _TURN_S / 2),
             announce(self._client, records.STATUS + self._config.name, self._status, every_s=_TURN_S),
         )
 
     async def _enter(self) -> None:
-        """Whenever the store is there. Raises `ConfigError`."""
+        """Register this host, waiting for the store if necessary. Raises `ConfigError`."""
         while self._registered is None:
             try:
                 await self._register()
             except ClientError as error:
-                log.warning("waits for the store", problem=str(error))
+                log.warning("waiting for the store", problem=str(error))
                 await asyncio.sleep(_SLOW_TURN_S)
 
     async def _register(self) -> None:

@@ -1,4 +1,4 @@
-"""Where backups are kept: in a folder, or under a prefix of any S3, with the same names in both."""
+"""Backup destinations: a folder, or a prefix in any S3 bucket. Both use the same file names."""
 
 import asyncio
 import contextlib
@@ -20,39 +20,39 @@ _LOCKS = "/plasmacloud/backup/v1/locks/"
 
 
 class BackupPlace(Protocol):
-    """Everything raises `PlasmaError`."""
+    """A location that stores backups. All methods raise `PlasmaError`."""
 
     def below(self, name: str) -> "BackupPlace":
-        """Of one subject; the store's backups are in the place itself."""
+        """Return the sub-location for one backup source. The store's backups are at the top level."""
 
     async def backups(self) -> list[Backup]:
-        """The newest first."""
+        """List the backups, newest first."""
 
     def taking(
         self, client: Client, kind: str, now_ns: int
     ) -> contextlib.AbstractAsyncContextManager[tuple[str, Path]]:
-        """Name and file of a new one; nobody else takes one meanwhile. Raises `Busy`."""
+        """Lock the destination, and yield the name and draft file of a new backup. Raises `Busy` if it is locked."""
 
     async def finish(self, backup: Backup, draft: Path) -> None:
-        """It counts from now on."""
+        """Commit a draft as a complete backup."""
 
     async def describe(self, backup: Backup) -> None:
-        """Replace what is known of it."""
+        """Write or replace a backup's metadata."""
 
     async def remove(self, backup: Backup) -> None:
-        """What is known of it first."""
+        """Delete a backup, metadata first."""
 
     def opened(self, backup: Backup) -> contextlib.AbstractAsyncContextManager[Path]:
-        """Its data as a file."""
+        """Yield a backup's data as a local file."""
 
 
 def open_place(text: str, credentials: Path | None = None) -> BackupPlace:
-    """A path, or ``s3://BUCKET/PREFIX``. Raises `ConfigError`."""
+    """Open a destination given as a path or as ``s3://BUCKET/PREFIX``. Raises `ConfigError`."""
     return BucketPlace(find_account(credentials), parse_path(text)) if is_s3(text) else FolderPlace(Path(text))
 
 
 class FolderPlace:
-    """A `BackupPlace`."""
+    """A backup destination in a local or shared folder."""
 
     def __init__(self, path: Path) -> None:
         self._folder = Folder(path)
@@ -86,7 +86,7 @@ class FolderPlace:
 
 
 class BucketPlace:
-    """A `BackupPlace`. Its lock is in the store: not every S3 has conditional writes."""
+    """A backup destination in S3. Its lock is kept in the store, because not every S3 has conditional writes."""
 
     def __init__(self, account: S3Account, path: S3Path) -> None:
         self._account = account
@@ -116,7 +116,7 @@ class BucketPlace:
                 with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
                     yield name_at(kind, second), Path(scratch) / "draft"
         except LockHeld:
-            raise Busy(f"a backup is being taken in {self}", hint="wait until it is there") from None
+            raise Busy(f"another backup to {self} is in progress", hint="wait for it to finish") from None
 
     async def finish(self, backup: Backup, draft: Path) -> None:
         async with S3Client(self._account) as s3:

@@ -1,13 +1,14 @@
-"""Encrypted files: AES-256-GCM in chunks, so that a file of any size takes little memory and no part can be altered,
-left out, repeated or put elsewhere without being noticed (the STREAM construction of Hoang, Reyhanitabar, Rogaway and
-Vizár, 2015).
+"""File encryption with chunked AES-256-GCM.
+
+Files of any size are processed in constant memory, and any altered, missing, repeated or reordered chunk is detected
+(the STREAM construction of Hoang, Reyhanitabar, Rogaway and Vizár, 2015).
 
 ::
 
     "PLASMSEA" (8 bytes), version (1 byte), salt (32 bytes), then chunks of 64 KiB and their tags (16 bytes)
 
-A file has a key of its own, made of the key file and the salt (HKDF-SHA-256). The nonce of a chunk is its number in 11
-bytes and a byte that is 1 for the last one, which may be shorter.
+Each file has its own key, derived from the key file and the salt with HKDF-SHA-256. A chunk's nonce is its index in 11
+bytes, followed by a byte that is 1 for the last chunk. The last chunk may be shorter.
 """
 
 import os
@@ -35,16 +36,16 @@ class SealBroken(StorageError):
 
 
 def make_key(path: Path) -> None:
-    """A new key file, which its owner only can read. Raises `ConfigError`, also when there is one."""
+    """Create a key file that only its owner can read. Raises `ConfigError` on failure or if the file exists."""
     try:
         with open(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(f"{secrets.token_hex(_KEY_BYTES)}\n")
     except OSError as error:
-        raise ConfigError(f"cannot make the key file {path}: {error.strerror}") from error
+        raise ConfigError(f"cannot create the key file {path}: {error.strerror}") from error
 
 
 def read_key(path: Path) -> bytes:
-    """Raises `ConfigError`."""
+    """Read a key file. Raises `ConfigError` if it is unreadable or invalid."""
     try:
         key = bytes.fromhex(path.read_text(encoding="ascii"))
     except OSError as error:
@@ -52,12 +53,12 @@ def read_key(path: Path) -> bytes:
     except ValueError:
         key = b""
     if len(key) != _KEY_BYTES:
-        raise ConfigError(f"{path} is no key file", hint="`plasma backup key FILE` makes one")
+        raise ConfigError(f"{path} is not a valid key file", hint="create one with `plasma backup key FILE`")
     return key
 
 
 def seal(plain: BinaryIO, sealed: BinaryIO, key: bytes) -> None:
-    """Encrypt all of a file."""
+    """Encrypt ``plain`` into ``sealed``."""
     salt = secrets.token_bytes(_SALT_BYTES)
     sealed.write(_MAGIC + bytes([_VERSION]) + salt)
     cipher = _cipher(key, salt)
@@ -71,10 +72,10 @@ def seal(plain: BinaryIO, sealed: BinaryIO, key: bytes) -> None:
 
 
 def unseal(sealed: BinaryIO, plain: BinaryIO, key: bytes) -> None:
-    """Decrypt all of a file. Raises `SealBroken`; what has been written until then is right, but not all."""
+    """Decrypt ``sealed`` into ``plain``. On `SealBroken`, the output so far is authentic but incomplete."""
     head = sealed.read(len(_MAGIC) + 1 + _SALT_BYTES)
     if not is_sealed(head) or len(head) < len(_MAGIC) + 1 + _SALT_BYTES:
-        raise SealBroken("this file is not encrypted by plasma backup")
+        raise SealBroken("this file was not encrypted by plasma backup")
     if head[len(_MAGIC)] != _VERSION:
         raise SealBroken("this file was encrypted by a newer release of plasmacloud")
     cipher = _cipher(key, head[-_SALT_BYTES:])
@@ -87,7 +88,7 @@ def unseal(sealed: BinaryIO, plain: BinaryIO, key: bytes) -> None:
         except InvalidTag:
             raise SealBroken(
                 "the file was altered, is incomplete, or was encrypted with another key",
-                hint="is --key-file the one that it was made with?",
+                hint="check that --key-file is the key that the backup was made with",
             ) from None
         if not following:
             return
@@ -95,7 +96,7 @@ def unseal(sealed: BinaryIO, plain: BinaryIO, key: bytes) -> None:
 
 
 def is_sealed(head: bytes) -> bool:
-    """By the first bytes of a file."""
+    """Return whether ``head`` is the start of an encrypted file."""
     return head.startswith(_MAGIC)
 
 

@@ -1,12 +1,12 @@
-"""The folder with the backups, which several machines may share.
+"""A folder of backups, which several machines may share.
 
 ::
 
-    store-20261223T164500Z.backup   the snapshot, encrypted or not
-    store-20261223T164500Z.json     `Backup`; written last, so a backup without it is not finished, and does not count
-    lock                            held by whoever takes one
+    store-20261223T164500Z.backup   the snapshot, optionally encrypted
+    store-20261223T164500Z.json     `Backup` metadata; written last, so a backup without it is incomplete and ignored
+    lock                            held while a backup is being taken
 
-What a machine leaves unfinished when it dies is removed by the next one.
+Drafts left by a crashed machine are removed when the next backup is taken.
 """
 
 import contextlib
@@ -26,17 +26,17 @@ _DRAFT: Final = ".unfinished"
 
 
 class Busy(ConfigError):
-    """Somebody else takes a backup in this folder now."""
+    """Another process is taking a backup to this destination."""
 
 
 class Folder:
-    """Raises `ConfigError` when it cannot be used, `StorageError` when the disk refuses."""
+    """A backup folder. Methods raise `ConfigError` if it is unusable, and `StorageError` on write errors."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
 
     def backups(self) -> list[Backup]:
-        """The newest first."""
+        """List the backups, newest first."""
         try:
             files = [file for file in self.path.glob("*.json") if NAME.fullmatch(file.stem)]
             found = [_decode(file) for file in files]
@@ -45,28 +45,28 @@ class Folder:
         return sorted((backup for backup in found if backup is not None), key=lambda each: each.taken_ns, reverse=True)
 
     def data(self, backup: Backup) -> Path:
-        """Where its snapshot is."""
+        """Return the path of a backup's data file."""
         return self.path / f"{backup.name}{_DATA}"
 
     def draft(self, now_ns: int, kind: str = "store") -> tuple[str, Path]:
-        """Name and file of a new backup, which takes its place by `finish`. To be asked for inside `taking`."""
+        """Return the name and draft file of a new backup. Call this inside `taking`, and commit it with `finish`."""
         second = now_ns // 10**9
         while (self.path / f"{name_at(kind, second)}{_DATA}").exists():
             second += 1
         return name_at(kind, second), self.path / f"{name_at(kind, second)}{_DRAFT}"
 
     def finish(self, backup: Backup, draft: Path) -> None:
-        """It counts from now on, also after a power cut."""
+        """Durably commit a draft as a complete backup."""
         try:
             with draft.open("rb+") as file:
                 os.fsync(file.fileno())
             draft.rename(self.data(backup))
         except OSError as error:
-            raise StorageError(f"cannot keep the backup in {self.path}: {error.strerror}") from error
+            raise StorageError(f"cannot store the backup in {self.path}: {error.strerror}") from error
         self.describe(backup)
 
     def describe(self, backup: Backup) -> None:
-        """Write down what is known of it; replaces what was known before."""
+        """Atomically write or replace a backup's metadata."""
         draft = self.path / f"{backup.name}.json{_DRAFT}"
         try:
             with open(draft, "wb", opener=private) as file:
@@ -79,7 +79,7 @@ class Folder:
             raise StorageError(f"cannot write to {self.path}: {error.strerror}") from error
 
     def remove(self, backup: Backup) -> None:
-        """What is known of it first: it does not count any more then."""
+        """Delete a backup. The metadata goes first, so that a partly deleted backup is ignored."""
         try:
             (self.path / f"{backup.name}.json").unlink(missing_ok=True)
             self.data(backup).unlink(missing_ok=True)
@@ -88,7 +88,7 @@ class Folder:
 
     @contextlib.contextmanager
     def taking(self) -> Iterator[None]:
-        """Nobody else takes a backup meanwhile. Makes the folder if it is missing. Raises `Busy`."""
+        """Lock the folder for a new backup, creating it if necessary. Raises `Busy` if it is locked."""
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -98,7 +98,7 @@ class Folder:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise Busy(f"a backup is being taken in {self.path}", hint="wait until it is there") from None
+                raise Busy(f"another backup to {self.path} is in progress", hint="wait for it to finish") from None
             for left in self.path.glob(f"*{_DRAFT}"):
                 if NAME.match(left.name):
                     left.unlink(missing_ok=True)
@@ -115,24 +115,24 @@ class Folder:
 
 
 def private(path: str, flags: int) -> int:
-    """For `open`: a new file that only its owner can read."""
+    """Open a file, creating it readable only by its owner. Pass this to `open` as ``opener``."""
     return os.open(path, flags, 0o600)
 
 
 def decode_backup(data: bytes, file: str) -> Backup:
-    """``file``: where it is from. Raises `ConfigError`."""
+    """Decode backup metadata that was read from ``file``. Raises `ConfigError`."""
     try:
         backup = msgspec.json.decode(data, type=Backup)
     except msgspec.MsgspecError as error:
-        hint = "remove it, if the backup beside it is of no use"
+        hint = "delete this file if you do not need the backup that it describes"
         raise ConfigError(f"{file} cannot be read: {error}", hint=hint) from error
     if backup.format > FORMAT or backup.name != Path(file).stem:
-        raise ConfigError(f"{file} is of a newer release of plasmacloud, or was renamed")
+        raise ConfigError(f"{file} was written by a newer release of plasmacloud, or was renamed")
     return backup
 
 
 def _decode(file: Path) -> Backup | None:
-    """None: it was removed at this moment."""
+    """Read a metadata file. Return None if it was deleted concurrently."""
     try:
         return decode_backup(file.read_bytes(), str(file))
     except FileNotFoundError:

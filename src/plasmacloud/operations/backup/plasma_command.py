@@ -1,4 +1,4 @@
-"""`plasma` itself, as a process of its own: what a backup is worth is found out by what an operator would run."""
+"""Run `plasma` as a subprocess, so that backups are verified with the commands that an operator would use."""
 
 import asyncio
 import os
@@ -14,16 +14,16 @@ PLASMA: Final = (sys.executable, "-m", "plasmacloud")
 
 
 class CommandFailed(PlasmaError):
-    """It ended with an error, or did not end in time."""
+    """A `plasma` subprocess failed or timed out."""
 
 
 def environment() -> dict[str, str]:
-    """Of this process, without settings that were meant for this command."""
+    """Return this process's environment without the ``PLASMA_*`` settings."""
     return {name: value for name, value in os.environ.items() if not name.startswith("PLASMA_")}
 
 
 async def ask_plasma(arguments: Sequence[str], timeout_s: float) -> dict[str, Any]:
-    """Run a command that answers with JSON. Raises `CommandFailed`."""
+    """Run a `plasma` command and return its JSON output. Raises `CommandFailed`."""
     what = f"plasma {' '.join(arguments[:3])}"
     process = await asyncio.create_subprocess_exec(
         *PLASMA, *arguments, "-o", "json",
@@ -36,7 +36,7 @@ async def ask_plasma(arguments: Sequence[str], timeout_s: float) -> dict[str, An
         async with asyncio.timeout(timeout_s):
             output, problem = await process.communicate()
     except TimeoutError:
-        raise CommandFailed(f"{what} did not end within {timeout_s:.0f} s") from None
+        raise CommandFailed(f"{what} did not finish within {timeout_s:.0f} s") from None
     finally:
         if process.returncode is None:
             process.kill()
@@ -47,8 +47,8 @@ async def ask_plasma(arguments: Sequence[str], timeout_s: float) -> dict[str, An
 
 
 def _message(output: bytes) -> str:
-    """Of the error that a command ends with when it answers in JSON."""
-    lines = output.decode(errors="replace").strip().splitlines() or ["it failed without a word"]
+    """Extract the error message from a failed command's JSON output."""
+    lines = output.decode(errors="replace").strip().splitlines() or ["failed with no error output"]
     try:
         return str(msgspec.json.decode(lines[-1])["error"]["message"])
     except (msgspec.MsgspecError, KeyError, TypeError):

@@ -1,4 +1,4 @@
-"""What is known of a backup, and what machines tell the store of theirs."""
+"""Backup metadata, and the backup reports that machines write to the store."""
 
 import re
 from datetime import UTC, datetime
@@ -8,17 +8,17 @@ import msgspec
 
 FORMAT: Final = 1
 REPORTS: Final = "/plasmacloud/backup/v1/reports/"
-"""Then the name of a machine."""
+"""The key prefix of backup reports; the machine name follows."""
 NAME: Final = re.compile(r"(store|vm|election|metrics)-\d{8}T\d{6}Z")
 
 
 def name_at(kind: str, second: int) -> str:
-    """Of a backup that is taken then."""
+    """Return the name of a backup taken at the given Unix time."""
     return f"{kind}-{datetime.fromtimestamp(second, UTC):%Y%m%dT%H%M%SZ}"
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """It was restored. ``problem`` empty: it had everything."""
+    """The result of a test restore. ``problem`` is empty if it succeeded."""
 
     at_ns: int
     took_s: float
@@ -26,7 +26,10 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Backup(msgspec.Struct, frozen=True, kw_only=True):
-    """``sha256``: of the file as it lies there. ``keys``: or rows, or samples. ``sealed``: it is encrypted."""
+    """A backup's metadata.
+
+    ``sha256`` is the checksum of the stored file. ``keys`` counts keys, rows or samples. ``sealed`` means encrypted.
+    """
 
     format: int = FORMAT
     name: str
@@ -43,18 +46,18 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def proven(self) -> bool:
-        """Whether it was restored for a trial, and came back whole."""
+        """Whether the backup was verified by a successful test restore."""
         return self.trial is not None and not self.trial.problem
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one machine. ``problem``: of its last attempt; empty: that went well. Times are 0 for what never happened."""
+    """One machine's backup status. ``problem`` is the error of its last attempt, if any. A time of 0 means never."""
 
     machine: str
     folder: str
     last_ns: int = 0
     proven_ns: int = 0
     others: dict[str, int] = {}
-    """``proven_ns`` of what it backs up beside the store."""
+    """The ``proven_ns`` of each backup source other than the store."""
     every_s: float = 0.0
     problem: str = ""

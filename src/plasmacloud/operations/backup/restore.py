@@ -1,4 +1,4 @@
-"""The way back: the first member of a new store, from a backup."""
+"""Restore the store: create the first member of a new cluster from a backup."""
 
 import secrets
 from pathlib import Path
@@ -11,33 +11,36 @@ from plasmacloud.operations.backup.plasma_command import ask_plasma
 from plasmacloud.operations.backup.records import Backup
 
 ABOVE: Final = 1_000_000_000
-"""Clients may have seen more revisions than a backup has: the new store begins so far above it."""
+"""The revision bump of a restored store, because clients may have seen revisions newer than the backup."""
 _LONGEST_S: Final = 3600.0
 
 
 async def choose(place: BackupPlace, name: str | None) -> Backup:
-    """The one of this name, or the newest that a trial has proven. Raises `ConfigError`."""
+    """Return the named backup, or by default the newest verified one. Raises `ConfigError`."""
     found = await place.backups()
     if name is not None:
         for each in found:
             if each.name == name:
                 return each
-        raise ConfigError(f"there is no backup {name} in {place}", hint="`plasma backup list` shows them")
+        raise ConfigError(f"there is no backup {name} in {place}", hint="see `plasma backup list`")
     proven = next((each for each in found if each.proven), None)
     if proven is None:
         hint = (
-            "name one of `plasma backup list`, if it must be"
+            "to restore an unverified backup, name one from `plasma backup list`"
             if found
-            else "there is none at all: is it the right place?"
+            else "it contains no backups at all: check the location"
         )
-        raise ConfigError(f"no backup in {place} was proven by a trial", hint=hint)
+        raise ConfigError(f"no backup in {place} has been verified by a test restore", hint=hint)
     return proven
 
 
 async def restore(
     place: BackupPlace, backup: Backup, key: bytes | None, *, member: str, data_dir: Path, listen_peer: str
 ) -> dict[str, Any]:
-    """Make the member's data directory. Returns what `plasma chainfire snapshot restore` says. Raises `PlasmaError`."""
+    """Create the member's data directory, and return the output of `plasma chainfire snapshot restore`.
+
+    Raises `PlasmaError`.
+    """
     async with fetched(place, backup, key) as snapshot:
         arguments = ["--name", member, "--data-dir", str(data_dir), "--listen-peer", listen_peer]
         arguments += ["--cluster-token", f"restored-{secrets.token_hex(4)}", "--bump-revision", str(ABOVE)]

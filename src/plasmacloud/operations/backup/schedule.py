@@ -1,4 +1,4 @@
-"""Backups again and again, and what the store is told of them, so that whoever looks at the cloud sees their age."""
+"""Periodic backups, and their reports to the store, from which status and doctor read the backups' age."""
 
 import asyncio
 import time
@@ -24,9 +24,9 @@ log = get_logger("backup")
 
 
 def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
-    """Until the next one. It does not matter who took the last: machines may share a folder.
+    """Return the seconds until the next backup is due, counting the backups of all machines that share the folder.
 
-    One of the future says that a clock was set back, and nothing about when the next one is due.
+    Backups dated in the future are ignored: they only show that a clock was set back.
     """
     taken = [backup.taken_ns / 1e9 for backup in backups]
     last_s = max((at_s for at_s in taken if at_s <= now_s + _CLOCK_S), default=None)
@@ -34,8 +34,11 @@ def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
-    """``subjects``: what is to be backed up now, beside the store. ``key``: to encrypt with; ``keep``: so many of
-    each."""
+    """A backup schedule.
+
+    ``subjects`` returns what to back up in addition to the store. ``key`` encrypts the backups. ``keep`` is the number
+    of backups to retain per source.
+    """
 
     place: BackupPlace
     subjects: Callable[[Client], Awaitable[Sequence[BackupSubject]]]
@@ -46,18 +49,18 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     trial: bool = True
 
     async def run(self, client: Client) -> None:
-        """Until cancelled."""
+        """Take backups as they become due, until cancelled."""
 
         def tell(subject: BackupSubject, backup: Backup) -> None:
-            log.info("taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
+            log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
 
         while True:
             for problem in await self.take_due(client, tell):
-                log.error("a backup has failed", reason=str(problem))
+                log.error("backup failed", reason=str(problem))
             await asyncio.sleep(max(_LEAST_S, min(_AGAIN_S, self.every_s / 10)))
 
     async def take_due(self, client: Client, tell: Callable[[BackupSubject, Backup], None]) -> list[PlasmaError]:
-        """One that fails holds up no other. Returns what went wrong, which the store is told too."""
+        """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
         subjects, problems, found = (
             list[BackupSubject]([StoreSubject()]),
             list[PlasmaError](),
@@ -80,7 +83,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                     )
                     tell(subject, known[0])
                 if (trial := known[0].trial) is not None and trial.problem:
-                    raise StorageError(f"{known[0].name} could not be restored for a trial: {trial.problem}")
+                    raise StorageError(f"{known[0].name} failed its test restore: {trial.problem}")
             except PlasmaError as error:
                 error.args = (f"{subject.below}: {error}" if subject.below else str(error),)
                 problems += [] if isinstance(error, Busy) and self.every_s else [error]
@@ -88,7 +91,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         return problems
 
     async def _report(self, client: Client, found: dict[str, list[Backup]], problem: str) -> None:
-        """That this fails is no reason to have no backup: it is said in the log."""
+        """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""
         proven = {of: max((each.taken_ns for each in known if each.proven), default=0) for of, known in found.items()}
         report = Report(
             machine=self.machine,
@@ -102,4 +105,4 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         try:
             await client.put(REPORTS + self.machine, msgspec.json.encode(report))
         except ClientError as error:
-            log.warning("the store does not know of the backups", reason=str(error))
+            log.warning("cannot write the backup report to the store", reason=str(error))

@@ -1,5 +1,7 @@
-"""The election's tables and a tenant's metrics in a backup, as `plasma ha backup` and `plasma flaredb export` write
-them."""
+"""Backup sources for the election tables and tenant metrics.
+
+They use the formats of `plasma ha backup` and `plasma flaredb export`.
+"""
 
 import asyncio
 from pathlib import Path
@@ -22,7 +24,7 @@ _WORK_S: Final = 120.0
 
 
 class ElectionSubject:
-    """A `BackupSubject`. Its trial restores into a PostgreSQL of its own, on this machine."""
+    """Backs up the election tables. The test restore uses a temporary local PostgreSQL server."""
 
     kind = below = "election"
 
@@ -52,20 +54,20 @@ class ElectionSubject:
             connection = await server.connect()
             try:
                 async with asyncio.timeout(_WORK_S):
-                    await tables.restore(connection, content, operator="backup", reason="a trial", force=False)
+                    await tables.restore(connection, content, operator="backup", reason="test restore", force=False)
                     restored = await tables.dump(connection)
             finally:
                 connection.terminate()
         except SESSION_FAILURES as error:
-            raise diagnose(error, "the database of the trial") from error
+            raise diagnose(error, "the test restore's database") from error
         finally:
             await server.remove()
         if any(restored.elections().get(name, -1) < epoch for name, epoch in content.elections().items()):
-            raise StorageError("an election has come back with a lower epoch, or not at all")
+            raise StorageError("an election is missing or has a lower epoch after the test restore")
 
 
 class MetricsSubject:
-    """A `BackupSubject`. Its trial reads every sample as an import does, and writes none."""
+    """Backs up a tenant's metrics. The test restore reads every sample as an import would, but writes nothing."""
 
     kind = "metrics"
 
@@ -86,4 +88,4 @@ class MetricsSubject:
 
         count = await asyncio.to_thread(lambda: sum(len(batch.run.ids) for batch in read_file(file)))
         if count != backup.keys:
-            raise StorageError(f"it has {count} samples, not {backup.keys}")
+            raise StorageError(f"the backup has {count} samples, expected {backup.keys}")

@@ -1,4 +1,4 @@
-"""What a backup can be of, and the one that every cloud has: its store."""
+"""The interface of backup sources, and the source that every cluster has: its store."""
 
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
@@ -14,20 +14,23 @@ _CHECK_S: Final = 600.0
 
 
 class BackupSubject(Protocol):
-    """``kind``: the beginning of its backups' names. ``below``: where they are in a place. Raises `PlasmaError`."""
+    """Something that can be backed up. Methods raise `PlasmaError`.
+
+    ``kind`` is the prefix of its backups' names, and ``below`` their path within a destination.
+    """
 
     kind: str
     below: str
 
     async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
-        """Fill the file. Returns fields for its `Backup`."""
+        """Write the data to ``file``, and return extra fields for the `Backup` record."""
 
     async def try_restore(self, backup: Backup, file: Path) -> None:
-        """Show that all can be had back from the file, whose directory it may use."""
+        """Verify that ``file`` can be fully restored. Its directory may be used as scratch space."""
 
 
 class StoreSubject:
-    """A snapshot from the first member that can send one, a follower if there is one."""
+    """Backs up the store with a snapshot from the first member that can send one, preferring followers."""
 
     kind, below = "store", ""
 
@@ -43,7 +46,7 @@ class StoreSubject:
             file.flush()
             found = await ask_plasma(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
             return {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
-        assert problem is not None, "a client has endpoints"
+        assert problem is not None, "a client has at least one endpoint"
         raise problem
 
     async def try_restore(self, backup: Backup, file: Path) -> None:

@@ -1,6 +1,6 @@
-"""Restores a backup for a trial: a member of a cluster of its own starts from it, and must have everything.
+"""Verify a store backup by a test restore: start a single-member cluster from it, and check its revision.
 
-The member listens on loopback, for a client with a certificate that was made for this trial: a backup has secrets.
+Backups contain secrets, so the member listens on loopback only and requires a client certificate made for this test.
 """
 
 import asyncio
@@ -17,13 +17,13 @@ from plasmacloud.operations.backup.plasma_command import PLASMA, CommandFailed, 
 
 _START_S: Final = 60.0
 _BYTES_PER_S: Final = 10_000_000
-"""A slow disk may take so long for a large backup, and not longer."""
+"""The slowest restore rate that is tolerated. It scales the timeout with the size of the backup."""
 _POLL_S: Final = 0.1
 _MEMBER: Final = "trial"
 
 
 async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: Path) -> None:
-    """``scratch``: a directory that has room for three times the size. Raises `PlasmaError` and `OSError`."""
+    """Test-restore a snapshot in ``scratch``, which needs three times its size. Raises `PlasmaError` or `OSError`."""
     timeout_s = _START_S + size_bytes / _BYTES_PER_S
     client_port, peer_port = free_ports(2)
     data, token = scratch / "data", f"trial-{secrets.token_hex(8)}"
@@ -36,7 +36,7 @@ async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: P
     pki.issue(certificates, "client", days=1, client_only=True)
     endpoint = f"127.0.0.1:{client_port}"
     member = ManagedProcess(
-        "the member that was restored for a trial",
+        "the test-restore member",
         [
             *PLASMA, "chainfire", "serve", *place, "--initial-cluster", f"{_MEMBER}={peer}",
             "--listen-client", endpoint, "--tls", str(certificates), "--client-auth",
@@ -54,13 +54,13 @@ async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: P
 
 
 async def _compare(client: Client, endpoint: str, member: ManagedProcess, revision: int, timeout_s: float) -> None:
-    """Wait until it leads its cluster of one; then it has all that it will ever have."""
+    """Wait until the member leads its cluster, at which point it has applied everything, and check its revision."""
     deadline = time.monotonic() + timeout_s
     problem = "it does not answer"
     while time.monotonic() < deadline:
         if not member.running:
             lines = member.log_path.read_text(errors="replace").strip().splitlines() or [""]
-            raise CommandFailed(f"{member.name} ended: {lines[-1][:500]}")
+            raise CommandFailed(f"{member.name} exited: {lines[-1][:500]}")
         try:
             status = await client.status(endpoint)
         except ClientError as error:
@@ -68,8 +68,8 @@ async def _compare(client: Client, endpoint: str, member: ManagedProcess, revisi
         else:
             if status.is_leader:
                 if status.header.revision < revision:
-                    raise CommandFailed(f"it has revision {status.header.revision} only, not {revision}")
+                    raise CommandFailed(f"restored to revision {status.header.revision}, expected {revision}")
                 return
-            problem = "it does not lead its cluster"
+            problem = "it has not become the leader"
         await asyncio.sleep(_POLL_S)
-    raise CommandFailed(f"{member.name} was not there after {timeout_s:.0f} s: {problem}")
+    raise CommandFailed(f"{member.name} was not ready after {timeout_s:.0f} s: {problem}")

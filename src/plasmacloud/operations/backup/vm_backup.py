@@ -1,6 +1,6 @@
-"""A VM in a backup: its disk as qcow2, then its settings and cloud-init as JSON, then the length of that (8 bytes).
+"""VM backups: the disk as qcow2, then the settings and cloud-init data as JSON, then the JSON's length (8 bytes).
 
-QEMU opens such a file as it is.
+QEMU can open such a file directly.
 """
 
 import asyncio
@@ -26,14 +26,14 @@ from plasmacloud.vmc.storage.images.provisioning import make_disk
 
 
 class SavedVm(msgspec.Struct, frozen=True):
-    """All of it but the disk."""
+    """The settings and cloud-init data of a backed-up VM."""
 
     spec: VmSpec
     seed: CloudInit | None
 
 
 class VmSubject:
-    """A `BackupSubject`. Its trial makes a disk of it, as a pool would; the guest is not booted."""
+    """Backs up a VM. The test restore creates a disk from the backup, as a pool would, but does not boot the guest."""
 
     kind = "vm"
 
@@ -70,13 +70,13 @@ class VmSubject:
 
 
 async def names_with_disks(client: Client) -> list[str]:
-    """VMs that have been started at some time."""
+    """Return the VMs that have a disk, that is, those that have been started at least once."""
     vms = (await catalogue.read_inventory(client)).vms.values()
     return [vm.name for vm in vms if vm.spec is not None and not vm.spec.deleted and vm.highest_generation]
 
 
 async def restore_vm(client: Client, file: Path, name: str, image: str, tls: TlsFiles | None, *, start: bool) -> None:
-    """As a new VM, whose disk is made of a new image. Raises `PlasmaError`."""
+    """Import a backup as a new image, and create a VM from it. Raises `PlasmaError`."""
     saved = _take_settings(file)
     spec = saved.spec
 
@@ -104,7 +104,7 @@ async def restore_vm(client: Client, file: Path, name: str, image: str, tls: Tls
 
 
 def _take_settings(path: Path) -> SavedVm:
-    """What is left of the file is the disk."""
+    """Read the settings from the end of a backup and truncate them, leaving only the disk."""
     try:
         with path.open("rb+") as file:
             file.seek(-8, os.SEEK_END)
@@ -113,5 +113,5 @@ def _take_settings(path: Path) -> SavedVm:
             saved = msgspec.json.decode(file.read(length), type=SavedVm)
             file.truncate(end)
     except (OSError, ValueError, OverflowError) as error:
-        raise StorageError(f"this is no backup of a VM: {error}") from None
+        raise StorageError(f"the file is not a VM backup: {error}") from None
     return saved

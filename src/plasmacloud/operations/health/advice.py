@@ -1,6 +1,7 @@
-"""What to do: each problem in a sentence, with the command that cures it.
+"""Advice: each current problem as one sentence, with a command that fixes or explains it.
 
-A cure is tried before it is named: in a copy of the records, with the placement of a real failover.
+A remedy for missing capacity is simulated before it is suggested, on a copy of the inventory and with the placement
+that a real failover uses.
 """
 
 import itertools
@@ -23,16 +24,17 @@ from plasmacloud.vmc.service.protection import homeless
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
 _WORK: Final = 5_000
-"""So many VMs are placed in search of a cure, all trials together: a page waits for it."""
+"""The total number of VM placements to simulate in search of a remedy. It is bounded because a page waits for it."""
 _SERVICES: Final = {"s3": "LightningStor", "flaredb": "FlareDB", "network": "PrismNet"}
 _SAID: Final = 5
-"""Of one sort. Who has more problems than that begins with these."""
+"""The maximum number of advice items of each kind."""
 
 
 class Advice(msgspec.Struct, frozen=True, kw_only=True):
-    """``subject`` is what it is about, and begins the sentence. ``down``: it is so already, and not only if …
+    """A problem and what to do about it. The sentence is ``subject`` followed by ``says``.
 
-    ``cures``: the command does something about it; else it tells more.
+    ``down``: something has already failed, rather than being at risk. ``cures``: the command fixes the problem, rather
+    than showing details.
     """
 
     subject: str
@@ -43,7 +45,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def advise(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident]) -> list[Advice]:
-    """The most urgent first."""
+    """Return all advice, most urgent first."""
     hosts = list(_of_hosts(snapshot, incidents))
     return [
         *_to_begin(snapshot.inventory),
@@ -59,17 +61,17 @@ def advise(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident])
 
 def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
     for name, (serving, _) in unsafe_services(snapshot).items():
-        says = "cannot spare a machine" if serving else "does not work as it should"
+        says = "cannot survive the loss of a machine" if serving else "is not fully available"
         yield Advice(subject=_SERVICES[name], says=says, command=f"plasma {name} status", down=not serving)
 
 
 def cure(inventory: Inventory) -> tuple[str, str]:
-    """What gives each VM room elsewhere, and its command; nothing: no single step does."""
+    """Find one step that gives every VM failover capacity. Return its description and command, or empty strings."""
     for host in inventory.hosts.values():
         if host.drain is not None and host.lease is not None:
             taken_back = {**inventory.hosts, host.name: msgspec.structs.replace(host, drain=None)}
             if not homeless(msgspec.structs.replace(inventory, hosts=taken_back)):
-                return f"let {host.name} take VMs again", f"plasma host undrain {quote(host.name)}"
+                return f"undrain {host.name}", f"plasma host undrain {quote(host.name)}"
     running = [vm for vm in inventory.vms.values() if vm.owner is not None and vm.owner.phase is Phase.RUNNING]
     running.sort(key=lambda vm: (vm.spec.memory_mib if vm.spec is not None else 0, vm.name))
     hosts = [room for room in rooms(inventory) if not room.closed]
@@ -92,19 +94,19 @@ def _has_room(vm: Vm, room: Room) -> bool:
 def _moved(inventory: Inventory, vm: Vm, to: str) -> Inventory:
     lease = inventory.hosts[to].lease
     assert vm.owner is not None
-    assert lease is not None, "only living hosts have room"
+    assert lease is not None, "only live hosts have capacity"
     owner: Owner = msgspec.structs.replace(vm.owner, host=to, incarnation=lease.incarnation)
     vms = {**inventory.vms, vm.name: msgspec.structs.replace(vm, owner=owner)}
     return msgspec.structs.replace(inventory, vms=vms)
 
 
 def _to_begin(inventory: Inventory) -> Iterator[Advice]:
-    """What is missing in a new cloud."""
+    """Yield the first steps for a new cluster."""
     if not inventory.hosts:
         command = "plasma host run --name h1 --data-dir /var/lib/plasma/host"
-        yield Advice(subject="hosts", says="run VMs, and there is none: make this machine the first", command=command)
+        yield Advice(subject="hosts", says="are missing: run this machine as the first host", command=command)
     elif not inventory.vms:
-        yield Advice(subject="VMs", says="are missing: launch one that counts", command="plasma vm launch ticker clock")
+        yield Advice(subject="VMs", says="are missing: launch a demo VM", command="plasma vm launch ticker clock")
 
 
 def _of_room(inventory: Inventory, dangers: list[Danger]) -> Iterator[Advice]:
@@ -112,7 +114,7 @@ def _of_room(inventory: Inventory, dangers: list[Danger]) -> Iterator[Advice]:
         return
     step, command = cure(inventory)
     lost = [host.name for host in inventory.hosts.values() if host.lease is None]
-    step = step or (f"bring back {named(lost)}, or add a host" if lost else "add a host, or make room")
+    step = step or (f"bring back {named(lost)}, or add a host" if lost else "add a host, or free up capacity")
     for danger in dangers[:_SAID]:
         says = f"must not die, {danger.why}: {step}"
         look = command or f"plasma host what-if {quote(danger.machine)}"
@@ -126,13 +128,13 @@ def _of_disks(snapshot: Snapshot, dangers: list[Danger]) -> Iterator[Advice]:
         if any(other.pool == pool and name != danger.machine for name, other in servers.items()):
             yield Advice(
                 subject=danger.machine,
-                says=f"must not die yet, {danger.why}: the second one is being made",
+                says=f"must not die yet, {danger.why}: a replica is being created",
                 command="plasma pool list",
             )
         else:
             yield Advice(
                 subject=danger.machine,
-                says=f"must not die, {danger.why}: give the pool a second server, on another machine",
+                says=f"must not die, {danger.why}: add a second server to the pool, on another machine",
                 command=f"plasma pool serve --name {pool} --data-dir /var/lib/plasma/pool",
             )
 
@@ -144,17 +146,17 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
     for name in store.silent:
         yield Advice(
             subject=name,
-            says="does not answer as a member of the store: start it again, or replace it",
+            says="is an unreachable store member: restart or replace it",
             command="plasma chainfire members",
             down=True,
         )
     if len(store.members) < 3:
-        says = f"has {len(store.members)} of the 3 members that it needs to lose one"
+        says = f"has {len(store.members)} of the 3 members needed to survive the loss of one"
         yield Advice(subject="the store", says=says, command="plasma chainfire member add NAME HOST:2380")
 
 
 def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]:
-    """Hosts that are gone. Of one that the store misses, too, `_of_store` speaks."""
+    """Yield advice on lost hosts. `_of_store` covers hosts that are also unreachable store members."""
     silent = snapshot.store.silent if snapshot.store is not None else ()
     for host in snapshot.inventory.hosts.values():
         if host.lease is not None:
@@ -162,15 +164,15 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
         incident = next((each for each in incidents if each.host == host.name), None)
         waiting = [each.vm for each in incident.returns if each.way is Way.WAITS] if incident is not None else []
         if waiting:
-            says = f"is lost, and {named(waiting)} cannot run elsewhere: bring it back, or make room"
+            says = f"is lost, and {named(waiting)} cannot run elsewhere: bring it back, or free up capacity"
             yield Advice(subject=host.name, says=says, command=f"plasma vm show {waiting[0]}", down=True)
         elif host.name not in silent and (incident is None or not incident.under_way):
-            says = "is lost, and holds up nobody. If it does not come back, forget it"
+            says = "is lost, but no VM depends on it. If it will not return, remove it"
             yield Advice(subject=host.name, says=says, command=f"plasma host remove {quote(host.name)}")
 
 
 def _of_vms(snapshot: Snapshot) -> Iterator[Advice]:
-    """Those that should run, and do not. Of a host that is lost `_of_hosts` speaks."""
+    """Yield advice on VMs that should be running but are not. `_of_hosts` covers the VMs of lost hosts."""
     inventory = snapshot.inventory
     down = [vm for vm in inventory.vms.values() if is_down(vm, inventory) and not _host_is_lost(vm, inventory)]
     for vm in down[:_SAID]:

@@ -1,6 +1,6 @@
-"""What will hurt tomorrow, though all is well today: judged from facts that `doctor_inputs` has gathered. Pure.
+"""The checks of `plasma doctor`, which find future problems in the data that `doctor_inputs` gathers. No I/O.
 
-`advice` is about what would go wrong if a machine died now; this is about what goes wrong if nobody does anything.
+`advice` covers what would go wrong if a machine died now. This module covers what will go wrong if nothing is done.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,9 +17,9 @@ from plasmacloud.vmc.model.records import DiskServer
 
 DAY_S: Final = 86_400.0
 CLOCK_S: Final = 3.0
-"""A clock that is asked over HTTP tells whole seconds."""
+"""The clock offset that is reported. Clocks are read from HTTP Date headers, which have one-second resolution."""
 CERTIFICATE_DAYS: Final = 30
-"""Certificates are renewed when a third of their time is left, which is long before."""
+"""The remaining validity that is reported. Renewal is due much earlier, with a third of the lifetime left."""
 FULL: Final = 0.8
 LEAST_FREE: Final = 10 * 2**30
 BACKUP_DAYS: Final = 7
@@ -27,16 +27,17 @@ RESTARTS: Final = 5
 
 
 class Space(msgspec.Struct, frozen=True):
-    """Of a member of the store. ``quota_bytes`` 0: it has none."""
+    """The database size of a store member. ``quota_bytes`` is 0 if there is no quota."""
 
     used_bytes: int
     quota_bytes: int
 
 
 class Examination(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known. Empty where nobody could be asked.
+    """The inputs of the doctor checks. A field is empty if its source could not be queried.
 
-    ``clocks_s``: how far each machine's is ahead of ours. ``programs``: the release that each member of the store runs.
+    ``clocks_s``: how far each machine's clock is ahead of the local one. ``programs``: the release that each store
+    member runs.
     """
 
     now_s: float
@@ -50,7 +51,7 @@ class Examination(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find_troubles(facts: Examination) -> list[Advice]:
-    """What hurts first comes first."""
+    """Run all checks, and return their warnings, most urgent first."""
     return [
         *_of_backups(facts),
         *_of_space(facts),
@@ -67,15 +68,15 @@ def _of_backups(facts: Examination) -> Iterator[Advice]:
     every_s = min((report.every_s for report in facts.backups if report.every_s), default=0.0)
     allowed_s = 2 * every_s + DAY_S if every_s else BACKUP_DAYS * DAY_S
     if not proven_s:
-        tried = "no backup of it was ever restored for a trial" if facts.backups else "was never backed up"
+        tried = "has no backup that was verified by a test restore" if facts.backups else "was never backed up"
         yield Advice(subject="the store", says=tried, command=run, cures=True)
     elif facts.now_s - proven_s > allowed_s:
         ago = int((facts.now_s - proven_s) / DAY_S)
-        says = f"was last backed up, and that proven, {ago} day{'s' if ago != 1 else ''} ago"
+        says = f"had its last verified backup {ago} day{'s' if ago != 1 else ''} ago"
         yield Advice(subject="the store", says=says, command=run, cures=True)
     for report in facts.backups:
         if report.problem:
-            says = f"cannot take backups into {report.folder}: {report.problem}"
+            says = f"cannot back up to {report.folder}: {report.problem}"
             yield Advice(subject=report.machine, says=says, command=f"plasma backup run {report.folder}")
 
 
@@ -83,9 +84,9 @@ def _of_space(facts: Examination) -> Iterator[Advice]:
     for name, space in facts.space.items():
         if space.quota_bytes and space.used_bytes > FULL * space.quota_bytes:
             taken = f"{format_size(space.used_bytes)} of {format_size(space.quota_bytes)}"
-            says = f"is filling up, with {taken} taken: delete, or give its members a larger --quota-backend-bytes"
+            says = f"is filling up ({taken} used): delete keys, or raise --quota-backend-bytes on its members"
             yield Advice(subject=f"the store on {name}", says=says, command="plasma chainfire status")
-            break  # they hold the same
+            break  # all members hold the same data
     for server in facts.pools:
         if server.free_bytes < LEAST_FREE:
             says = f"has only {format_size(server.free_bytes)} left for disks of the pool {server.pool}"
@@ -94,12 +95,12 @@ def _of_space(facts: Examination) -> Iterator[Advice]:
 
 def _of_machines(facts: Examination) -> Iterator[Advice]:
     for name in facts.silent:
-        says = "belongs to this cloud and is silent: start it, or let it leave"
+        says = "belongs to this cluster but is not reporting: start it, or remove it"
         yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}")
     for machine in facts.machines:
         for role in machine.roles:
             if role.restarts >= RESTARTS:
-                says = f"had to start its {role.name} {role.restarts} times again: its log says why"
+                says = f"has restarted its {role.name} role {role.restarts} times: check its log"
                 yield Advice(subject=machine.name, says=says, command="plasma cluster members")
 
 
@@ -107,7 +108,7 @@ def _of_clocks(facts: Examination) -> Iterator[Advice]:
     for name, ahead_s in facts.clocks_s.items():
         if abs(ahead_s) >= CLOCK_S:
             off = f"{format_duration(abs(ahead_s))} {'ahead' if ahead_s > 0 else 'behind'}"
-            says = f"has a clock that is {off}: tokens and certificates have dates. On that machine:"
+            says = f"has a clock that is {off}, which can invalidate tokens and certificates. On that machine, run:"
             yield Advice(subject=name, says=says, command="timedatectl set-ntp true", cures=True)
 
 
@@ -117,8 +118,8 @@ def _of_certificates(facts: Examination) -> Iterator[Advice]:
             continue
         days = int((machine.certificate_until_ns / 1e9 - facts.now_s) // DAY_S)
         if days < CERTIFICATE_DAYS:
-            when = f"ends in {days} days" if days >= 0 else "has ended"
-            says = f"could not renew its certificate, which {when}: its log says why"
+            when = f"expires in {days} days" if days >= 0 else "has expired"
+            says = f"could not renew its certificate, which {when}: check its log"
             yield Advice(subject=machine.name, says=says, command="plasma cluster members")
 
 
@@ -134,5 +135,5 @@ def _of_releases(facts: Examination) -> Iterator[Advice]:
 
 
 def _order(program: str) -> tuple[int, ...]:
-    """Of releases; what is no number counts as 0."""
+    """Return a sort key for a release number. Non-numeric parts count as 0."""
     return tuple(int(part) if part.isdecimal() else 0 for part in program.split("."))

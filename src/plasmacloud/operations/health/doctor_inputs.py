@@ -1,6 +1,4 @@
-"""Gathers what `doctor_checks` judges: from the store's records, and by asking its members and the machines
-themselves.
-"""
+"""Gather the inputs of `doctor_checks` from the store's records, its members and the machines."""
 
 import asyncio
 import time
@@ -25,7 +23,7 @@ Record = TypeVar("Record", bound=msgspec.Struct)
 
 
 async def examine(client: Client, tls: "TlsFiles | None") -> Examination:
-    """Raises `ClientError` when the store does not answer. Whoever else does not is missing in the answer."""
+    """Gather the inputs, omitting machines that do not answer. Raises `ClientError` if the store is unreachable."""
     listed = await list_machines(client)
     machines = tuple(machine.status for machine in listed if machine.status is not None)
     members = await _members(client)
@@ -43,7 +41,7 @@ async def examine(client: Client, tls: "TlsFiles | None") -> Examination:
 
 
 async def _members(client: Client) -> dict[str, str]:
-    """Which release each runs; nothing for etcd."""
+    """Return the release of each store member, or nothing if the store is etcd."""
     try:
         return {member.name: member.program for member in (await client.cluster_view()).members}
     except ClientError:
@@ -62,7 +60,7 @@ async def _space(client: Client) -> dict[str, Space]:
 
 
 async def _ahead_s(machine: cluster_records.MachineStatus, tls: "TlsFiles | None") -> float | None:
-    """How far its clock is ahead of ours, within a second; None: it does not answer us."""
+    """Return how far a machine's clock is ahead of the local one, to within a second, or None if it is unreachable."""
     asked_s = time.time()
     try:
         answer = await ask("GET", f"{machine.url}/livez", tls)
@@ -73,7 +71,7 @@ async def _ahead_s(machine: cluster_records.MachineStatus, tls: "TlsFiles | None
 
 
 async def _read(client: Client, prefix: str, kind: type[Record]) -> tuple[Record, ...]:
-    """What cannot be read is left out: whoever wrote it says so itself."""
+    """Read all records under a prefix, skipping any that cannot be decoded."""
     found = []
     for kv in await client.get(prefix, prefix=True):
         try:

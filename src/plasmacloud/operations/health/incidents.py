@@ -1,7 +1,7 @@
-"""Hosts that were lost, and how their VMs came back: worked out from the moves of the VMs, so nothing else is kept.
+"""Incidents: lost hosts and the recovery of their VMs, derived from the VMs' move records with no extra state.
 
-The moves of one loss have the host in common, and the moment at which the controller has seen it. A host is silent
-before that: it renews its lease all the time, and is lost when the lease has run out.
+The moves of one incident share the source host and the time at which the controller detected the loss. The host failed
+before that: it is only considered lost once its lease has expired.
 """
 
 from collections.abc import Iterable, Mapping
@@ -18,19 +18,19 @@ from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Move, Phase
 
 LEASE_NS: Final = 3_000_000_000
-"""Of a host, unless it was told otherwise: so long ago it was last heard of when its lease runs out."""
+"""The default host lease TTL, and so the time between a host's last renewal and the detection of its loss."""
 _SAME_LOSS_NS: Final = 60_000_000_000
-"""Another controller may see the same loss anew, a little later."""
+"""Detections this close together are one incident, because a new controller may detect the same loss again."""
 _NEVER_NS: Final = 1 << 63
 
 
 class Way(Enum):
-    """How far a VM of a lost host is."""
+    """The recovery state of a VM from a lost host."""
 
-    MOVING = "moving"  # it is being placed, its disk is being closed, or it is being started
+    MOVING = "moving"  # being placed, fenced or started
     BACK = "back"
     WAITS = "waits"  # no host can take it
-    OVER = "over"  # it is not to run any more, or has ended
+    OVER = "over"  # no longer meant to run, or has exited
 
 
 _WAYS: Final = {
@@ -40,11 +40,11 @@ _WAYS: Final = {
     Phase.RUNNING: Way.BACK,
     Phase.MIGRATING: Way.BACK,
 }
-"""Of one that has begun a new generation since."""
+"""The recovery state of a VM by its current phase."""
 
 
 class Return(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one VM. Moments are 0 until they have come. ``why``: it waits."""
+    """The recovery of one VM. Timestamps are 0 until reached. ``why`` is the reason if the VM is waiting."""
 
     vm: str
     way: Way
@@ -56,7 +56,7 @@ class Return(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """One part of a failover. ``took_ns`` None: it has not begun; ``done`` False: it goes on."""
+    """A step of a failover. ``took_ns`` is None until it starts, and ``done`` is False until it ends."""
 
     name: str
     says: str
@@ -65,7 +65,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
-    """``began_ns``: when the host was last heard of. ``confirmed``: whose word it was that it is dead."""
+    """The loss of a host. ``began_ns`` is when it was last seen. ``confirmed`` is who declared it dead, if anyone."""
 
     host: str
     began_ns: int
@@ -76,38 +76,38 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def id(self) -> str:
-        """For good, in addresses of pages."""
+        """A stable identifier, used in URLs."""
         return f"{self.host}-{self.detected_ns // 1_000_000}"
 
     @property
     def what(self) -> str:
-        """Dead is who was silent for so long that the controller has given his VMs away."""
+        """A short description. A host "died" once the controller has reassigned its VMs."""
         if self.restarted:
             return f"{self.host} restarted"
-        return f"{self.host} {'died' if any(each.placed_ns for each in self.returns) else 'fell silent'}"
+        return f"{self.host} {'died' if any(each.placed_ns for each in self.returns) else 'stopped responding'}"
 
     @property
     def under_way(self) -> bool:
-        """Some VM is still to come back, and will."""
+        """Whether any VM is still recovering."""
         return any(each.way is Way.MOVING for each in self.returns)
 
     @property
     def back(self) -> int:
-        """How many VMs run again."""
+        """The number of VMs that are running again."""
         return sum(each.way is Way.BACK for each in self.returns)
 
     @property
     def took_ns(self) -> int:
-        """From the host's last word until the last VM was back; 0: none is."""
+        """The time from when the host was last seen until the last VM was back, or 0 if none is back."""
         return max((each.back_ns - self.began_ns for each in self.returns if each.back_ns), default=0)
 
 
 _Loss = list[tuple[str, Move]]
-"""The VMs of a host, and the move with which each has left it."""
+"""The VMs of a lost host, each with the move that took it off the host."""
 
 
 def find_incidents(snapshot: Snapshot) -> list[Incident]:
-    """The newest first."""
+    """Return all incidents, newest first."""
     unplaced = _unplaced(snapshot.inventory)
     found = []
     for host, moves in _moves_of_losses(snapshot.moves).items():
@@ -125,18 +125,18 @@ def find_incidents(snapshot: Snapshot) -> list[Incident]:
 
 
 def steps(incident: Incident, now_ns: int) -> tuple[Step, ...]:
-    """Detect, place, fence, boot: of all its VMs together, each from the end of the one before."""
+    """Return the detect, place, fence and boot steps for all VMs together, each timed from the end of the last."""
     moving = [each for each in incident.returns if each.way in (Way.MOVING, Way.BACK)]
     hosts = sorted({each.to for each in moving if each.to})
     fenced = bool(moving) and all(each.fenced_ns for each in moving)
     says = {
-        "place": f"{_vms(len(moving))} to {', '.join(hosts)}" if hosts else "looking for room",
-        "fence": "proof: its way to the disks is closed" if fenced else "closing its way to the disks",
-        "boot": f"{incident.back} of {len(moving)} run",
+        "place": f"{_vms(len(moving))} to {', '.join(hosts)}" if hosts else "looking for capacity",
+        "fence": "proof: the host is fenced from the disks" if fenced else "fencing the host from the disks",
+        "boot": f"{incident.back} of {len(moving)} running",
     }
-    word = f"dead, says {incident.confirmed}" if incident.confirmed else "its lease ran out"
+    word = f"confirmed dead by {incident.confirmed}" if incident.confirmed else "its lease expired"
     if incident.restarted:
-        word = "it has started anew"
+        word = "the host restarted"
     found = [Step(name="detect", says=word, took_ns=incident.detected_ns - incident.began_ns, done=True)]
     end_ns, open_ = incident.detected_ns, True
     for name, moments in (
@@ -165,7 +165,7 @@ def _is_lost(inventory: Inventory, host: str) -> bool:
 
 
 def _was_back_since(snapshot: Snapshot, host: str, loss: _Loss) -> bool:
-    """Whether it is lost once more: the moves are those of an earlier time."""
+    """Return whether the host has returned since ``loss``, so that its current absence is a new incident."""
     detected_ns = loss[0][1].detected_ns
     if (seen_ns := snapshot.lost_since_ns.get(host, 0)) > detected_ns + _SAME_LOSS_NS:
         return True
@@ -174,7 +174,7 @@ def _was_back_since(snapshot: Snapshot, host: str, loss: _Loss) -> bool:
 
 
 def _moves_of_losses(moves: Mapping[str, tuple[Move, ...]]) -> dict[str, _Loss]:
-    """By the host that was lost; in the order in which that was seen."""
+    """Group the failover moves by lost host, in order of detection."""
     causes = (Cause.HOST_LOST.value, Cause.HOST_RESTARTED.value)
     found: dict[str, _Loss] = {}
     for vm, known in moves.items():
@@ -185,7 +185,7 @@ def _moves_of_losses(moves: Mapping[str, tuple[Move, ...]]) -> dict[str, _Loss]:
 
 
 def _apart(moves: _Loss) -> list[_Loss]:
-    """Of one host: its losses, one by one."""
+    """Split the failover moves of one host into separate incidents."""
     parts: list[_Loss] = []
     for vm, move in moves:
         last = parts[-1] if parts else []
@@ -211,7 +211,7 @@ def _incident(snapshot: Snapshot, host: str, moves: _Loss, still: Mapping[str, R
 
 
 def _return(name: str, vm: Vm | None, move: Move, moves: Iterable[Move]) -> Return:
-    """By the first generation since the loss that ran; the one that was begun then may have been overtaken."""
+    """Describe a VM's recovery by the first generation that ran after the loss; ``move`` may have been superseded."""
     ran = next((each for each in moves if each.generation >= move.generation and each.running_ns), None)
     owner = vm.owner if vm is not None and vm.owner is not None and vm.owner.uuid == move.uuid else None
     way = Way.BACK if ran is not None else Way.OVER if owner is None else _WAYS.get(owner.phase, Way.OVER)
@@ -228,7 +228,7 @@ def _return(name: str, vm: Vm | None, move: Move, moves: Iterable[Move]) -> Retu
 
 
 def _unplaced(inventory: Inventory) -> dict[str, dict[str, Return]]:
-    """VMs that still belong to a host without a lease, by that host: they are about to move, or have no room."""
+    """Return, by host, the VMs still assigned to a host without a lease. They are about to move, or do not fit."""
     there = {
         vm.name: vm.owner.host
         for vm in inventory.vms.values()
@@ -248,6 +248,6 @@ def _unplaced(inventory: Inventory) -> dict[str, dict[str, Return]]:
     for name, host in there.items():
         choice = choices.get(name)
         goes = choice is not None and bool(choice.host)
-        why = "" if goes else choice.why if choice is not None else "its pool is not there"
+        why = "" if goes else choice.why if choice is not None else "its pool is offline"
         found.setdefault(host, {})[name] = Return(vm=name, way=Way.MOVING if goes else Way.WAITS, why=why)
     return found

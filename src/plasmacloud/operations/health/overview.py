@@ -1,4 +1,4 @@
-"""All that the console shows of one moment, judged: verdict, hosts with their VMs, advice, and what has happened."""
+"""The health overview of one snapshot: the verdict, the hosts with their VMs, advice and incidents."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -18,7 +18,7 @@ from plasmacloud.vmc.service.vm_state import state_of
 
 
 class Block(msgspec.Struct, frozen=True, kw_only=True):
-    """A VM on the map of its host. ``mark``: runs, starts, back (after the loss of its host) or left (it was here)."""
+    """A VM on the host map. ``mark`` is runs, starts, back (recovered from a lost host) or left (moved away)."""
 
     vm: str
     memory_mib: int
@@ -29,7 +29,7 @@ class Block(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostLine(msgspec.Struct, frozen=True, kw_only=True):
-    """``role`` in the store, of a host that is a member of it. ``may_die`` None: it is not alive."""
+    """A host on the host map. ``role`` is its role in the store, if any. ``may_die`` is None if it is not alive."""
 
     status: HostStatus
     role: str
@@ -39,7 +39,7 @@ class HostLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
-    """``incidents``: the newest first. ``protections``: of the VMs that should run."""
+    """The assessment of a snapshot. ``incidents`` is newest first. ``protections`` covers the VMs that should run."""
 
     verdict: Verdict
     hosts: tuple[HostLine, ...]
@@ -50,11 +50,11 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     protections: Mapping[str, Protection]
     now_ns: int
     last_tried: dict[str, str] = {}
-    """When the last drill and the last proven backup were, in words; not what never was."""
+    """Descriptions of the last drill and the last verified backup. A key is missing if there has been none."""
 
 
 def look(snapshot: Snapshot) -> Overview:
-    """Judge it."""
+    """Assess a snapshot."""
     dangers, incidents, protections = find_dangers(snapshot), find_incidents(snapshot), _protections(snapshot)
     return Overview(
         verdict=judge(snapshot, dangers, incidents, protections),
@@ -74,7 +74,7 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
     for drill in snapshot.drills[:1]:
         found["drill"] = f"{clock(snapshot.now_ns - drill.at_ns)} ago, {drill.problem or clock(drill.took_ns)}"
     if proven_ns := max((report.proven_ns for report in snapshot.backups), default=0):
-        found["backup"] = f"{clock(snapshot.now_ns - proven_ns)} ago, restored for a trial"
+        found["backup"] = f"{clock(snapshot.now_ns - proven_ns)} ago, verified by a test restore"
         if others := dict(sorted(each for report in snapshot.backups for each in report.others.items())):
             name, at_ns = min(others.items(), key=lambda each: each[1])
             age = f"{clock(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
@@ -90,7 +90,7 @@ def _protections(snapshot: Snapshot) -> dict[str, Protection]:
 
 
 def _host_lines(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident]) -> tuple[HostLine, ...]:
-    """Where there are many, those that need somebody come first."""
+    """Build the row of each host for the host map."""
     endangered = {danger.machine for danger in dangers}
     stands = snapshot.store is not None and snapshot.store.spare < 0
     now = next((incident for incident in incidents if incident.under_way), None)
@@ -98,9 +98,7 @@ def _host_lines(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incid
     for status in host_statuses(snapshot.inventory):
         alive = snapshot.inventory.hosts[status.name].lease is not None
         may_die = status.name not in endangered and not stands if alive else None
-        says = (
-            _where_to(snapshot, status) if may_die else _why_not(status, dangers) if alive else "gives no sign of life"
-        )
+        says = _where_to(snapshot, status) if may_die else _why_not(status, dangers) if alive else "is not responding"
         role = _role(snapshot.store, status.name)
         blocks = _blocks(snapshot, status.name, now)
         lines.append(HostLine(status=status, role=role, may_die=may_die, says=says, blocks=blocks))
@@ -114,7 +112,7 @@ def _role(store: StoreHealth | None, host: str) -> str:
 
 
 def _where_to(snapshot: Snapshot, status: HostStatus) -> str:
-    """If it died now."""
+    """Describe where the host's VMs would go if it died now."""
     targets = Counter(choice.host for choice in elsewhere(snapshot.inventory, status.name).values() if choice.host)
     if not targets:
         return "it has no VMs"
@@ -124,11 +122,11 @@ def _where_to(snapshot: Snapshot, status: HostStatus) -> str:
 
 def _why_not(status: HostStatus, dangers: list[Danger]) -> str:
     why = next((danger.why for danger in dangers if danger.machine == status.name), "")
-    return why or "nothing can move without a majority of the store"
+    return why or "no VM can move while the store has no quorum"
 
 
 def _blocks(snapshot: Snapshot, host: str, now: Incident | None) -> tuple[Block, ...]:
-    """The VMs that it has, the largest first; and of a host that has just been lost, those that have left it."""
+    """Return the host's VMs, largest first, and for a host that was just lost also the VMs that have left it."""
     inventory = snapshot.inventory
     here = [vm for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host]
     here.sort(key=lambda vm: (-_memory(vm), vm.name))
@@ -139,9 +137,9 @@ def _blocks(snapshot: Snapshot, host: str, now: Incident | None) -> tuple[Block,
         state, came = state_of(vm, inventory), returned.get(vm.name)
         if lost:
             waits = came is not None and came.way is Way.WAITS
-            mark, note = "left", f"waits for {host}" if waits or came is None else "is placed"
+            mark, note = "left", f"waits for {host}" if waits or came is None else "being placed"
         elif came is not None:
-            mark, note = ("back", "✓ back") if state == "running" else ("starts", "starts")
+            mark, note = ("back", "✓ back") if state == "running" else ("starts", "starting")
         else:
             mark, note = ("starts", state) if state in ("fencing", "starting") else ("runs", _note(state))
         found.append(_block(vm, mark, note, warns=is_down(vm, inventory)))
@@ -152,7 +150,7 @@ def _blocks(snapshot: Snapshot, host: str, now: Incident | None) -> tuple[Block,
 
 
 def _note(state: str) -> str:
-    """Nothing: it runs, and its size is worth more."""
+    """Return a VM's label: its state, or "" if it is running, so that its size is shown instead."""
     return "" if state == "running" else state
 
 

@@ -1,4 +1,4 @@
-"""Machines that must not die now, and why: hosts, servers of disks, and members of the store."""
+"""Single points of failure: the hosts, storage servers and store members that the cluster cannot lose now."""
 
 from collections import defaultdict
 from enum import Enum
@@ -10,7 +10,7 @@ from plasmacloud.vmc.service.protection import homeless
 
 
 class Kind(Enum):
-    """What the machine is. One machine may be several of these, under several names."""
+    """The role in which a machine is at risk. One machine may have several roles, under different names."""
 
     HOST = "host"
     DISKS = "disks"
@@ -18,7 +18,7 @@ class Kind(Enum):
 
 
 class Danger(msgspec.Struct, frozen=True, kw_only=True):
-    """``machine`` must not die, since ``why``. ``vms``: those that it would take with it; empty: all."""
+    """A ``machine`` that the cluster cannot lose, and ``why``. ``vms`` lists the affected VMs; empty means all."""
 
     kind: Kind
     machine: str
@@ -27,7 +27,7 @@ class Danger(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find_dangers(snapshot: Snapshot) -> list[Danger]:
-    """The worst first: what would stop all VMs, then whatever takes the most of them."""
+    """Return all risks: first those that would stop every VM, then the rest by the number of affected VMs."""
     found = [*_of_disks(snapshot), *_of_hosts(snapshot)]
     found.sort(key=lambda danger: (-len(danger.vms), danger.kind.value, danger.machine))
     return [*_of_store(snapshot.store), *found]
@@ -35,13 +35,13 @@ def find_dangers(snapshot: Snapshot) -> list[Danger]:
 
 def _of_hosts(snapshot: Snapshot) -> list[Danger]:
     return [
-        Danger(kind=Kind.HOST, machine=host, vms=tuple(vms), why=f"{named(vms)} would have no room elsewhere")
+        Danger(kind=Kind.HOST, machine=host, vms=tuple(vms), why=f"{named(vms)} would not fit on another host")
         for host, vms in homeless(snapshot.inventory).items()
     ]
 
 
 def _of_disks(snapshot: Snapshot) -> list[Danger]:
-    """Servers that have the only complete copy of a disk. One that is gone already endangers nobody any more."""
+    """Return the live storage servers that hold the only complete copy of a disk."""
     alone: dict[str, list[str]] = defaultdict(list)
     for copies in snapshot.disks.copies.values():
         vm = snapshot.inventory.vms.get(copies.vm)
@@ -62,7 +62,7 @@ def _only_copy(vms: list[str]) -> str:
 
 
 def _of_store(store: StoreHealth | None) -> list[Danger]:
-    """Without a majority of its members nothing moves, and in the end all VMs stand still."""
+    """Return the members that the store needs for quorum. Without quorum no VM moves, and eventually all pause."""
     if store is None or store.spare != 0:
         return []
     left = [member.name for member in store.members if member.answers]
@@ -71,7 +71,7 @@ def _of_store(store: StoreHealth | None) -> list[Danger]:
 
 
 def named(names: list[str] | tuple[str, ...], most: int = 3) -> str:
-    """``a, b, c and 4 more``."""
+    """Join names as ``a, b, c and 4 more``."""
     if len(names) > most:
         return f"{', '.join(names[:most])} and {len(names) - most} more"
     return " and ".join(part for part in (", ".join(names[:-1]), *names[-1:]) if part)

@@ -1,4 +1,4 @@
-"""What the store says of one moment: all that the console judges, and nothing that it remembers."""
+"""A snapshot of the store, which is the only input of the health assessment."""
 
 import time
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ PREFIXES: Final = (
     METRICS,
     NETWORKS,
 )
-"""All that a `Snapshot` is made of."""
+"""The key prefixes from which a `Snapshot` is built."""
 _ANSWER_S: Final = 1.0
 _KINDS: Final[Mapping[str, type[Any]]] = {
     records.MOVES: Move,
@@ -54,7 +54,7 @@ class Member(msgspec.Struct, frozen=True):
 
 
 class StoreHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """The votes of ChainFire. ``leader`` empty: there is none."""
+    """The health of ChainFire's voting members. ``leader`` is empty if there is none."""
 
     members: tuple[Member, ...]
     leader: str
@@ -67,14 +67,15 @@ class StoreHealth(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def spare(self) -> int:
-        """How many of those that answer could be lost; below 0: there is no majority."""
+        """How many more members the store can lose. Negative if it has no quorum."""
         return len(self.members) - len(self.silent) - (len(self.members) // 2 + 1)
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """``moves``: of each VM, the newest last. ``store``: None of an etcd, which does not tell.
+    """The state of the cluster at one moment.
 
-    ``lost_since_ns``: of hosts without a lease, when somebody who watched has seen that. ``drills``: the newest first.
+    ``moves``: each VM's moves, newest last. ``store``: None for etcd, which does not report member health.
+    ``lost_since_ns``: when a watcher first saw each host without its lease. ``drills``: newest first.
     """
 
     inventory: Inventory
@@ -91,7 +92,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotReader:
-    """Reads views, and decodes each version of a record once."""
+    """Builds snapshots from views of the store, decoding each version of a record only once."""
 
     def __init__(self) -> None:
         self._inventory = InventoryReader()
@@ -100,7 +101,7 @@ class SnapshotReader:
     def read(
         self, view: View, store: StoreHealth | None, now_ns: int, lost_since_ns: Mapping[str, int] | None = None
     ) -> Snapshot:
-        """What the records of the view say. Those that cannot be read are left out."""
+        """Build a snapshot, skipping records that cannot be decoded."""
         before, self._known = self._known, {}
         moves: dict[str, list[Move]] = {}
         servers: dict[str, DiskServer] = {}
@@ -150,7 +151,7 @@ def _decode(value: bytes, kind: type[Any]) -> Any:
 
 
 async def read_store_health(client: "Client") -> StoreHealth | None:
-    """None: an etcd. Raises `ClientError` when no member answers."""
+    """Return the health of the store's members, or None for etcd. Raises `ClientError` if no member answers."""
     try:
         seen = await client.cluster_view()
     except RequestRefused:
@@ -159,7 +160,7 @@ async def read_store_health(client: "Client") -> StoreHealth | None:
     names = {member.id: member.name for member in seen.members}
     if seen.from_leader:
         members = [Member(each.name, each.active or each.id == seen.leader_id) for each in voters]
-    else:  # nobody has heard of all: they are asked one by one
+    else:  # without the leader's view, ask each member directly
         members = [Member(each.name, await _answers(client, each.client_urls)) for each in voters]
     leads = seen.from_leader or sum(member.answers for member in members) > len(members) // 2
     leader = names.get(seen.leader_id, "") if leads else ""
@@ -167,7 +168,7 @@ async def read_store_health(client: "Client") -> StoreHealth | None:
 
 
 async def read_last(client: "Client", store: StoreHealth) -> Snapshot:
-    """From the state of one member, which may lack the last changes. Raises `ClientError`."""
+    """Read a possibly stale snapshot from one member's local state. Raises `ClientError`."""
     view = {}
     for prefix in PREFIXES:
         for kv in await client.get(prefix, prefix=True, serializable=True):

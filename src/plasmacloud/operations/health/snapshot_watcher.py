@@ -1,4 +1,4 @@
-"""Looks at the store as it changes: for pages and for `plasma status --watch`."""
+"""Keep a snapshot up to date as the store changes, for the console and `plasma status --watch`."""
 
 import asyncio
 import contextlib
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client, Mirror
 
 _ASK_EVERY_S: Final = 1.0
-"""How the members of the store are is not in its records."""
+"""The interval for polling the health of the store's members, which cannot be watched."""
 _LOOK_S: Final = 0.2
 
 
 class Follower:
-    """A copy of the records that is kept up to date. Made by `follow`."""
+    """A live copy of the store's records. Create it with `follow`."""
 
     def __init__(self, client: "Client", mirror: "Mirror", now_ns: Callable[[], int] = time.time_ns) -> None:
         self._client = client
@@ -33,31 +33,31 @@ class Follower:
         self._now_ns = now_ns
         self._reader = SnapshotReader()
         self._store: StoreHealth | None = None
-        self._asked_s = 0.0  # loop time of the last answer about it
+        self._asked_s = 0.0  # loop time of the last health response
         self._lost: dict[str, int] | None = None
-        self._looked: tuple[int, StoreHealth | None] = (0, None)  # at what
+        self._looked: tuple[int, StoreHealth | None] = (0, None)  # revision and health of the last snapshot
 
     @property
     def age_s(self) -> float:
-        """Since the store was last heard of. Without a majority it changes nothing: that its members say so is news."""
+        """Seconds since the store last responded. Without a leader nothing changes, so a health response counts."""
         if self._store is not None and not self._store.leader:
             return min(self._mirror.age_s, asyncio.get_running_loop().time() - self._asked_s)
         return self._mirror.age_s
 
     def look(self) -> Snapshot:
-        """What is known now."""
+        """Return the current snapshot."""
         now_ns = self._now_ns()
         self._looked = self._mirror.revision, self._store
         found = self._reader.read(self._mirror.view, self._store, now_ns, self._lost)
         lost = [host.name for host in found.inventory.hosts.values() if host.lease is None]
-        before, since_ns = (self._lost, now_ns) if self._lost is not None else ({}, 0)  # 0: before anybody looked
+        before, since_ns = (self._lost, now_ns) if self._lost is not None else ({}, 0)  # 0: lost before watching began
         self._lost = {name: before.get(name, since_ns) for name in lost}
         if self._lost == before:
             return found
         return self._reader.read(self._mirror.view, self._store, now_ns, self._lost)
 
     async def changed(self, timeout_s: float) -> bool:
-        """Wait until there is something that the last `look` has not shown; False: not in this time."""
+        """Wait for a change since the last `look`. Return False on timeout."""
         revision, store = self._looked
         loop = asyncio.get_running_loop()
         until_s = loop.time() + timeout_s
@@ -67,14 +67,14 @@ class Follower:
         return False
 
     async def ask(self) -> Self:
-        """How the store is. When no member answers, what was known stays, and `age_s` tells."""
+        """Poll the store's health. If no member answers, the last result is kept and `age_s` grows."""
         with contextlib.suppress(ClientError):
             self._store = await read_store_health(self._client)
             self._asked_s = asyncio.get_running_loop().time()
         return self
 
     async def keep_asking(self) -> None:
-        """For ever."""
+        """Poll the store's health until cancelled."""
         while True:
             await asyncio.sleep(_ASK_EVERY_S)
             await self.ask()
@@ -82,7 +82,7 @@ class Follower:
 
 @contextlib.asynccontextmanager
 async def follow(client: "Client") -> AsyncIterator[Follower]:
-    """Raises `ClientError` when there is no store to begin with."""
+    """Watch the store for the duration of the block. Raises `ClientError` if it is unreachable at the start."""
     async with client.mirror(PREFIXES) as mirror:
         follower = await Follower(client, mirror).ask()
         asking = asyncio.create_task(follower.keep_asking())
@@ -94,7 +94,10 @@ async def follow(client: "Client") -> AsyncIterator[Follower]:
 
 
 async def look_once(client: "Client") -> Snapshot:
-    """Also without a majority: nothing has changed since it was lost, and any member tells. Raises `ClientError`."""
+    """Take a single snapshot. Raises `ClientError`.
+
+    This also works without quorum: nothing can have changed since it was lost, so any member's state will do.
+    """
     store = await read_store_health(client)
     if store is not None and store.spare < 0:
         return await read_last(client, store)

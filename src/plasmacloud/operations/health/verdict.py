@@ -1,4 +1,4 @@
-"""The sentence: whether any one machine may die now, and the figures behind it."""
+"""The verdict: one sentence on whether the cluster can lose any one machine now, with its key figures."""
 
 from collections.abc import Mapping
 from enum import Enum
@@ -20,10 +20,10 @@ _RECENT: Final = 3
 
 
 class Level(Enum):
-    """How bad it is. Each has a sign: a colour alone says nothing to some."""
+    """A severity. Each has a symbol, so that it does not depend on colour alone."""
 
-    PASS = "pass"  # proven
-    WARN = "warn"  # something would go wrong if
+    PASS = "pass"  # healthy and fault-tolerant
+    WARN = "warn"  # one more failure would cause an outage
     FAIL = "fail"  # something is down now
 
     @property
@@ -32,16 +32,17 @@ class Level(Enum):
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """A number, and what it counts."""
+    """A key figure and its caption."""
 
     value: str
     says: str
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """``headline`` is the sentence without ``why``; ``since_ns``: it goes on with how long ago that was.
+    """The overall health of the cluster.
 
-    ``up`` of ``wanted`` VMs run. ``may_die``: any one machine, and nothing is down because of that.
+    ``headline`` is the summary and ``why`` its reason. If ``since_ns`` is set, the headline is followed by how long ago
+    that was. ``up`` of ``wanted`` VMs are running. ``may_die`` means that losing any one machine would cause no outage.
     """
 
     level: Level
@@ -57,7 +58,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         return self.level is Level.PASS
 
     def sentence(self, now_ns: int) -> str:
-        """All of it."""
+        """Return the headline and reason as one sentence."""
         ago = f" {clock(now_ns - self.since_ns)} ago" if self.since_ns else ""
         why = self.why or (f"{self.up} of {self.wanted} VMs up" if self.up < self.wanted else "")
         return f"{self.headline}{ago}" + (f": {why}" if why else "")
@@ -66,7 +67,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 def judge(
     snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident], protections: Mapping[str, Protection]
 ) -> Verdict:
-    """In this order: what nobody can decide about, what is down, what must not die."""
+    """Compute the verdict. Lost quorum takes precedence over outages, and outages over single points of failure."""
     wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm)]
     stands = snapshot.store is not None and snapshot.store.spare < 0  # a host without a lease pauses its guests
     up = 0 if stands else sum(_is_up(vm, snapshot) for vm in wanted)
@@ -85,7 +86,7 @@ def judge(
 def _say(
     snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident], wanted: list[Vm]
 ) -> tuple[Level, str, str, int]:
-    """Level, headline, reason, and since when."""
+    """Return the level, headline, reason and start time."""
     store, hosts = snapshot.store, snapshot.inventory.hosts.values()
     if store is not None and (store.spare < 0 or not store.leader):
         return Level.FAIL, *_without_majority(store), 0
@@ -105,7 +106,10 @@ def _say(
 
 
 def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:
-    """Objects, metrics and networks that cannot spare a machine, by their commands: whether they serve, and why."""
+    """Return the object, metrics and network services that cannot lose a machine.
+
+    The key is the service's CLI command, and the value is whether it is still serving, with a description.
+    """
     objects, metrics = snapshot.objects, snapshot.metrics
     used = (
         ("s3", judge_objects(objects), objects.disks),
@@ -116,24 +120,24 @@ def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:
 
 
 def unsafe_data(snapshot: Snapshot) -> list[tuple[bool, str]]:
-    """The same, the worst first."""
+    """Return the values of `unsafe_services`, worst first."""
     return sorted(unsafe_services(snapshot).values())
 
 
 def _without_majority(store: StoreHealth) -> tuple[str, str]:
     answering = len(store.members) - len(store.silent)
     if store.spare >= 0:
-        return "The store has no leader", "nothing can move until it has one, in a moment"
+        return "The store has no leader", "no VM can move until the election finishes"
     needed = -store.spare
     which = "" if needed == len(store.silent) else "one of " if needed == 1 else f"{needed} of "
     return (
         f"{answering} of {len(store.members)} votes left",
-        f"VMs stand still. Bring back {which}{named(store.silent)}",
+        f"VMs are paused. Bring back {which}{named(store.silent)}",
     )
 
 
 def _endangered(snapshot: Snapshot, dangers: list[Danger]) -> tuple[str, str]:
-    """Names what must not die, and why the first of them must not."""
+    """Return a headline that names the machines that must not die, and the reason for the first of them."""
     machines = list(dict.fromkeys(danger.machine for danger in dangers))
     hosts = {host.name for host in snapshot.inventory.hosts.values() if host.lease is not None}
     if dangers[0].kind is Kind.STORE:
@@ -142,7 +146,7 @@ def _endangered(snapshot: Snapshot, dangers: list[Danger]) -> tuple[str, str]:
     who = "No host may die" if len(hosts) > 1 and hosts <= set(machines) else f"{named(machines)} must not die"
     if len(machines) == 1 or any(danger.kind is not Kind.HOST for danger in dangers):
         return who, dangers[0].why if len(machines) == 1 else f"{dangers[0].machine}: {dangers[0].why}"
-    return who, f"{named([vm for danger in dangers for vm in danger.vms])} would have no room elsewhere"
+    return who, f"{named([vm for danger in dangers for vm in danger.vms])} would not fit on another host"
 
 
 def _is_wanted(vm: Vm) -> bool:
@@ -150,13 +154,13 @@ def _is_wanted(vm: Vm) -> bool:
 
 
 def _is_up(vm: Vm, snapshot: Snapshot) -> bool:
-    """Also one that its user has paused, or that moves while it runs."""
+    """Return whether a VM is up. This includes one that is migrating or that its user has paused."""
     paused = vm.spec is not None and vm.spec.paused
     return state_of(vm, snapshot.inventory) in ("running", "migrating", *(("paused",) if paused else ()))
 
 
 def is_down(vm: Vm, inventory: Inventory) -> bool:
-    """It should run, does not, and will not by itself in a moment."""
+    """Return whether a VM should be running, is not, and is not about to start by itself."""
     return _is_wanted(vm) and state_of(vm, inventory) in ("failed", "waiting", "io-error", "unreadable")
 
 
@@ -167,7 +171,7 @@ def _why_down(snapshot: Snapshot, down: list[Vm]) -> str:
 def _figures(
     snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm], protections: Mapping[str, Protection]
 ) -> tuple[Figure, ...]:
-    """Three: how long a failover takes, how safe the disks are, how many VMs are protected. None without VMs."""
+    """Return the failover time, the number of replicated disks and the number of protected VMs; nothing without VMs."""
     if not wanted:
         return ()
     return (_of_failovers(incidents), _of_disks(snapshot, wanted), _of_protection(protections))
@@ -175,10 +179,10 @@ def _figures(
 
 def _of_failovers(incidents: list[Incident]) -> Figure:
     if any(each.under_way for each in incidents):
-        return Figure("nothing", "is for you to do now: its VMs start elsewhere by themselves")
+        return Figure("no action", "is needed: the lost host's VMs restart elsewhere automatically")
     done = [each.took_ns for each in incidents if each.took_ns and not each.restarted][:_RECENT]
     if not done:
-        return Figure("never", "was a host lost, as far as its VMs remember; a drill tells how long they are away")
+        return Figure("no", "failover on record; run a drill to measure the recovery time")
     which = "the last failover" if len(done) == 1 else f"the longest of the last {len(done)} failovers"
     return Figure(clock(max(done)), f"until a lost host's VMs are back: {which}")
 
@@ -189,19 +193,20 @@ def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
     safe = sum(map(snapshot.disks.is_safe, disks))
     if any(server.stands_in_for for server in snapshot.disks.servers.values()):
         return Figure(f"{safe} of {len(disks)}", "disks have a second server")
-    return Figure(f"{safe} of {len(disks)}", "disks are on two servers, each write on both before it counts")
+    return Figure(f"{safe} of {len(disks)}", "disks are replicated synchronously to a second server")
 
 
 def _of_protection(protections: Mapping[str, Protection]) -> Figure:
     without = [name for name, protection in protections.items() if not protection.protected]
     but = f"; not {named(without)}" if without else ""
     return Figure(
-        f"{len(protections) - len(without)} of {len(protections)}", f"VMs would run elsewhere if their host died{but}"
+        f"{len(protections) - len(without)} of {len(protections)}",
+        f"VMs would restart elsewhere if their host died{but}",
     )
 
 
 def clock(took_ns: int) -> str:
-    """``3.4 s``, ``2 min``, ``5 h``, ``6 days``."""
+    """Format a duration as ``3.4 s``, ``2 min``, ``5 h`` or ``6 days``."""
     seconds = max(0.0, took_ns / 1e9)
     if seconds < 60:
         return f"{seconds:.1f} s"

@@ -1,4 +1,4 @@
-"""A drill: everything that this machine runs is killed at once, and stays down until its VMs run elsewhere."""
+"""A failover drill: kill everything that this machine runs, and keep it down until its VMs run elsewhere."""
 
 import signal
 import time
@@ -19,9 +19,9 @@ _GONE_S: Final = 10.0
 
 
 def check_drill(site: Site, max_vms: int) -> list[str]:
-    """The VMs that would lose their power. Raises `NotNow`."""
+    """Check that a drill is safe now, and return the VMs that it would kill. Raises `NotNow` otherwise."""
     if problem := site.why_needed():
-        raise NotNow(f"no drill now: {problem}", hint="plasma status")
+        raise NotNow(f"cannot run a drill now: {problem}", hint="plasma status")
     vms = site.guests()
     if not vms:
         hint = f"plasma vm launch ticker probe; plasma vm migrate probe --to {site.name}"
@@ -32,19 +32,19 @@ def check_drill(site: Site, max_vms: int) -> list[str]:
 
 
 async def run_drill(site: Site, vms: list[str], within_s: float, rejoin_s: float) -> DrillRecord:
-    """``vms``: those that the operator has agreed to. Raises `NotNow` and `ClientError`."""
+    """Run a drill on the ``vms`` that the operator has agreed to. Raises `NotNow` or `ClientError`."""
     async with site.turn("drill", 0):
         if check_drill(site, len(vms)) != vms:
-            raise NotNow(f"other VMs run on {site.name} by now")
-        drill = DrillRecord(machine=site.name, at_ns=time.time_ns(), problem="it has not come to an end")
+            raise NotNow(f"the VMs on {site.name} have changed since the drill was confirmed")
+        drill = DrillRecord(machine=site.name, at_ns=time.time_ns(), problem="the drill has not finished")
         key = f"{records.DRILLS}{drill.at_ns:020d}"
         await site.client.put(key, records.encode(drill))
         with hold(site.run_dir, DOWN):
             drill = await _fail_over(site, drill, vms, within_s)
-        site.say(f"{site.name} starts again")
+        site.say(f"restarting {site.name}")
         unwell = await site.wait(site.why_unwell, rejoin_s)
         if unwell and not drill.problem:
-            drill = replace(drill, problem=f"{site.name} is not well after {rejoin_s:g} s: {unwell}")
+            drill = replace(drill, problem=f"{site.name} is still unhealthy after {rejoin_s:g} s: {unwell}")
         await site.client.put(key, records.encode(drill))
     return drill
 
@@ -66,14 +66,14 @@ async def _fail_over(site: Site, drill: DrillRecord, vms: list[str], within_s: f
 
     def survivors() -> str:
         left = sorted(relations().keys() & {*killed})
-        return f"processes have not ended: {left}" if left else ""
+        return f"killed processes have not exited: {left}" if left else ""
 
     problem = await site.wait(missing, within_s) or await site.wait(survivors, _GONE_S)
     return replace(drill, killed=killed, vms=tuple(back.values()), problem=problem)
 
 
 def _kill_roles(site: Site) -> tuple[int, ...]:
-    """All stand still first, so that none sees another die and tells the cloud."""
+    """Kill all role processes. They are stopped first, so that none can see another die and report it."""
     state, everybody = site.state(), relations()
     roles = [role.pid for role in state.roles if role.pid] if state is not None else []
     pids = sorted({pid for role in roles for pid in family(role, everybody)})
@@ -85,7 +85,7 @@ def _kill_roles(site: Site) -> tuple[int, ...]:
 
 
 def _elsewhere(now: Snapshot, name: str, host: str, took_ns: int) -> DrilledVm | None:
-    """A VM that runs on another host, with the proof of its fence on record."""
+    """Return a VM's drill result once it runs on another host and the proof of its fence is recorded."""
     vm = now.inventory.vms.get(name)
     owner = vm.owner if vm is not None else None
     if owner is None or owner.host == host or owner.phase is not Phase.RUNNING:

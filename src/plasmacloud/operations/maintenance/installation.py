@@ -1,4 +1,4 @@
-"""From a wheel to a release that this machine could run. What runs now is not touched."""
+"""Install a wheel as a new release on this machine, without touching the running release."""
 
 import fcntl
 import hashlib
@@ -18,11 +18,14 @@ _LINES: Final = 5
 
 
 def install(source: Path, directory: Path) -> Release:
-    """``source``: a wheel, which gets an environment in ``directory``; or an environment. Raises `ConfigError`."""
+    """Install a wheel into a new virtual environment in ``directory``, or accept an existing environment.
+
+    Raises `ConfigError`.
+    """
     if (source / "pyvenv.cfg").is_file():
         return Release(str(source.resolve()))
     if not source.match("plasmacloud-*-*.whl") or not source.is_file():
-        hint = "`pip wheel --no-deps .` in a checkout makes a wheel"
+        hint = "build a wheel with `pip wheel --no-deps .` in a checkout"
         raise ConfigError(f"{source} is neither a wheel of plasmacloud nor a virtual environment", hint=hint)
     try:
         digest = hashlib.sha256(source.read_bytes()).hexdigest()
@@ -41,7 +44,7 @@ def install(source: Path, directory: Path) -> Release:
 
 def _make_environment(wheel: Path, environment: Path) -> None:
     try:
-        _run("cannot make a virtual environment", sys.executable, "-m", "venv", "--clear", str(environment))
+        _run("cannot create a virtual environment", sys.executable, "-m", "venv", "--clear", str(environment))
         pip = (Release(str(environment)).python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
         _run(f"cannot install {wheel.name}", *pip, str(wheel.absolute()))
     except BaseException:
@@ -52,7 +55,7 @@ def _make_environment(wheel: Path, environment: Path) -> None:
 
 
 def check_release(release: Release, config: Path) -> None:
-    """Raises `ConfigError` unless it runs, and takes the machine's file."""
+    """Raise `ConfigError` unless the release runs and accepts the machine's configuration file."""
     check = ("-m", "plasmacloud", "server", "--check", "--config", str(config.absolute()))
     _run("the new release cannot run this machine", release.python, *check)
 

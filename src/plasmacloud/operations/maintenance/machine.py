@@ -1,4 +1,4 @@
-"""This machine in its cloud, as upgrades and drills see it: whether it can be spared, and whether it is well again."""
+"""This machine as upgrades and drills see it: whether the cluster can do without it, and whether it is healthy."""
 
 import asyncio
 import contextlib
@@ -26,13 +26,13 @@ _LOCK_S: Final = 30
 
 
 class NotNow(PlasmaError):
-    """Nothing was done."""
+    """A precondition of the upgrade or drill is not met. Nothing was changed."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
 
 class Site:
-    """``say``: hears each step."""
+    """The local machine and its view of the cluster. ``say`` receives progress messages."""
 
     def __init__(self, machine: MachineConfig, client: Client, cloud: Follower, say: Callable[[str], None]) -> None:
         self.name = machine.name
@@ -42,39 +42,42 @@ class Site:
         self.say = say
 
     def state(self) -> MachineState | None:
-        """None: no supervisor runs."""
+        """Return the supervisor's state, or None if no supervisor is running."""
         return read_state(self.run_dir) if running_supervisor(self.run_dir) else None
 
     def guests(self) -> list[str]:
-        """The VMs that run here."""
+        """Return the names of the VMs running on this machine."""
         vms = self.cloud.look().inventory.vms.values()
         return sorted(vm.name for vm in vms if vm.owner and vm.owner.host == self.name and vm.owner.phase in HAS_GUEST)
 
     def why_unwell(self) -> str:
-        """Nothing: its roles are ready in the release that is in force, and store and disks have all their copies."""
+        """Return why the machine is unhealthy, or "".
+
+        It is healthy if its roles are ready on the active release, and the store and all disks have all their replicas.
+        """
         state = self.state()
         if state is None:
-            return "no `plasma server` runs here"
+            return "`plasma server` is not running on this machine"
         if state.release != release_in_force(self.run_dir):
-            return "its roles have not started anew"
+            return "its roles have not restarted on the active release"
         if state.problems:
             return state.problems[0]
         if self.cloud.age_s > _STALE_S:
             return "the store does not answer"
         now = self.cloud.look()
         if any(role.name == "host" for role in state.roles) and self.name not in now.inventory.hosts:
-            return "its host has another name than the machine"
+            return "its VM host is not registered under the machine's name"
         return _missing_copy(now) or next((why for _, why in unsafe_data(now)), "")
 
     def why_needed(self) -> str:
-        """Nothing: it is well, and the cloud can do without it."""
+        """Return why the machine cannot be taken down now, or "" if it is healthy and the cluster can do without it."""
         now = look(self.cloud.look())
         host = self.cloud.look().inventory.hosts.get(self.name)
-        emptied = host is not None and host.closed and not self.guests()  # its room is missed already
+        emptied = host is not None and host.closed and not self.guests()  # its capacity is already excluded
         return self.why_unwell() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
 
     async def wait(self, why_not: Callable[[], str], within_s: float, steady_s: float = 0.0) -> str:
-        """Until there has been no problem for ``steady_s``. Returns the one that there is after ``within_s``."""
+        """Wait until ``why_not`` has reported no problem for ``steady_s``. After ``within_s``, return its problem."""
         good_since_s = time.monotonic()
         deadline_s = good_since_s + within_s
         while True:
@@ -87,7 +90,7 @@ class Site:
 
     @contextlib.asynccontextmanager
     async def turn(self, what: str, wait_s: float) -> AsyncIterator[Turn]:
-        """No other machine is taken down within the block. Raises `NotNow`."""
+        """Hold the cluster-wide maintenance lock, so that no other machine is taken down. Raises `NotNow`."""
         lock = self.client.lock(MAINTENANCE, ttl_s=_LOCK_S, value=f"the {what} of {self.name}", timeout=wait_s)
         holder = await lock.holder()
         other = holder.value.decode(errors="replace") if holder is not None else "another upgrade or drill"
@@ -97,10 +100,10 @@ class Site:
             async with lock as turn:
                 yield turn
         except LockHeld:
-            raise NotNow(f"{other} is under way", hint="one machine at a time: try again after it") from None
+            raise NotNow(f"{other} is in progress", hint="retry when it has finished") from None
 
 
 def _missing_copy(now: Snapshot) -> str:
     if now.store is not None and now.store.silent:
-        return f"members of the store are silent: {', '.join(now.store.silent)}"
+        return f"store members are unreachable: {', '.join(now.store.silent)}"
     return next((f"{each.machine}: {each.why}" for each in find_dangers(now) if each.kind is not Kind.HOST), "")

@@ -1,7 +1,7 @@
-"""The upgrade of this machine: its turn, its VMs away, the new release on trial, accepted or taken back, its VMs back.
+"""Upgrade this machine: take the lock, drain it, try the new release, accept or roll back, and bring the VMs back.
 
-A release counts as rejected from before its trial until it has passed it. So a machine that dies of it, and cannot say
-so any more, stops the others, too.
+A release is recorded as rejected from before its trial until it has passed. If it crashes a machine so badly that the
+failure cannot be reported, the other machines still refuse to upgrade to it.
 """
 
 from pathlib import Path
@@ -23,7 +23,7 @@ from plasmacloud.vmc.service.convergence import NeverArrives, has_moved, has_sta
 from plasmacloud.vmc.service.evacuated_vms import read_drained_away
 
 REASON: Final = "plasma upgrade"
-"""Of its drain. Any other one is the operator's, and stays."""
+"""The reason recorded for an upgrade's drain. A drain with any other reason is the operator's, and is kept."""
 _TURN_S: Final = 24 * 3600.0
 _MOVES_S: Final = 3600.0
 _RESTART_S: Final = 120.0
@@ -31,18 +31,21 @@ _SETTLE_S: Final = 2.0
 
 
 class RolledBack(PlasmaError):
-    """The machine runs what it ran before."""
+    """The upgrade failed, and the machine runs its previous release."""
 
 
 class Unfinished(PlasmaError):
-    """The machine is not well, and stays drained."""
+    """The machine is unhealthy after the upgrade, and stays drained."""
 
     exit_code = ExitCode.INCOMPLETE
 
 
 class Upgrade:
-    """``within_s``: until all is well with the new release; ``steady_s``: how long it has to stay so.
-    ``again``: although it was rejected."""
+    """An upgrade of this machine to one release.
+
+    The release must become healthy within ``within_s`` and stay healthy for ``steady_s``. ``again`` retries a release
+    that was rejected before.
+    """
 
     def __init__(self, site: Site, release: Release, *, within_s: float, steady_s: float, again: bool) -> None:
         self._site = site
@@ -58,16 +61,16 @@ class Upgrade:
         return accepted_release(self._site.run_dir) == self._release
 
     async def check(self) -> None:
-        """Raises `NotNow`."""
+        """Raise `NotNow` if the release was rejected, or if the machine cannot be taken down now."""
         found = (await self._site.client.get(records.REJECTED + self.name)).first
         if found is not None and not self._again:
             why = records.decode(found.value, RejectedRelease)
-            raise NotNow(f"{self.name} has failed on {why.machine}: {why.problem}", hint="--again tries it once more")
+            raise NotNow(f"{self.name} failed on {why.machine}: {why.problem}", hint="use --again to retry it")
         if problem := await self._site.wait(self._site.why_needed, _SETTLE_S):
-            raise NotNow(f"{self._site.name} cannot be spared now: {problem}", hint="plasma status")
+            raise NotNow(f"{self._site.name} cannot be taken down now: {problem}", hint="plasma status")
 
     async def run(self) -> None:
-        """Also finishes one that was interrupted. Raises `NotNow`, `RolledBack`, `Unfinished` and `ClientError`."""
+        """Run or resume the upgrade. Raises `NotNow`, `RolledBack`, `Unfinished` or `ClientError`."""
         site = self._site
         async with site.turn("upgrade", _TURN_S) as turn:
             problem = ""
@@ -75,28 +78,28 @@ class Upgrade:
                 await self.check()
                 problem = await self._drain() or await self._try(turn)
             if unwell := await site.wait(site.why_unwell, max(self._within_s, _RESTART_S), _SETTLE_S):
-                hint = f"its log says more; when it is well: plasma host undrain {site.name} --bring-back"
-                raise Unfinished(f"{site.name} is not well: {unwell}", hint=hint)
+                hint = f"check its log; once it is healthy, run: plasma host undrain {site.name} --bring-back"
+                raise Unfinished(f"{site.name} is unhealthy: {unwell}", hint=hint)
             if not problem:
                 await site.client.delete(records.REJECTED + self.name)
             await self._undrain()
         if problem:
-            raise RolledBack(f"{site.name} runs the release that it ran before: {problem}")
+            raise RolledBack(f"{site.name} stays on its previous release: {problem}")
 
     async def _drain(self) -> str:
-        """Returns why it is not empty."""
+        """Drain the host. Return why that failed, or ""."""
         site, vms = self._site, self._site.guests()
         host = site.cloud.look().inventory.hosts.get(site.name)
         if host is None:
             return ""
         if not host.closed:
             await hosts.drain(site.client, site.name, reason=REASON, disks=False)
-        site.say(f"moving away: {named(vms) or 'no VMs'}")
+        site.say(f"draining: {named(vms) or 'no VMs'}")
 
         def leaving() -> str:
             now = site.cloud.look().inventory
             under_way = not now.hosts[site.name].closed or progress(now, site.name, vms).leaving
-            return "its VMs have not left in time" if under_way else ""
+            return "its VMs did not move in time" if under_way else ""
 
         late = await site.wait(leaving, _MOVES_S)
         end = progress(site.cloud.look().inventory, site.name, vms)
@@ -104,15 +107,15 @@ class Upgrade:
         return late or stuck or await site.wait(site.why_unwell, self._within_s)
 
     async def _try(self, turn: Turn) -> str:
-        """Returns why the release is taken back."""
+        """Run the release on trial. Return why it was rolled back, or "" if it was accepted."""
         site = self._site
-        await self._reject(turn, "its trial has not come to an end")
+        await self._reject(turn, "its trial has not finished")
         site.say(f"starting {self.name} on trial")
         with hold(site.run_dir, TRIAL, self._release.environment):
             problem = await site.wait(site.why_unwell, self._within_s, self._steady_s)
             if not problem:
                 accept(site.run_dir, self._release)
-        site.say(f"taking it back: {problem}" if problem else f"all is well: {self.name} is accepted")
+        site.say(f"rolling back: {problem}" if problem else f"{self.name} is healthy and was accepted")
         if problem:
             await self._reject(turn, problem)
         return problem
@@ -121,7 +124,7 @@ class Upgrade:
         note = records.encode(RejectedRelease(machine=self._site.name, problem=problem))
         txn = Txn().when(turn.fence).then(put(records.REJECTED + self.name, note))
         if not (await self._site.client.txn(txn)).succeeded:
-            raise Unfinished("this machine has lost its turn: the store was away", hint="enter the command again")
+            raise Unfinished("the maintenance lock was lost during a store outage", hint="run the command again")
 
     async def _undrain(self) -> None:
         site = self._site
@@ -142,6 +145,6 @@ class Upgrade:
 
         def moving() -> str:
             vm = self._site.cloud.look().inventory.vms.get(name)
-            return "" if vm is None or has_stayed(vm, ordered) or has_moved(vm, ordered) else "it moves"
+            return "" if vm is None or has_stayed(vm, ordered) or has_moved(vm, ordered) else "it is migrating"
 
         await self._site.wait(moving, _MOVES_S)

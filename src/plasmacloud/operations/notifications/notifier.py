@@ -1,6 +1,6 @@
-"""Sends notices: one of many does it, and the next one knows what was told.
+"""Send notifications. One elected instance sends them, and records what it has sent for its successor.
 
-What cannot be delivered is tried again for as long as it is news; others do not wait for it.
+A failed delivery is retried for up to an hour, without delaying the other sinks.
 """
 
 import asyncio
@@ -37,42 +37,42 @@ log = get_logger("notices")
 
 
 class Sink(Protocol):
-    """Where notices go. ``name``: for the log, without anything secret."""
+    """A destination for notifications. ``name`` appears in logs, so it must not contain secrets."""
 
     name: str
 
     async def send(self, notice: Notice, at: datetime) -> None:
-        """Raises `PlasmaError` or ``OSError``."""
+        """Deliver a notification. Raises `PlasmaError` or ``OSError``."""
 
 
 class Webhook:
-    """POST with a JSON object. ``text`` in it is what chats such as Slack, Mattermost and Rocket.Chat show."""
+    """POSTs a JSON object. Chat services such as Slack, Mattermost and Rocket.Chat display its ``text`` field."""
 
     def __init__(self, url: Url) -> None:
-        self.name = f"webhook at {url.host}"  # the rest of such a URL is a password
+        self.name = f"webhook at {url.host}"  # the rest of a webhook URL is a secret
         self._url = url
         self._tls = client_tls() if url.secure else None
 
     async def send(self, notice: Notice, at: datetime) -> None:
-        """Raises `PlasmaError`."""
+        """Post a notification. Raises `PlasmaError`."""
         body = {"time": at.isoformat(timespec="seconds"), **msgspec.to_builtins(notice)}
         headers = {"content-type": "application/json"}
         answer = await fetch(
             "POST", self._url, body=msgspec.json.encode(body), headers=headers, timeout_s=_SEND_S, tls=self._tls
         )
         if not 200 <= answer.status < 300:
-            raise PlasmaError(f"it answers with status {answer.status}")
+            raise PlasmaError(f"the webhook returned HTTP status {answer.status}")
 
 
 class Mail:
-    """By a server that takes mail without a login, as one on this machine does."""
+    """Sends email through an SMTP server that needs no login, such as a local relay."""
 
     def __init__(self, to: Sequence[str], sender: str, host: str, port: int) -> None:
         self.name = f"mail to {', '.join(to)}"
         self._to, self._sender, self._host, self._port = to, sender, host, port
 
     async def send(self, notice: Notice, at: datetime) -> None:
-        """Raises ``OSError``; smtplib's errors are of that kind."""
+        """Mail a notification. Raises ``OSError``, which includes smtplib's errors."""
         message = EmailMessage()
         message["Subject"] = " ".join(f"PlasmaCloud: {notice.text}".split())[:200]
         message["From"], message["To"], message["Date"] = self._sender, ", ".join(self._to), at
@@ -86,7 +86,7 @@ class Mail:
 
 
 class _Outbox:
-    """Of one sink: in order, the oldest first."""
+    """The delivery queue of one sink, oldest first."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
@@ -95,7 +95,7 @@ class _Outbox:
     def put(self, notice: Notice) -> None:
         if self._waiting.full():
             oldest, _ = self._waiting.get_nowait()
-            log.error("a notice was dropped: too many wait", to=self._sink.name, notice=oldest.text)
+            log.error("notification dropped: queue is full", to=self._sink.name, notice=oldest.text)
         self._waiting.put_nowait((notice, datetime.now(UTC)))
 
     async def run(self) -> None:
@@ -108,7 +108,7 @@ class _Outbox:
                     break
                 except (PlasmaError, OSError) as error:
                     again = time.monotonic() + pause_s < until_s
-                    log.warning("a notice was not delivered", to=self._sink.name, reason=str(error), again=again)
+                    log.warning("notification delivery failed", to=self._sink.name, reason=str(error), again=again)
                     if not again:
                         break
                 await asyncio.sleep(pause_s)
@@ -116,7 +116,7 @@ class _Outbox:
 
 
 async def tell(client: Client, tls: TlsFiles | None, sinks: Sequence[Sink], identity: str) -> None:
-    """Until cancelled. Of all that run, one tells."""
+    """Send notifications whenever this instance is the elected notifier, until cancelled."""
     outboxes = [_Outbox(sink) for sink in sinks]
     async with asyncio.TaskGroup() as tasks:
         for outbox in outboxes:
@@ -124,10 +124,10 @@ async def tell(client: Client, tls: TlsFiles | None, sinks: Sequence[Sink], iden
         while True:
             try:
                 async with client.election(_ELECTION).lead(identity) as leadership, follow(client) as follower:
-                    log.info("tells", identity=identity)
+                    log.info("became the active notifier", identity=identity)
                     await leadership.during(_tell(client, tls, leadership, follower, outboxes))
             except ClientError as error:
-                log.warning("waits for the store", reason=str(error))
+                log.warning("waiting for the store", reason=str(error))
                 await asyncio.sleep(1.0)
 
 
@@ -150,9 +150,9 @@ async def _tell(
         if teller.told != before:
             kept = Txn().when(leadership.fence).then(put(TOLD, msgspec.json.encode(teller.told)))
             if not (await client.txn(kept)).succeeded:
-                return  # somebody else tells
+                return  # another instance has taken over
         for notice in notices:
-            log.info("told", kind=notice.kind, text=notice.text)
+            log.info("sending notification", kind=notice.kind, text=notice.text)
             for outbox in outboxes:
                 outbox.put(notice)
         await follower.changed(_EVERY_S)

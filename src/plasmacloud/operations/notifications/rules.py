@@ -1,7 +1,8 @@
-"""What somebody is told who does not look: matters that last, and that they are over. Pure.
+"""Decide which notifications to send: problems that persist, and their resolution. No I/O.
 
-Clouds heal themselves all the time, and nobody wants to be woken for that. So a matter is told only when it has lasted,
-and its end when it has stayed away. The loss of a host is told at once, and how it went.
+A cluster heals itself all the time, and that should not wake anyone. A problem is therefore reported only after it has
+persisted, and its resolution only after it has stayed away. A host loss is reported immediately, followed by its
+outcome.
 """
 
 from collections.abc import Iterable, Iterator
@@ -19,7 +20,7 @@ AWAY_S: Final = 30.0
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
-    """``text``: all of it in a sentence. ``kind``: down, warning, over, or news, which asks for nothing."""
+    """A notification. ``text`` is a complete sentence. ``kind`` is down, warning, over (resolved) or news (FYI)."""
 
     kind: str
     subject: str
@@ -28,9 +29,10 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Told(msgspec.Struct, frozen=True, kw_only=True):
-    """What was told already, as the next one to tell needs it. ``matters``: sentences by key, until they are over.
+    """What has already been reported, stored so that the next notifier can continue.
 
-    ``losses_ns``: of hosts, up to which moment they were told; ``loss``: of the one that was still under way.
+    ``matters``: the text of each unresolved problem, by key. ``losses_ns``: host losses up to this time have been
+    reported. ``loss``: the ID of an incident whose outcome is still to be reported.
     """
 
     matters: dict[str, str] = {}
@@ -40,15 +42,15 @@ class Told(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Teller:
-    """Asked again and again. ``told``: by whoever did this before."""
+    """Turns successive overviews into notifications. ``told`` is the state left by the previous notifier."""
 
     def __init__(self, told: Told | None, now_ns: int) -> None:
         self.told = told or Told(losses_ns=now_ns)
-        self._since: dict[str, float] = {}  # matters that are not told yet
-        self._away: dict[str, float] = {}  # those that were told, and are not there
+        self._since: dict[str, float] = {}  # problems not yet reported, and when they appeared
+        self._away: dict[str, float] = {}  # reported problems that have disappeared, and when
 
     def look(self, now: Overview, troubles: Iterable[Advice], now_s: float) -> list[Notice]:
-        """What is to be told now; it counts as told from here on."""
+        """Return the notifications that are due, and mark them as sent."""
         return [
             *self._of_losses(now.incidents, now.now_ns),
             *self._of_matters([*now.advice, *troubles], now_s),
@@ -58,7 +60,7 @@ class Teller:
     def _of_losses(self, incidents: Iterable[Incident], now_ns: int) -> Iterator[Notice]:
         for incident in sorted(incidents, key=lambda each: each.detected_ns):
             if not incident.detected_ns or not any(each.placed_ns for each in incident.returns):
-                continue  # nobody had to move: what there is to say is a matter
+                continue  # no VM had to move; any problem is reported as advice
             if incident.id == self.told.loss and not incident.under_way:
                 self._note(loss="")
                 yield _after(incident)
@@ -84,7 +86,7 @@ class Teller:
                 text = self.told.matters[key]
                 del self._away[key]
                 self._note(matters={other: said for other, said in self.told.matters.items() if other != key})
-                yield Notice(kind="over", subject=key.partition(": ")[0], text=f"Over: {text}")
+                yield Notice(kind="over", subject=key.partition(": ")[0], text=f"Resolved: {text}")
 
     def _of_leader(self, now: Overview) -> Iterator[Notice]:
         leader = now.store.leader if now.store is not None else ""
@@ -93,7 +95,7 @@ class Teller:
         before = self.told.leader
         self._note(leader=leader)
         if before:
-            yield Notice(kind="news", subject="the store", text=f"{leader} leads the store now, in place of {before}")
+            yield Notice(kind="news", subject="the store", text=f"{leader} replaced {before} as store leader")
 
     def _note(self, **changes: object) -> None:
         self.told = msgspec.structs.replace(self.told, **changes)
@@ -101,7 +103,7 @@ class Teller:
 
 def _during(incident: Incident, now_ns: int) -> Notice:
     moving = sum(each.way in (Way.MOVING, Way.BACK) for each in incident.returns)
-    text = f"{incident.what} {clock(now_ns - incident.began_ns)} ago: {_vms(moving)} start elsewhere"
+    text = f"{incident.what} {clock(now_ns - incident.began_ns)} ago: {_vms(moving)} restarting elsewhere"
     return Notice(kind="down", subject=incident.host, text=text, command="plasma status --watch")
 
 
@@ -109,7 +111,7 @@ def _after(incident: Incident) -> Notice:
     waiting = sum(each.way is Way.WAITS for each in incident.returns)
     text = f"{incident.what}: {_vms(incident.back)} ran elsewhere after {clock(incident.took_ns)}"
     if waiting:
-        text += f"; {waiting} cannot"
+        text += f"; {waiting} could not be placed"
     return Notice(kind="down" if waiting else "over", subject=incident.host, text=text, command="plasma status")
 
 
