@@ -37,20 +37,20 @@ log = get_logger("api")
 
 @get(
     "/livez",
-    summary="Whether the process works",
+    summary="Liveness probe",
     media_type="text/plain",
     sync_to_thread=False,
     opt=OPEN,
     tags=["process"],
 )
 def livez() -> str:
-    """200 as long as requests are answered."""
+    """Return 200 as long as the process answers requests."""
     return "ok\n"
 
 
-@get("/readyz", summary="Whether the store answers", media_type="text/plain", opt=OPEN, tags=["process"])
+@get("/readyz", summary="Readiness probe", media_type="text/plain", opt=OPEN, tags=["process"])
 async def readyz(client: Client) -> Response[str]:
-    """200, or 503 and why not."""
+    """Return 200 if the store is reachable, or else 503 with the reason."""
     try:
         await client.get(records.PREFIX, prefix=True, count_only=True)
     except ClientError as error:
@@ -60,14 +60,14 @@ async def readyz(client: Client) -> Response[str]:
 
 @get(
     "/metrics",
-    summary="For Prometheus",
+    summary="Prometheus metrics",
     media_type="text/plain",
     responses=refusals(STORE),
     opt=needs("vm.read"),
     tags=["process"],
 )
 async def get_metrics(client: Client, metrics: Metrics) -> Response[bytes]:
-    """Of all hosts and VMs: one of these servers is enough to ask."""
+    """Return the metrics of all hosts and VMs. Scraping any one API server is enough."""
     inventory, silent = await read_inventory(client), await missing_members(client)
     text = metrics.render(
         inventory, outlook(inventory, inventory.hosts, silent), judge_networks(await read_state(client))
@@ -78,11 +78,11 @@ async def get_metrics(client: Client, metrics: Metrics) -> Response[bytes]:
 def make_app(
     client: Client, waits: Waits, access: Access, verifier: Verifier | None = None, audit: Audit | None = None
 ) -> IdentifiedRequests:
-    """The application of one server. ``verifier``: callers need identities; ``audit``: what they do is recorded."""
+    """Build the API application. With ``verifier``, callers must authenticate; with ``audit``, calls are recorded."""
     metrics = Metrics(verifier)
     app = make_application(
         title="PlasmaVMC",
-        description="Virtual machines, their hosts and networks, and the pools of their disks.",
+        description="Virtual machines, hosts, networks and storage pools.",
         routes=[VmRoutes, HostRoutes, *NETWORK_ROUTES, list_pools, list_tasks, list_events, livez, readyz, get_metrics],
         values={"client": client, "waits": waits, "metrics": metrics, "orders": Orders(client, waits)},
         max_body_bytes=MAX_BODY_BYTES,

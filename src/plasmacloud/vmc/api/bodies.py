@@ -1,4 +1,4 @@
-"""The bodies of the HTTP API, as the OpenAPI document describes them."""
+"""Request and response bodies of the HTTP API. Their docstrings appear in the OpenAPI document."""
 
 from typing import Annotated
 
@@ -12,16 +12,17 @@ from plasmacloud.vmc.network.names import ip_address
 from plasmacloud.vmc.service.protection import Protections
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
-Operator = Annotated[str, Meta(description="Whose word this is; a client certificate's name if left out.")]
+Operator = Annotated[str, Meta(description="Who confirms it. Default: the client certificate's name.")]
 
 
 class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """``state`` as in `plasma vm list`; ``reason``: what it waits for. ``console``, ``screen``: WebSockets.
+    """The observed state of a VM.
 
-    ``address``: that its guest gets by DHCP on a network of VMs.
+    ``state``: as in `plasma vm list`. ``reason``: what the VM is waiting for. ``console``, ``screen``: WebSocket URLs.
+    ``address``: the IP address that the guest gets by DHCP on a VM network.
 
-    ``protected``: if its host died now, it would run elsewhere; None: it is not to run. ``unprotected_why``: why not.
-    ``stayed``: why its last migration did not happen.
+    ``protected``: whether the VM would restart elsewhere if its host died now; null if it is not meant to run.
+    ``unprotected_why``: why it would not. ``stayed``: why its last migration did not happen.
     """
 
     state: str
@@ -38,9 +39,10 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VmAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``spec``: as it was put, without cloud-init, which may hold secrets; None: its record cannot be read.
+    """A VM with its specification and status.
 
-    ``uuid``: a later VM of this name has another.
+    ``spec`` omits cloud-init data, which may contain secrets, and is null if the record cannot be read. ``uuid``
+    distinguishes this VM from others that had or will have the same name.
     """
 
     name: str
@@ -51,27 +53,27 @@ class VmAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DrainRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """For everybody who looks at the host."""
+    """A request to drain a host. ``reason`` is shown with the host."""
 
     reason: str = ""
 
 
 class DrainAnswer(msgspec.Struct, frozen=True):
-    """Whether the host is to be empty now, and whether it was before."""
+    """Whether the host is marked as drained now, and whether it was before the call."""
 
     drained: bool
     was_drained: bool
 
 
 class DeathRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Both are written down."""
+    """A confirmation that a host is dead. The reason and the operator are recorded."""
 
     reason: str
     operator: Operator = ""
 
 
 def vm_answer(vm: Vm, protections: Protections) -> VmAnswer:
-    """What there is of a VM."""
+    """Build the response body for a VM."""
     inventory, protection = protections.inventory, protections.of(vm)
     spec, owner = vm.spec, vm.owner
     host = inventory.hosts.get(owner.host) if owner is not None else None

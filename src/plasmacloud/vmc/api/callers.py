@@ -1,8 +1,8 @@
-"""Who may call: web pages of elsewhere never, others as the server was told.
+"""Access control for the API. Requests from other sites' web pages are always rejected.
 
-Either whoever has the server's token or a certificate may change everything
-(`plasmacloud.common.http_api.authentication`), or each
-caller has an identity with roles (`plasmacloud.common.authorization`).
+Depending on the server's options, either any caller with the server's token or a client certificate may change
+everything (`plasmacloud.common.http_api.authentication`), or each caller has an identity with roles
+(`plasmacloud.common.authorization`).
 """
 
 from typing import Any
@@ -18,11 +18,11 @@ from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, Authentic
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 
 SECRET = {"secret": True}
-"""What is read there is for those who may change things."""
+"""A route option: reading this route requires the same credentials as making changes."""
 
 
 class Callers:
-    """Judges them, as a guard of the framework. ``verifier``: callers have identities."""
+    """The route guard that authorizes callers. With ``verifier``, callers need IAM identities."""
 
     def __init__(self, access: Access, verifier: Verifier | None) -> None:
         self._only_here = is_loopback(access.listen.host)
@@ -30,7 +30,7 @@ class Callers:
         self._authenticator = Authenticator(token=access.token, certificates=access.certificates, command="")
 
     async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
-        """Without identities reading is free, but where a route is marked `SECRET`. Raises `Problem`."""
+        """Authorize a request, or raise `Problem`. Without IAM, reads are open unless the route is marked `SECRET`."""
         if self._identities is not None:
             await self._identities.admit(connection, handler)
             return
@@ -45,11 +45,11 @@ class Callers:
 
 
 def _project_of(action: str, _connection: Connection) -> str:
-    """Hosts belong to no project, and VMs all to the same."""
+    """Return the project of an action. All VMs are in the default project, and hosts are in none."""
     return DEFAULT_PROJECT if action.startswith("vm.") else EVERYWHERE
 
 
 def certificate_name(connection: Connection) -> str:
-    """Of the client; empty: it showed none."""
+    """Return the subject name of the client's certificate, or "" if it presented none."""
     extensions: dict[str, Any] = dict(connection.scope.get("extensions") or {})
     return subject_of(extensions.get(PEER_SCOPE_KEY))

@@ -1,4 +1,4 @@
-"""``/v1/events``: what happens to hosts, pools and VMs, as it does; server-sent events.
+"""``/v1/events``: a stream of host, pool and VM events, as server-sent events.
 
 https://html.spec.whatwg.org/multipage/server-sent-events.html
 """
@@ -20,12 +20,12 @@ from plasmacloud.vmc.service.events import news
 from plasmacloud.vmc.service.vms import PREFIXES
 
 _ALIVE_S: Final = 10.0
-"""After so long without an event a comment is sent, so that neither side takes the other for dead."""
+"""The idle time after which a keep-alive comment is sent."""
 
 
-@get("/v1/events", summary="What happens, as it does", responses=refusals(STORE), opt=needs("vm.read"), tags=["events"])
+@get("/v1/events", summary="Stream events", responses=refusals(STORE), opt=needs("vm.read"), tags=["events"])
 async def list_events(request: Request[Any, Any, Any], client: Client, waits: Waits) -> ServerSentEvent:
-    """The event `live` comes first. From then on nothing is left out: whoever reads the lists after it knows all."""
+    """Stream events. The first is `live`: a client that reads the lists after it misses no change."""
     return ServerSentEvent(_events(client, waits, lambda: still_admitted(request.scope)))
 
 

@@ -1,4 +1,4 @@
-"""``/v1/hosts``, ``/v1/pools`` and ``/v1/tasks``."""
+"""The routes ``/v1/hosts``, ``/v1/pools`` and ``/v1/tasks``."""
 
 from typing import Any
 
@@ -31,61 +31,59 @@ _ORDERS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKN
 
 
 class HostRoutes(Controller):
-    """The hosts, and what operators order."""
+    """Routes to inspect and manage hosts."""
 
     path = "/v1/hosts"
-    tags = ["hosts"]  # noqa: RUF012 - the framework's way
+    tags = ["hosts"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/", summary="All hosts", responses=refusals(STORE), opt=needs("vm.read"))
+    @get("/", summary="List hosts", responses=refusals(STORE), opt=needs("vm.read"))
     async def list_hosts(self, client: Client) -> list[HostStatus]:
-        """By name, with what VMs take of them."""
+        """Return all hosts with their resource usage, sorted by name."""
         return host_statuses(await read_inventory(client))
 
-    @get("/{name:str}", summary="One host", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
+    @get("/{name:str}", summary="Get a host", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
     async def show_host(self, name: str, client: Client) -> HostDetails:
-        """With the pools and networks that it reaches, and where its VMs would go if it died now."""
+        """Return a host with its reachable pools and networks, and where its VMs would go if it died now."""
         return await read_host(client, name)
 
     @get(
         "/{name:str}/what-if",
-        summary="If this host died now",
+        summary="Simulate the loss of a host",
         responses=refusals(NOT_FOUND, STORE),
         opt=needs("vm.read"),
     )
     async def what_if_host_dies(self, name: str, client: Client) -> Outlook:
-        """Where each of its VMs would go."""
+        """Return where each of the host's VMs would restart if it died now."""
         return await look_ahead(client, name)
 
-    @post(
-        "/{name:str}/drain", status_code=200, summary="Have its VMs leave", responses=_ORDERS, opt=needs("host.drain")
-    )
+    @post("/{name:str}/drain", status_code=200, summary="Drain a host", responses=_ORDERS, opt=needs("host.drain"))
     async def drain_host(self, name: str, client: Client, data: DrainRequest | None = None) -> DrainAnswer:
-        """It gets none any more, also when this call is over. Its state says how far that is."""
+        """Start moving all VMs off the host, and place no new ones on it. The host's state shows the progress."""
         was_drained = await hosts.drain(client, name, reason=data.reason if data is not None else "")
         return DrainAnswer(drained=True, was_drained=was_drained)
 
     @post(
         "/{name:str}/undrain",
         status_code=200,
-        summary="Let it take VMs again",
+        summary="Undrain a host",
         responses=_ORDERS,
         opt=needs("host.drain"),
     )
     async def undrain_host(self, name: str, client: Client) -> DrainAnswer:
-        """Those that have left do not go back by themselves."""
+        """Let the host accept VMs again. VMs that have left do not return automatically."""
         return DrainAnswer(drained=False, was_drained=await hosts.undrain(client, name))
 
     @post(
         "/{name:str}/confirm-dead",
         status_code=200,
-        summary="Say that it is dead",
+        summary="Declare a lost host dead",
         responses=_ORDERS,
         opt=needs("host.confirm-dead"),
     )
     async def confirm_host_dead(
         self, request: Request[Any, Any, Any], name: str, data: DeathRequest, client: Client
     ) -> DeathNote:
-        """Its VMs go elsewhere at once. Refused while it is alive."""
+        """Fail the host's VMs over immediately. Refused while the host is alive."""
         caller = caller_of(request.scope)
         said_by = caller.name if caller is not None else data.operator
         operator = check_operator(said_by, certificate_name(request), data.reason)
@@ -93,17 +91,13 @@ class HostRoutes(Controller):
         return DeathNote(said.operator, said.reason)
 
 
-@get(
-    "/v1/pools", summary="The pools whose server runs", responses=refusals(STORE), opt=needs("vm.read"), tags=["pools"]
-)
+@get("/v1/pools", summary="List online pools", responses=refusals(STORE), opt=needs("vm.read"), tags=["pools"])
 async def list_pools(client: Client) -> list[PoolRecord]:
-    """With their images."""
+    """Return the pools that have a running server, with their images."""
     return [*(await read_inventory(client)).pools.values()]
 
 
-@get(
-    "/v1/tasks", summary="Long work that is under way", responses=refusals(STORE), opt=needs("vm.read"), tags=["tasks"]
-)
+@get("/v1/tasks", summary="List running tasks", responses=refusals(STORE), opt=needs("vm.read"), tags=["tasks"])
 async def list_tasks(client: Client) -> list[Task]:
-    """Whoever has ordered it."""
+    """Return all long-running tasks, regardless of who started them."""
     return await read_tasks(client)

@@ -1,4 +1,4 @@
-"""``/metrics``: the whole VM plane in one scrape, from any one of these servers, and how its own requests ended."""
+"""``/metrics``: the state of all VMs, hosts and pools in one scrape, plus this server's request counts."""
 
 from collections import Counter as Count
 from collections.abc import Iterable, Iterator
@@ -23,18 +23,18 @@ _MIB: Final = 1 << 20
 
 
 class _Once(Collector):
-    """Numbers of one moment."""
+    """A collector for a fixed set of metrics."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:
         self._metrics = tuple(metrics)
 
     def collect(self) -> Iterable[Metric]:
-        """As the library asks for them."""
+        """Return the metrics."""
         return self._metrics
 
 
 class Metrics:
-    """Of one server. ``verifier``: it has identities, of an age that operators want to know."""
+    """The metrics of one API server. With ``verifier``, they include the age of its IAM data."""
 
     def __init__(self, verifier: Verifier | None) -> None:
         self._verifier = verifier
@@ -43,43 +43,45 @@ class Metrics:
         self._requests = Counter(_PREFIX + "http_requests", "Answered requests", labels, registry=self._own)
 
     def count(self, method: str, scope: Scope, status: int) -> None:
-        """A request was answered."""
+        """Count an answered request."""
         path = str(scope.get("path_template") or "other")
         self._requests.labels(method if path != "other" else "other", path, str(status)).inc()
 
     def render(self, inventory: Inventory, outlook: Outlook, networks: NetworkHealth) -> bytes:
-        """The text of this moment."""
+        """Render the current metrics in Prometheus' text format."""
         plane = CollectorRegistry()
         plane.register(_Once(plane_metrics(inventory, outlook)))
-        safe = GaugeMetricFamily("plasma_network_safe", "1 if the networks could spare any one host", networks.safe)
+        safe = GaugeMetricFamily(
+            "plasma_network_safe", "1 if the networks can survive the loss of any one host", networks.safe
+        )
         plane.register(_Once([safe]))
         identities = render_staleness(self._verifier) if self._verifier is not None else b""
         return generate_latest(plane) + generate_latest(self._own) + identities
 
 
 def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:
-    """What operators want to be woken for comes first."""
-    may_die = GaugeMetricFamily(_PREFIX + "any_host_may_die", "1 if all VMs would have room, whichever host died")
+    """Yield the metrics of VMs, hosts and pools, starting with the one to alert on."""
+    may_die = GaugeMetricFamily(_PREFIX + "any_host_may_die", "1 if all VMs would fit after losing any one host")
     may_die.add_metric([], outlook.may_die)
     yield may_die
     hosts = host_statuses(inventory)
     yield _by_state("vms", VM_STATES, (state_of(vm, inventory) for vm in inventory.vms.values()))
     yield _by_state("hosts", HOST_STATES, (host.state for host in hosts))
-    for name, what in (("memory_bytes", "Memory for guests"), ("memory_taken_bytes", "Memory that guests have")):
+    for name, what in (("memory_bytes", "Memory for guests"), ("memory_taken_bytes", "Memory allocated to guests")):
         family = GaugeMetricFamily(f"{_PREFIX}host_{name}", what, labels=["host"])
         for host in hosts:
             mib = host.memory_mib if name == "memory_bytes" else host.memory_taken_mib
             if mib is not None:
                 family.add_metric([host.name], mib * _MIB)
         yield family
-    free = GaugeMetricFamily(_PREFIX + "pool_free_bytes", "Room for disks", labels=["pool"])
+    free = GaugeMetricFamily(_PREFIX + "pool_free_bytes", "Free space for disks", labels=["pool"])
     for pool in inventory.pools.values():
         free.add_metric([pool.name], pool.free_bytes)
     yield free
 
 
 def _by_state(what: str, states: Iterable[str], found: Iterable[str]) -> Metric:
-    family = GaugeMetricFamily(_PREFIX + what, f"How many {what} are in each state", labels=["state"])
+    family = GaugeMetricFamily(_PREFIX + what, f"Number of {what} in each state", labels=["state"])
     for state, number in {**dict.fromkeys(states, 0), **Count(found)}.items():
         family.add_metric([state], number)
     return family

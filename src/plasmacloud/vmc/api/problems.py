@@ -1,4 +1,4 @@
-"""What the VM plane refuses, as problem documents."""
+"""The mapping from VM errors to HTTP problem documents."""
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, answer_refusals

@@ -1,4 +1,4 @@
-"""The API's process, from its socket to its end."""
+"""Startup and shutdown of the API server."""
 
 import asyncio
 import contextlib
@@ -17,10 +17,10 @@ log = get_logger("api")
 
 
 async def serve(client: Client, access: Access, *, max_stale_s: float | None = None) -> None:
-    """Until a signal says stop; requests under way have two seconds to end. Raises `ConfigError`.
+    """Serve the API until a stop signal arrives, then give open requests two seconds. Raises `ConfigError`.
 
-    ``max_stale_s``: callers need identities, which are good for so long without the store. To begin with, it has to be
-    there: raises `ClientError`, too.
+    If ``max_stale_s`` is set, callers need IAM identities, which stay valid for that long while the store is
+    unreachable. The store must then be reachable at startup, or `ClientError` is raised.
     """
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(bind(access.listen))

@@ -1,4 +1,4 @@
-"""An order about a VM, and the wait for what it brings about: ``?wait=30s``."""
+"""Submit a request for a VM, and optionally wait for it to take effect (``?wait=30s``)."""
 
 import contextlib
 from collections.abc import Awaitable, Callable
@@ -24,21 +24,21 @@ from plasmacloud.vmc.service.vms import PREFIXES, NoSuchVm
 LONGEST_WAIT_S: Final = 3600.0
 
 Wait = Annotated[
-    str, QueryParameter(name="wait", description="How long to wait until it is so, for example 30s. Without it: not.")
+    str, QueryParameter(name="wait", description="How long to wait for completion, such as 30s. Default: no wait.")
 ]
 UNDER_WAY = {
     202: ResponseSpec(
-        VmAnswer, generate_examples=False, description="It is ordered, and not so yet; the status says why."
+        VmAnswer, generate_examples=False, description="Accepted but not complete yet; the status says why."
     )
 }
-GONE = {204: ResponseSpec(None, description="It is gone.")}
+GONE = {204: ResponseSpec(None, description="The VM has been deleted.")}
 
 Order = Callable[[], Awaitable[VmSpec]]
 HasEnded = Callable[[Vm | None, VmSpec], bool]
 
 
 class Orders:
-    """Carries them out, and waits."""
+    """Submits VM requests and waits for them to complete."""
 
     def __init__(self, client: Client, waits: Waits) -> None:
         self._client = client
@@ -48,29 +48,32 @@ class Orders:
     async def once(
         self, key: str, what: str, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
     ) -> Response[VmAnswer]:
-        """As `carry_out`, but the same key brings the same answer and no second order. ``what``: the order's name."""
+        """Like `carry_out`, but a repeated idempotency ``key`` replays the first response.
+
+        ``what`` names the action.
+        """
         return await self._replies.once(key, (what, name, wait), lambda: self.carry_out(name, order, wait, has_ended))
 
     async def carry_out(
         self, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
     ) -> Response[VmAnswer]:
-        """200: it is as ordered; 202: it is not so yet. Raises `Problem`, and what the order raises."""
+        """Submit a request, and answer 200 if it is complete or 202 if not. Raises `Problem` or the request's error."""
         answer = await self._answer(name, order, wait, has_ended)
         if answer is None:
-            raise NoSuchVm(f"{name} has been deleted meanwhile")
+            raise NoSuchVm(f"{name} was deleted during the request")
         return answer
 
     async def delete(
         self, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
     ) -> Response[VmAnswer | None]:
-        """204: it is gone; 202: not yet. Raises as `carry_out`."""
+        """Submit a deletion, and answer 204 if the VM is gone or 202 if not. Raises as `carry_out` does."""
         answer = await self._answer(name, order, wait)
         return Response(None, status_code=204) if answer is None else Response(answer.content, status_code=202)
 
     async def _answer(
         self, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
     ) -> Response[VmAnswer] | None:
-        """None: there is no such VM any more."""
+        """Submit a request and build the response. Return None if the VM no longer exists."""
         within_s = _seconds(wait)
         ordered = await (self._follow(name, order, within_s, has_ended) if within_s else order())
         protections = await read_protections(self._client)
@@ -84,7 +87,7 @@ class Orders:
         return Response(vm_answer(vm, protections), status_code=200 if arrived else 202)
 
     async def _follow(self, name: str, order: Order, within_s: float, has_ended: HasEnded) -> VmSpec:
-        """Until it has arrived, or does not get there by itself, or the time is over."""
+        """Submit a request, and wait until it completes, can no longer complete, or times out."""
         reader = InventoryReader()
         async with self._client.mirror(PREFIXES) as mirror:
             ordered = await order()

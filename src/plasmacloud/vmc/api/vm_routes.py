@@ -1,4 +1,4 @@
-"""``/v1/vms``: what there is, what is wanted, and orders."""
+"""The ``/v1/vms`` routes: read, create, change and control VMs."""
 
 from typing import Annotated
 
@@ -31,31 +31,31 @@ from plasmacloud.vmc.service.convergence import has_moved
 from plasmacloud.vmc.service.protection import Protections, read_protections
 
 IdempotencyKey = Annotated[
-    str, HeaderParameter(name="Idempotency-Key", required=False, description="The same call twice is done once.")
+    str, HeaderParameter(name="Idempotency-Key", required=False, description="Calls with the same key run only once.")
 ]
-Force = Annotated[bool, QueryParameter(name="force", description="Cut the power instead of asking the guest.")]
-WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Its disk follows, which is not waited for.")]
-Target = Annotated[str, QueryParameter(name="to", description="The host; without it, the one with most room.")]
+Force = Annotated[bool, QueryParameter(name="force", description="Power off without a guest shutdown.")]
+WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Also move the disk, in the background.")]
+Target = Annotated[str, QueryParameter(name="to", description="Target host. Default: the least loaded one.")]
 
 _REFUSALS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, KEY_REUSED, OUTCOME_UNKNOWN, STORE)
 _ORDERS = UNDER_WAY | _REFUSALS
 
 
 class VmRoutes(Controller):
-    """The VMs, and each by its name."""
+    """Routes for VMs."""
 
     path = "/v1/vms"
-    tags = ["vms"]  # noqa: RUF012 - the framework's way
+    tags = ["vms"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/", summary="All VMs", responses=refusals(STORE), opt=needs("vm.read"))
+    @get("/", summary="List VMs", responses=refusals(STORE), opt=needs("vm.read"))
     async def list_vms(self, client: Client) -> list[VmAnswer]:
-        """By name."""
+        """Return all VMs, sorted by name."""
         protections = await read_protections(client)
         return [vm_answer(vm, protections) for vm in protections.inventory.vms.values()]
 
-    @get("/{name:str}", summary="One VM", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
+    @get("/{name:str}", summary="Get a VM", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
     async def get_vm(self, name: str, client: Client, orders: Orders, wait: Wait = "") -> VmAnswer:
-        """What is wanted of it, and how it is. With ``wait``: once it is so, or when the time is over."""
+        """Return a VM's specification and status. With ``wait``, first wait for it to reach its desired state."""
 
         async def no_order() -> VmSpec:
             spec = (await _find(client, name))[0].spec
@@ -69,12 +69,12 @@ class VmRoutes(Controller):
 
     @get(
         "/{name:str}/cloud-init",
-        summary="What its guest is told at its first boot",
+        summary="Get a VM's cloud-init data",
         responses=refusals(UNAUTHENTICATED, NOT_FOUND, STORE),
         opt=SECRET | needs("vm.read-cloud-init"),
     )
     async def get_cloud_init(self, name: str, client: Client) -> CloudInit:
-        """As it was put. For those who may change the VM."""
+        """Return the cloud-init data as it was submitted. This requires permission to change the VM."""
         spec = (await _find(client, name))[0].spec
         seed = await stored_seed(client, spec) if spec is not None else None
         if seed is None:
@@ -84,16 +84,16 @@ class VmRoutes(Controller):
     @put(
         "/{name:str}",
         status_code=200,
-        summary="Make a VM, or change it to be so",
+        summary="Create or update a VM",
         responses=_ORDERS,
         opt=needs("vm.put"),
     )
     async def put_vm(
         self, name: str, data: WantedVm, client: Client, orders: Orders, wait: Wait = ""
     ) -> Response[VmAnswer]:
-        """The whole of what is wanted: fields that are left out have their defaults.
+        """Set the VM's complete specification. Omitted fields get their defaults.
 
-        Image, pool and size of the disk are for good. Another size of a VM that runs holds from its next start on.
+        The image, pool and disk size cannot be changed. A new size for a running VM takes effect at its next start.
         """
 
         async def order() -> VmSpec:
@@ -101,7 +101,7 @@ class VmRoutes(Controller):
             (step,) = apply.plan({name: data}, inventory)
             written = await apply.carry_out(client, step)
             there = inventory.vms[name].spec if written is None else written
-            assert there is not None, "there is nothing to do about it only if it is there"
+            assert there is not None, "a no-op step implies that the VM exists"
             return there
 
         return await orders.carry_out(name, order, wait)
@@ -109,69 +109,69 @@ class VmRoutes(Controller):
     @delete(
         "/{name:str}",
         status_code=202,
-        summary="Delete a VM with its disk, for good",
+        summary="Permanently delete a VM and its disk",
         responses=GONE | _REFUSALS,
         opt=needs("vm.delete"),
     )
     async def delete_vm(
         self, name: str, client: Client, orders: Orders, force: Force = False, wait: Wait = ""
     ) -> Response[VmAnswer | None]:
-        """One that does not run; with ``force`` any."""
+        """Delete a VM that is not running. With ``force``, a running VM is powered off first."""
         return await orders.delete(name, lambda: catalogue.delete(client, name, force=force), wait)
 
-    @post("/{name:str}/start", status_code=200, summary="Let it run", responses=_ORDERS, opt=needs("vm.start"))
+    @post("/{name:str}/start", status_code=200, summary="Start a VM", responses=_ORDERS, opt=needs("vm.start"))
     async def start_vm(
         self, name: str, client: Client, orders: Orders, key: IdempotencyKey = "", wait: Wait = ""
     ) -> Response[VmAnswer]:
-        """Also one that is paused, or has failed too often."""
+        """Start a VM, including one that is paused or has failed too often."""
         return await orders.once(key, "start", name, lambda: catalogue.start(client, name), wait)
 
     @post(
         "/{name:str}/stop",
         status_code=200,
-        summary="Ask the guest to shut down",
+        summary="Stop a VM",
         responses=_ORDERS,
         opt=needs("vm.stop"),
     )
     async def stop_vm(
         self, name: str, client: Client, orders: Orders, force: Force = False, wait: Wait = ""
     ) -> Response[VmAnswer]:
-        """With ``force``: cut its power."""
+        """Ask the guest to shut down. With ``force``, power it off."""
         return await orders.carry_out(name, lambda: catalogue.stop(client, name, force=force), wait)
 
     @post(
         "/{name:str}/restart",
         status_code=200,
-        summary="Have it shut down and start anew",
+        summary="Restart a VM",
         responses=_ORDERS,
         opt=needs("vm.restart"),
     )
     async def restart_vm(
         self, name: str, client: Client, orders: Orders, key: IdempotencyKey = "", wait: Wait = ""
     ) -> Response[VmAnswer]:
-        """On its host, if there is room."""
+        """Shut the guest down and start it again, on the same host if it still fits."""
         return await orders.once(key, "restart", name, lambda: catalogue.restart(client, name), wait)
 
-    @post("/{name:str}/pause", status_code=200, summary="Stop its processors", responses=_ORDERS, opt=needs("vm.pause"))
+    @post("/{name:str}/pause", status_code=200, summary="Pause a VM", responses=_ORDERS, opt=needs("vm.pause"))
     async def pause_vm(self, name: str, client: Client, orders: Orders, wait: Wait = "") -> Response[VmAnswer]:
-        """It keeps its memory and its host."""
+        """Pause the VM's CPUs. It keeps its memory and its host."""
         return await orders.carry_out(name, lambda: catalogue.pause(client, name), wait)
 
     @post(
         "/{name:str}/resume",
         status_code=200,
-        summary="Let a paused VM go on",
+        summary="Resume a VM",
         responses=_ORDERS,
         opt=needs("vm.resume"),
     )
     async def resume_vm(self, name: str, client: Client, orders: Orders, wait: Wait = "") -> Response[VmAnswer]:
-        """Where it was."""
+        """Resume a paused VM."""
         return await orders.carry_out(name, lambda: catalogue.pause(client, name, paused=False), wait)
 
     @post(
         "/{name:str}/migrate",
         status_code=200,
-        summary="Move it to another host while it runs",
+        summary="Live-migrate a VM",
         responses=_ORDERS,
         opt=needs("vm.migrate"),
     )
@@ -185,7 +185,7 @@ class VmRoutes(Controller):
         key: IdempotencyKey = "",
         wait: Wait = "",
     ) -> Response[VmAnswer]:
-        """If that is not possible it runs on where it is, and its status says why."""
+        """Move a running VM to another host. If that fails, it keeps running in place and its status says why."""
         what = f"migrate to {to} {with_disk}"
         return await orders.once(
             key, what, name, lambda: catalogue.migrate(client, name, to, with_disk=with_disk), wait, has_moved
@@ -193,7 +193,7 @@ class VmRoutes(Controller):
 
 
 async def _find(client: Client, name: str) -> tuple[Vm, Protections]:
-    """A VM among all there is. Raises `NoSuchVm`."""
+    """Read a VM, together with the protection status of all VMs. Raises `NoSuchVm`."""
     protections = await read_protections(client)
     vms = protections.inventory.vms
     if name not in vms:

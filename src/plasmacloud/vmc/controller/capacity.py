@@ -1,4 +1,4 @@
-"""What hosts have and what is taken of it, from the records: the question that `placement` answers."""
+"""Build the inputs of `placement` from the inventory: the capacity of hosts and the demands of VMs."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -9,7 +9,7 @@ from plasmacloud.vmc.model.records import Owner, VmSpec
 
 
 def rooms(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[Room, ...]:
-    """The living hosts. Taken is what belongs to them or is on its way; VMs ``without`` do not count."""
+    """Return the capacity of the ready hosts, counting assigned and incoming VMs except those in ``without``."""
     taken: dict[tuple[str, str], list[Demand]] = {}
     for vm in inventory.vms.values():
         if vm.owner is None or vm.spec is None or vm.name in without:
@@ -43,7 +43,7 @@ def rooms(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[Room,
 
 
 def _what_it_takes(spec: VmSpec, owner: Owner) -> Demand:
-    """Of a VM that has a host. One whose size was changed while it runs counts with the larger one."""
+    """Return the resources of a placed VM. A VM resized while running counts with the larger of its two sizes."""
     return Demand(
         vm=spec.name,
         cpus=max(spec.cpus, owner.cpus),
@@ -53,7 +53,7 @@ def _what_it_takes(spec: VmSpec, owner: Owner) -> Demand:
 
 
 def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...]:
-    """Of the VMs in ``avoid`` whose disks can be reached. Its values: the host that each had better not go to."""
+    """Return the demands of the VMs in ``avoid`` whose pool is online. Its values name a host to avoid, or ""."""
     return tuple(
         Demand(
             vm=name,
@@ -72,7 +72,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
 
 
 def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
-    """With the size, the network and the hardware version that it runs with."""
+    """Return a VM's demand by the size, network and hardware version that it is currently running with."""
     assert vm.spec is not None
     assert vm.owner is not None
     pool = inventory.pools.get(vm.spec.pool)
@@ -88,7 +88,7 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
 
 
 def kept_room(inventory: Inventory, vm: str) -> Choice | None:
-    """The host that has kept room for a VM that left another one; None: it has to be placed like any other."""
+    """Return the host that reserved capacity for a moving VM, or None if the VM needs regular placement."""
     owner = inventory.vms[vm].owner
     if owner is None or not owner.next_host:
         return None
@@ -98,5 +98,5 @@ def kept_room(inventory: Inventory, vm: str) -> Choice | None:
 
 
 def where_now(inventory: Inventory, vm: str) -> Choice | None:
-    """Where a VM would go if it had to be placed now, and why. None: its disk cannot be reached."""
+    """Return where a VM would be placed now and why, or None if its pool is offline."""
     return place(demands(inventory, {vm: ""}), rooms(inventory, without=(vm,))).get(vm)

@@ -1,8 +1,8 @@
-"""Hosts that are to be empty, and hosts that may die: where their VMs go, by the placement of every failover.
+"""Plan where a host's VMs go when it is drained or lost, using the same placement as a failover.
 
-A drained host's VMs leave one after the other, while they run if that is possible. Each begins only when another host
-has room for it, and that host keeps the room until the VM runs there. So a VM that fits nowhere else stays, and runs
-on.
+A drained host's VMs leave one at a time, by live migration if possible. A move starts only when another host has
+capacity for the VM, and that capacity stays reserved until the VM runs there. A VM that fits nowhere else therefore
+keeps running where it is.
 """
 
 from collections.abc import Collection, Mapping
@@ -20,19 +20,19 @@ _ON_THE_WAY: Final = (Phase.FENCING, Phase.STARTING)
 
 
 def elsewhere(inventory: Inventory, host: str) -> Mapping[str, Choice]:
-    """Where each VM of a host would go if there were only the other hosts. By name, the first to go first."""
+    """Return where each VM of a host would go without that host, by VM name and in placement order."""
     return _place_elsewhere(inventory, host, stuck={})
 
 
 def departures(inventory: Inventory, host: str) -> Mapping[str, Choice]:
-    """As `elsewhere`, for a host that is drained: a VM that cannot shut down stays, too."""
+    """Like `elsewhere`, but for a drain: a VM that cannot shut down also stays."""
     blocked = [vm.name for vm in inventory.vms.values() if _state(vm) is RunState.BLOCKED]
-    stuck = dict.fromkeys(blocked, "its disk cannot be reached, so its guest cannot shut down")
+    stuck = dict.fromkeys(blocked, "its disk is unreachable, so the guest cannot shut down")
     return _place_elsewhere(inventory, host, stuck)
 
 
 def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | None:
-    """The next VM that is to leave its host, and where it goes. ``settled``: VMs with which nothing else happens."""
+    """Choose the next VM to leave a drained host, and its target. Only the idle VMs in ``settled`` are eligible."""
     if any(map(_leaves, inventory.vms.values())):
         return None
     for host in inventory.hosts.values():
@@ -45,16 +45,16 @@ def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | N
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a drain is. VMs by name; those that stay, and those that left and do not run, with the reason."""
+    """The progress of a drain. ``staying`` (cannot move) and ``down`` (left, but not running) map VMs to reasons."""
 
     leaving: tuple[str, ...]
     staying: dict[str, str]
     down: dict[str, str]
-    moved: dict[str, str]  # and the host that each runs on
+    moved: dict[str, str]  # the new host of each VM
 
 
 def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Progress:
-    """``began_with``: VMs that have belonged to the host since the drain began; those that still do count anyway."""
+    """Return the progress of a drain, for the host's current VMs and those in ``began_with``."""
     stuck = {name: choice.why for name, choice in departures(inventory, host).items() if not choice.host}
     leaving, staying, down, moved = [], {}, {}, {}
     for vm in inventory.vms.values():
@@ -73,7 +73,7 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
 
 
 def _should_run_on(vm: Vm, host: str) -> bool:
-    """Whether it belongs there, or is about to, and is not to end."""
+    """Return whether a VM is assigned or moving to ``host``, and is meant to keep running."""
     spec, owner = vm.spec, vm.owner
     if owner is None or (owner.next_host or owner.host) != host:
         return False
@@ -81,7 +81,7 @@ def _should_run_on(vm: Vm, host: str) -> bool:
 
 
 def _place_elsewhere(inventory: Inventory, host: str, stuck: Mapping[str, str]) -> Mapping[str, Choice]:
-    """``stuck``: VMs that do not leave, and why."""
+    """Place a host's VMs on the other hosts. ``stuck`` maps the VMs that cannot leave to the reason."""
     there = [vm for vm in inventory.vms.values() if _should_run_on(vm, host)]
     going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck}
     others = [room for room in rooms(inventory, without=going) if room.host != host]
@@ -96,7 +96,7 @@ def _place_elsewhere(inventory: Inventory, host: str, stuck: Mapping[str, str]) 
 def _why_not_placed(vm: Vm, inventory: Inventory) -> str:
     if vm.illegible or vm.spec is None:
         return f"these records cannot be read: {', '.join(vm.illegible)}"
-    return "no other host is alive" if vm.spec.pool in inventory.pools else f"the pool {vm.spec.pool!r} is not there"
+    return "no other host is alive" if vm.spec.pool in inventory.pools else f"the pool {vm.spec.pool!r} is offline"
 
 
 def _state(vm: Vm) -> RunState | None:
@@ -104,13 +104,13 @@ def _state(vm: Vm) -> RunState | None:
 
 
 def _runs(vm: Vm, incarnation: str) -> bool:
-    """In this life of its host."""
+    """Return whether a VM is running normally in this incarnation of its host."""
     assert vm.owner is not None
     return vm.owner.phase is Phase.RUNNING and vm.owner.incarnation == incarnation and vm.runs_as_wanted
 
 
 def _leaves(vm: Vm) -> bool:
-    """It has left a drained host, or is about to, and does not run elsewhere yet."""
+    """Return whether a VM is in the middle of a planned move and not yet running on its new host."""
     owner = vm.owner
     if owner is None:
         return False

@@ -1,7 +1,7 @@
-"""Moving a VM while it runs: whether two hosts can do that, where it goes, and how far it is.
+"""Live migration: compatibility of two hosts, choice of the target, and progress.
 
-A migration is an offer, never a need: whatever goes wrong before its last step, the VM runs on where it was. The last
-step is the one of any failover: the next generation is committed, and the disk is closed for the one before.
+A migration is always optional: if anything fails before its last step, the VM keeps running on the source. The last
+step is the same as in any failover: the next generation is committed, and the previous one is fenced from the disk.
 """
 
 from typing import Final
@@ -14,25 +14,25 @@ from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import Arrival, Departure, Owner, Phase
 
 ATTEMPTS: Final = 3
-"""A drain tries so often to move a running VM; then it shuts it down, to start it elsewhere."""
+"""How often a drain tries to live-migrate a VM before it shuts the VM down and restarts it elsewhere."""
 
 
 def hindrance(source: Host, target: Host) -> str:
-    """Why a running VM cannot go from one host to another; nothing: it can.
+    """Return why a VM cannot be live-migrated from ``source`` to ``target``, or "" if it can.
 
-    Emulated processors differ with each version of QEMU, real ones with their model. A newer QEMU understands an older
-    one, not the other way round.
+    Emulated CPUs differ between QEMU versions, and real ones between models. A newer QEMU accepts the migration stream
+    of an older one, but not the reverse.
     """
     here, there = source.record, target.record
     if here is None or there is None:
-        return "what it can do is not known"
+        return "has unknown capabilities"
     if here.accelerator != there.accelerator:
         return f"runs guests with {there.accelerator}, {source.name} with {here.accelerator}"
     if there.tls and not here.certificate:
-        return f"takes guests over TLS only, and {source.name} has no certificate"
+        return f"accepts migrations over TLS only, and {source.name} has no certificate"
     if here.accelerator == "kvm":
         if here.cpu != there.cpu:
-            return f"has other processors than {source.name}"
+            return f"has a different CPU model than {source.name}"
         if _version(there.qemu) < _version(here.qemu):
             return f"has QEMU {there.qemu}, {source.name} the newer {here.qemu}"
     elif here.qemu != there.qemu:
@@ -45,7 +45,7 @@ def _version(text: str) -> tuple[int, ...]:
 
 
 def can_go(vm: Vm, inventory: Inventory, target: str) -> bool:
-    """Whether a drain should try it: it runs, both hosts can do it, and drains have not failed too often."""
+    """Return whether a drain should try live migration: the VM runs, the hosts are compatible, attempts remain."""
     owner = vm.owner
     if owner is None or owner.phase is not Phase.RUNNING or not vm.runs_as_wanted:
         return False
@@ -56,15 +56,15 @@ def can_go(vm: Vm, inventory: Inventory, target: str) -> bool:
 
 
 def choose_target(vm: Vm, inventory: Inventory) -> Choice:
-    """Where a VM goes that its user wants to move. Without a host: why it stays."""
+    """Choose the target of a user-requested migration. A choice without a host explains why the VM stays."""
     spec, owner = vm.spec, vm.owner
     assert spec is not None
     assert owner is not None
     if not vm.runs_as_wanted:
-        return Choice(vm=vm.name, why="its guest stands still")
+        return Choice(vm=vm.name, why="its guest is stalled")
     others = {room.host: room for room in rooms(inventory, without=(vm.name,)) if room.host != owner.host}
     if spec.migrate_to == owner.host:
-        return Choice(vm=vm.name, why=f"it runs on {owner.host} already")
+        return Choice(vm=vm.name, why=f"it already runs on {owner.host}")
     if spec.migrate_to and spec.migrate_to not in others:
         return Choice(vm=vm.name, why=f"{spec.migrate_to} is not alive")
     candidates = [others[spec.migrate_to]] if spec.migrate_to else list(others.values())
@@ -82,31 +82,31 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
 
 
 def time_limit_s(memory_mib: int) -> float:
-    """A copy that takes longer is given up: the guest changes its memory faster than it can be copied."""
+    """Return the timeout of a memory copy. Beyond it, the guest is assumed to dirty memory too fast to converge."""
     return 120.0 + memory_mib / 10
 
 
 class Transfer(msgspec.Struct, frozen=True):
-    """What both hosts say about the migration that is under way."""
+    """The reports of the source and target host on a migration in progress."""
 
     arrival: Arrival | None = None
     departure: Departure | None = None
 
     @property
     def complete(self) -> bool:
-        """The guest's memory is on the next host, and here it stands still."""
+        """Whether all memory is on the target and the guest is paused on the source."""
         return self.departure is not None and self.departure.complete
 
     @property
     def problem(self) -> str:
-        """Why it has failed."""
+        """Why the migration failed, or ""."""
         if self.arrival is not None and self.arrival.problem:
             return f"{self.arrival.host}: {self.arrival.problem}"
         return self.departure.problem if self.departure is not None else ""
 
 
 def transfer(owner: Owner, arrival: Arrival | None, departure: Departure | None) -> Transfer:
-    """Of the present attempt: what is left of earlier ones does not count."""
+    """Return the reports of the current attempt, ignoring those left by earlier attempts."""
     wanted = (owner.uuid, owner.next_generation)
     return Transfer(
         arrival if arrival is not None and (arrival.uuid, arrival.generation) == wanted else None,

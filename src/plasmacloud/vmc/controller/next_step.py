@@ -1,7 +1,7 @@
-"""What has to happen next with one VM: a pure function of its records, and of what is known of its host.
+"""Decide the next step for one VM, as a pure function of its records and the state of its host.
 
-It looks at one VM at a time and writes nothing. Where a VM needs a host, it says so; `reconciler` then places all of
-those together.
+This module writes nothing and does no placement. It only reports that a VM needs a host; `reconciler` then places all
+such VMs together.
 """
 
 from enum import Enum
@@ -16,40 +16,41 @@ from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """Times and limits; seconds."""
+    """The controller's timeouts (in seconds) and limits."""
 
     backoff_s: tuple[float, ...] = (0.0, 1.0, 2.0, 5.0, 10.0)
-    """Before a VM that ended by itself is started again: the first time, the second, …; after the last it failed."""
+    """The delays before restarting a VM after its first, second, ... crash. After the last one, the VM is failed."""
     steady_s: float = 60.0
-    """A VM that has run so long starts with a clean record."""
+    """After running for this long, a VM's failure count is reset."""
     start_within_s: float = 60.0
-    """A host that has not said by then that the VM runs does not get it started."""
+    """If the host has not reported the VM running by then, the start counts as failed."""
     cut_off_s: float = 30.0
-    """A VM whose host does not reach its disk for so long is started on one that does."""
+    """A VM whose host cannot reach its disk for this long is restarted on a host that can."""
     starts_at_once: int = 8
-    """By one host: the others wait for their turn, those with the lowest priority for the longest."""
+    """The number of concurrent starts per host. Further VMs wait, in order of priority."""
 
 
 class HostState(Enum):
-    """What is known of the host that an owner names."""
+    """The state of the host named in a VM's owner record."""
 
     ALIVE = "alive"
-    UNCLEAR = "unclear"  # without a lease for a moment only, or its record cannot be read: nothing follows from that
+    UNCLEAR = "unclear"  # briefly without a lease, or its record is unreadable: take no action
     LOST = "lost"
-    RESTARTED = "restarted"  # alive, and the VMs of its life before are dead
-    NONE = "none"  # none is named
+    RESTARTED = "restarted"  # alive in a new incarnation, so its earlier VMs are dead
+    NONE = "none"  # the VM has no host
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Nothing to do now. ``again_in_s``: that changes then, by itself."""
+    """There is nothing to do now. After ``again_in_s``, there will be."""
 
     again_in_s: float | None = None
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """The owner's record changes. Without an event: not its phase.
+    """Update the owner record. Without an ``event``, the phase stays the same.
 
-    ``revoke``: the host may still have the VM and cannot be asked. The generation is raised, which ends whatever runs.
+    ``revoke`` is for a host that may still run the VM but is unreachable: it raises the generation, which ends any
+    running instance.
     """
 
     event: Event | None = None
@@ -62,25 +63,25 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NeedHost(msgspec.Struct, frozen=True, kw_only=True):
-    """A new generation has to begin. ``keep_host``: if no other host can take the VM, nothing changes."""
+    """The VM needs a new generation on some host. With ``keep_host``, nothing changes if no other host can take it."""
 
     cause: Cause
     keep_host: bool = False
     avoid: str = ""
-    among: frozenset[str] | None = None  # the only hosts that will do
+    among: frozenset[str] | None = None  # restricts placement to these hosts
     failures: int = 0
 
 
 class Migrate(msgspec.Struct, frozen=True):
-    """Its user wants it to move while it runs."""
+    """The user has requested a live migration."""
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """Its memory is on the next host: the next generation begins there."""
+    """The VM's memory has reached the target host, so the next generation begins there."""
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """The VM is gone, and its records may go."""
+    """The VM is deleted, and its records can be removed."""
 
 
 Step = Wait | Change | NeedHost | Migrate | HandOver | Remove
@@ -88,14 +89,15 @@ NOTHING: Final = Wait()
 
 
 def new_owner(vm: Vm) -> Owner:
-    """The owner of a VM that the controller has not seen yet."""
+    """Return the initial owner record of a VM that the controller has not seen before."""
     return Owner(uuid=vm.spec.uuid if vm.spec else "", generation=0, phase=Phase.STOPPED, starts=-1)
 
 
 def next_step(vm: Vm, host: HostState, age_s: float, rules: Rules, *, target_gone: bool = False) -> Step:
-    """``age_s``: how long the VM has been in this phase of this generation, as far as the controller knows.
+    """Return the next step for a VM.
 
-    ``target_gone``: of one that is migrating: the next host is not there any more, or is to get no VMs.
+    ``age_s`` is how long the controller has seen the VM in its current phase and generation. ``target_gone`` means that
+    the target of its migration is lost or drained.
     """
     if vm.illegible:
         return NOTHING
@@ -112,7 +114,7 @@ _HAS_HOST = (Phase.FENCING, Phase.STARTING, Phase.RUNNING, Phase.MIGRATING)
 
 
 def _wanted(vm: Vm, owner: Owner) -> bool:
-    """Whether this VM should run; not: another one of the same name, or one whose record is gone."""
+    """Return whether the owner's VM should run. False if its spec is gone or belongs to a newer VM of that name."""
     return vm.spec is not None and vm.spec.uuid == owner.uuid and vm.spec.running and not vm.spec.deleted
 
 
@@ -161,7 +163,7 @@ def _fencing(vm: Vm, owner: Owner, host: HostState, _age_s: float, rules: Rules)
     if host in (HostState.LOST, HostState.RESTARTED):
         return NeedHost(cause=_cause_of(host), failures=owner.failures)
     export = vm.current_export
-    if export is None or not export.name:  # a pool that has a problem with the disk says so, and tries again by itself
+    if export is None or not export.name:  # the pool reports disk problems and retries by itself
         return NOTHING
     return Change(event=Event.FENCED, failures=owner.failures)
 
@@ -181,7 +183,7 @@ def _running(vm: Vm, owner: Owner, host: HostState, age_s: float, rules: Rules) 
     if step := _over(vm, owner, host, 0 if steady else owner.failures, rules):
         return step
     assert vm.spec is not None
-    if vm.spec.starts != owner.starts:  # it runs already: that is all that was asked for
+    if vm.spec.starts != owner.starts:  # it is already running, which satisfies the start request
         return Change(failures=owner.failures)
     if vm.spec.restarts != owner.restarts:
         return Change(event=Event.RESTARTED, reason=Event.RESTARTED.value, next_host=owner.host)
@@ -203,20 +205,20 @@ def _migrating(vm: Vm, owner: Owner, host: HostState, age_s: float, rules: Rules
     if state.problem:
         return Change(event=Event.STAYED, failures=owner.failures, reason=state.problem)
     if vm.spec is not None and vm.spec.migrations != owner.migrations:
-        return Change(event=Event.STAYED, failures=owner.failures, reason="its user wants something else")
+        return Change(event=Event.STAYED, failures=owner.failures, reason="the migration was cancelled or replaced")
     if target_gone:
-        return Change(event=Event.STAYED, failures=owner.failures, reason=f"{owner.next_host} is not there any more")
+        return Change(event=Event.STAYED, failures=owner.failures, reason=f"{owner.next_host} is no longer available")
     left_s = time_limit_s(owner.memory_mib) - age_s
     if left_s > 0:
         return Wait(left_s)
     reason = (
-        f"{owner.host} could not copy it in time: its guest changes its memory too fast, or the network is too slow"
+        f"{owner.host} could not copy its memory in time: the guest dirties it too fast, or the network is too slow"
     )
     return Change(event=Event.STAYED, failures=owner.failures, reason=reason)
 
 
 def _over(vm: Vm, owner: Owner, host: HostState, failures: int, rules: Rules) -> Step | None:
-    """The step when a VM cannot stay as it is: it is not wanted, has ended, or its host is lost."""
+    """Return the step for a VM that is no longer wanted, has exited or has lost its host; otherwise None."""
     lost = host in (HostState.LOST, HostState.RESTARTED)
     if not _wanted(vm, owner):
         if lost:
@@ -225,7 +227,7 @@ def _over(vm: Vm, owner: Owner, host: HostState, failures: int, rules: Rules) ->
     report = vm.current_report
     if report is not None and report.state is RunState.ENDED:
         return _ended(owner, report, failures, rules)
-    if lost:  # one that is only cut off keeps the VM until another can take it
+    if lost:  # a host that is merely partitioned keeps the VM until another can take it
         return NeedHost(cause=_cause_of(host), keep_host=host is HostState.LOST, failures=owner.failures)
     return None
 
@@ -242,7 +244,7 @@ def _stopping(vm: Vm, owner: Owner, host: HostState, _age_s: float, _rules: Rule
 
 
 def _leaving(vm: Vm, host: HostState) -> Step:
-    """It is stopping only to start anew elsewhere."""
+    """Return the step for a VM that is stopping only in order to be restarted."""
     report = vm.current_report
     if report is not None and report.state is RunState.ENDED:
         assert vm.owner is not None
@@ -268,12 +270,12 @@ def _cause_of(host: HostState) -> Cause:
 
 
 def _ended(owner: Owner, report: Report, failures: int, rules: Rules) -> Step:
-    """The guest powered off: as its user wants it. Anything else is tried again, but not for ever."""
+    """Return the step for a VM that has exited: a clean power-off is final, and a crash is retried up to a limit."""
     if report.clean:
-        return Change(event=Event.ENDED, keep_host=False, reason=f"the guest has ended: {report.status}")
+        return Change(event=Event.ENDED, keep_host=False, reason=f"the guest exited: {report.status}")
     failures += 1
     times = f" {failures} times in a row, the last time" if failures > 1 else ""
-    reason = f"ended by itself{times}: {report.status or 'for an unknown reason'}"
+    reason = f"exited unexpectedly{times}: {report.status or 'for an unknown reason'}"
     if failures > len(rules.backoff_s):
         return Change(event=Event.GAVE_UP, keep_host=False, reason=reason, failures=failures)
     if _backoff_s(failures, rules) == 0:

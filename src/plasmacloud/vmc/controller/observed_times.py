@@ -1,7 +1,7 @@
-"""Since when things are as they are: what a controller remembers between two looks at the records.
+"""Track how long the controller has been observing a condition.
 
-Records carry wall-clock times of other machines, and nothing is decided on those. So a controller counts for itself,
-from when it has first seen something. What it forgets by a restart only makes it wait longer.
+The wall-clock times in records come from other machines and are never used for decisions. The controller instead
+measures from when it first saw a condition. A restart loses these times, which only makes it wait longer.
 """
 
 from collections.abc import Hashable, Iterable
@@ -11,19 +11,19 @@ Thing = TypeVar("Thing", bound=Hashable)
 
 
 class Moment(NamedTuple):
-    """Monotonic seconds to decide on, wall-clock nanoseconds to report."""
+    """A point in time: monotonic seconds for decisions, and wall-clock nanoseconds for reports."""
 
     s: float
     ns: int
 
 
 class FirstSeen(Generic[Thing]):
-    """When each thing was seen first, without a break."""
+    """Remembers since when each item has been continuously present."""
 
     def __init__(self) -> None:
         self._since: dict[Thing, Moment] = {}
 
     def look(self, present: Iterable[Thing], now: Moment) -> dict[Thing, Moment]:
-        """``present``: all that there is now. What is missing is forgotten."""
+        """Record the items that are ``present`` now, forget all others, and return when each was first seen."""
         self._since = {thing: self._since.get(thing, now) for thing in present}
         return self._since

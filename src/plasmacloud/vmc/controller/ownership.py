@@ -1,12 +1,12 @@
-"""What the controller writes about a VM: its next owner, and the story of each generation.
+"""The controller's writes for a VM: its next owner record, and the move history of each generation.
 
-Here the two rules hold that make a second copy impossible:
+This module enforces the two rules that prevent a VM from running twice:
 
-- a generation has one host: `begin` and `hand_over` raise it, and nothing else names a host;
-- `change` lets a VM start only with the `Export` of its generation, and compares that it is still there.
+- A generation has one host: `begin` and `hand_over` raise the generation, and nothing else assigns a host.
+- `change` lets a VM start only with the `Export` of its generation, and compares that this record is unchanged.
 
-Each edit compares the version of the owner that it was decided on, so the owners of a VM form one chain, however many
-controllers believe that they lead, and however old the records are that they look at.
+Each edit compares the version of the owner record that it was based on. A VM's owner records therefore form a single
+chain, however many controllers believe that they lead, and however stale their views are.
 """
 
 from typing import Final
@@ -25,11 +25,11 @@ from plasmacloud.vmc.model.records import Move, Owner, Phase
 from plasmacloud.vmc.model.transactions import Edit, unchanged
 
 KEPT_MOVES: Final = 20
-"""For each VM."""
+"""The number of move records kept per VM."""
 
 
 class OwnerEditor:
-    """Makes the edits of one look at the records. ``controller``: host of the controller that looks."""
+    """Builds the edits for one view of the store. ``controller`` is the host that this controller runs on."""
 
     def __init__(self, view: View, controller: str, now: Moment) -> None:
         self._view = view
@@ -37,7 +37,7 @@ class OwnerEditor:
         self._now = now
 
     def change(self, vm: Vm, change: Change, *, since: Moment, host_lost: bool) -> Edit:
-        """The same generation goes on, or ends. ``since``: when its present phase was seen first."""
+        """Continue or end the current generation. ``since`` is when its current phase was first seen."""
         before = vm.owner or new_owner(vm)
         owner = msgspec.structs.replace(
             before,
@@ -70,7 +70,7 @@ class OwnerEditor:
         return self._edit(vm, owner, why, *compares, move=self._ran(vm) if ran else None)
 
     def begin(self, vm: Vm, need: NeedHost, choice: Choice, *, since: Moment, host_lost: bool) -> Edit:
-        """The next generation, on the chosen host. ``since``: when its cause was seen first."""
+        """Begin the next generation on the chosen host. ``since`` is when its cause was first seen."""
         assert vm.spec is not None
         assert choice.host
         before = vm.owner or new_owner(vm)
@@ -81,7 +81,7 @@ class OwnerEditor:
             phase=after(before.phase, Event.PLACED),
             host=choice.host,
             incarnation=lease.incarnation,
-            reason=before.reason if need.failures else "",  # what went wrong the last time
+            reason=before.reason if need.failures else "",  # the last failure
             cause=need.cause.value,
             starts=vm.spec.starts,
             restarts=vm.spec.restarts,
@@ -112,7 +112,7 @@ class OwnerEditor:
         return self._edit(vm, owner, why, *compares, move=move)
 
     def migrate(self, vm: Vm, choice: Choice, cause: Cause) -> Edit:
-        """Copy a running VM to the chosen host. Without one: note why it stays."""
+        """Start a live migration to the chosen host or, if there is none, record why the VM stays."""
         assert vm.spec is not None
         before = vm.owner
         assert before is not None
@@ -141,10 +141,10 @@ class OwnerEditor:
             detected_ns=self._now.ns,
         )
         compares = unchanged(self._view, records.ALIVE + choice.host, records.DRAINS + choice.host)
-        return self._edit(vm, owner, f"is copied from {owner.host} to {choice.host}", *compares, move=move)
+        return self._edit(vm, owner, f"migrating from {owner.host} to {choice.host}", *compares, move=move)
 
     def hand_over(self, vm: Vm) -> Edit:
-        """The generation of the copy begins: from here on it is a start like any other, with the guest's memory."""
+        """Begin the migration's generation. From here on it is a regular start, but with the guest's memory."""
         before, departure = vm.owner, vm.departure
         assert before is not None
         assert departure is not None
@@ -164,11 +164,11 @@ class OwnerEditor:
             drain_attempts=0,
         )
         proof = (records.DEPARTURES + vm.name, records.ALIVE + owner.host, records.DRAINS + owner.host)
-        why = f"generation {owner.generation} goes on on {owner.host}"
+        why = f"generation {owner.generation} continues on {owner.host}"
         return self._edit(vm, owner, why, *unchanged(self._view, *proof), move=move)
 
     def hold(self, vm: Vm, need: NeedHost, reason: str, *, host_lost: bool) -> Edit | None:
-        """No host can take it. None: that is recorded already."""
+        """Record that no host can take the VM. Return None if that is already recorded."""
         assert vm.spec is not None
         before = vm.owner or new_owner(vm)
         owner = msgspec.structs.replace(before, reason=reason)
@@ -185,10 +185,10 @@ class OwnerEditor:
             )
         if owner == before:
             return None
-        return self._edit(vm, owner, f"waits: {reason}", *(self._still_missing(before) if host_lost else ()))
+        return self._edit(vm, owner, f"waiting: {reason}", *(self._still_missing(before) if host_lost else ()))
 
     def remove(self, vm: Vm) -> Edit:
-        """All that the store has about a VM."""
+        """Delete all of a VM's records."""
         deciding = (records.VMS + vm.name, records.OWNERS + vm.name, records.EXPORTS + vm.name)
         others = (records.REPORTS, records.ARRIVALS, records.DEPARTURES, records.SEEDS)
         keys = (*deciding, *(kind + vm.name for kind in others))
@@ -202,7 +202,7 @@ class OwnerEditor:
     def _edit(self, vm: Vm, owner: Owner, why: str, *compares: Compare, move: Move | None = None) -> Edit:
         key = records.OWNERS + vm.name
         decided_on = [key]
-        if vm.owner is None:  # that there is none is also true when the VM has come and gone since
+        if vm.owner is None:  # a missing owner would also match if the VM had since been created and deleted
             decided_on.append(records.VMS + vm.name)
         ops: tuple[Op, ...] = (put(key, records.encode_record(owner)),)
         if move is not None:
@@ -213,7 +213,7 @@ class OwnerEditor:
         return Edit(compares=(*unchanged(self._view, *decided_on), *compares), ops=ops, why=f"{vm.name}: {why}")
 
     def _confirmed(self, host: str) -> str:
-        """What an operator said of it: the record goes when the host is back, and this stays."""
+        """Return who confirmed a host dead, and why. The move keeps this after the host's return clears the record."""
         try:
             said = records.decode_record(self._view[records.DEATHS + host].value, records.ConfirmedDeath)
         except (KeyError, msgspec.MsgspecError):
@@ -222,11 +222,11 @@ class OwnerEditor:
 
     @staticmethod
     def _still_missing(owner: Owner) -> tuple[Compare, ...]:
-        """A host that is back in time keeps its VMs."""
+        """Return a comparison that the host still has no lease, so that a host that returns in time keeps its VMs."""
         return (missing(records.ALIVE + owner.host),)
 
     def _proven(self, vm: Vm) -> tuple[Compare, ...]:
-        """The fence proof is in the store when the host is told to start."""
+        """Return a comparison that the fence proof is still in the store when the host is told to start the VM."""
         assert vm.current_export is not None
         assert vm.current_export.name
         return unchanged(self._view, records.EXPORTS + vm.name)
@@ -248,7 +248,7 @@ class OwnerEditor:
         return msgspec.structs.replace(self._move(vm), started_ns=report.started_ns, running_ns=report.running_ns)
 
     def _move(self, vm: Vm, generation: int = 0) -> Move:
-        """Of a generation, else of the present one, as far as it is known."""
+        """Return the move record of a generation (default: the current one), or a minimal one if it is missing."""
         owner = vm.owner
         assert owner is not None
         generation = generation or owner.generation
@@ -259,5 +259,5 @@ class OwnerEditor:
 
 
 def _free_generation(vm: Vm) -> int:
-    """A number that no generation has had, and no migration was prepared for."""
+    """Return a generation number that has never been used, not even by an aborted migration."""
     return max(vm.highest_generation, vm.owner.next_generation if vm.owner else 0) + 1

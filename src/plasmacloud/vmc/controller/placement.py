@@ -1,12 +1,12 @@
-"""Which VM goes to which host: one pure function for every launch and every failover, which says why.
+"""VM placement: one pure function that chooses hosts for all launches and failovers, and explains its choices.
 
-The VMs with the highest priority choose first, and of those the largest, since they fit in the fewest places. Each
-goes to the host that has the least of its memory and processors taken once the VM is there, so VMs spread, and hosts of
-different sizes fill evenly. Those that are to be kept apart (`Demand.spread`) go where the fewest of their kind are.
-Equal hosts are told apart by their names: the same question always has the same answer.
+VMs are placed in order of priority and then of size, since the largest fit on the fewest hosts. Each goes to the host
+that would be least loaded in memory and CPUs afterwards, so VMs spread out and hosts of different sizes fill evenly.
+VMs of an anti-affinity group (`Demand.spread`) go to the host with the fewest of that group. Ties are broken by host
+name, so the result is deterministic.
 
-Memory is never promised twice. Processors are shared: up to `CPUS_SHARED` virtual ones for each real one, but no VM has
-more than its host.
+Memory is never overcommitted. CPUs are, by up to `CPUS_SHARED` vCPUs per CPU, but no VM has more vCPUs than its host
+has CPUs.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,11 +18,11 @@ from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.network.names import bridge_of, network_of
 
 CPUS_SHARED: Final = 4
-_NAMED: Final = 5  # hosts in an explanation
+_NAMED: Final = 5  # maximum number of hosts named in an explanation
 
 
 class Room(msgspec.Struct, frozen=True, kw_only=True):
-    """A living host: all that it has, and what the VMs that belong to it take of that, those on their way included."""
+    """A live host's capabilities and resources, and how much of them its assigned and incoming VMs use."""
 
     host: str
     cpus: int
@@ -30,9 +30,9 @@ class Room(msgspec.Struct, frozen=True, kw_only=True):
     cpus_taken: int = 0
     memory_taken_mib: int = 0
     spread: Mapping[str, int] = {}
-    """How many VMs it has of each kind that is to be kept apart."""
+    """The number of VMs on this host in each anti-affinity group."""
     closed: bool = False
-    """It is drained, and gets no VMs."""
+    """Whether the host is drained and accepts no VMs."""
     tunnels: bool = False
     bridges: tuple[str, ...] = ()
     ovn: bool = False
@@ -42,10 +42,10 @@ class Room(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Demand(msgspec.Struct, frozen=True, kw_only=True):
-    """A VM that needs a host. ``avoid``: a host that has just failed to start it; taken only if no other has room.
+    """The requirements of a VM that needs a host.
 
-    ``spread``: it had better not run where others with the same word do. ``segment``: as in `VmSpec`. ``tls``: so its
-    disk is reached, and that needs a certificate.
+    ``avoid``: a host that has just failed to start it, used only as a last resort. ``spread``: its anti-affinity group.
+    ``segment``: as in `VmSpec`. ``tls``: its disk is served over TLS, so the host needs a certificate.
     """
 
     vm: str
@@ -61,7 +61,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a VM goes, and why; without a host: why nowhere."""
+    """The host chosen for a VM, with an explanation. If ``host`` is empty, ``why`` says why none fits."""
 
     vm: str
     host: str = ""
@@ -69,7 +69,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def place(demands: Iterable[Demand], rooms: Iterable[Room]) -> Mapping[str, Choice]:
-    """A `Choice` for each VM, by name. Each choice takes its room before the next is made."""
+    """Return a `Choice` for each VM by name. Each choice reserves its capacity before the next is made."""
     free = {room.host: room for room in sorted(rooms, key=lambda room: room.host)}
     choices: dict[str, Choice] = {}
     for demand in sorted(demands, key=_turn):
@@ -81,7 +81,7 @@ def place(demands: Iterable[Demand], rooms: Iterable[Room]) -> Mapping[str, Choi
 
 
 def _turn(demand: Demand) -> tuple[int, int, int, str]:
-    """Who chooses first."""
+    """Return the sort key for the placement order."""
     return -demand.priority, -demand.memory_mib, -demand.cpus, demand.vm
 
 
@@ -101,12 +101,12 @@ def _choose(demand: Demand, rooms: Sequence[Room]) -> Choice:
 
 
 def _of_its_kind(demand: Demand, room: Room) -> int:
-    """How many VMs are there from which this one is to be kept apart."""
+    """Return how many VMs of the demand's anti-affinity group are on the host."""
     return room.spread.get(demand.spread, 0) if demand.spread else 0
 
 
 def fits(demand: Demand, room: Room) -> bool:
-    """Whether there is room for it."""
+    """Return whether the host meets all requirements of the VM."""
     return (
         not room.closed
         and not _lacks_network(demand, room)
@@ -119,28 +119,28 @@ def fits(demand: Demand, room: Room) -> bool:
 
 
 def _lacks_network(demand: Demand, room: Room) -> str:
-    """Why the VM's card cannot be put there where it belongs; nothing: it can."""
+    """Return why the host cannot connect the VM to its network or disk, or "" if it can."""
     if demand.among is not None and room.host not in demand.among:
-        return "does not reach its disk"
+        return "cannot reach its disk"
     if is_on_ovn(demand.segment):
-        return "" if room.ovn else "runs no OVN"
+        return "" if room.ovn else "does not run OVN"
     if bridge := bridge_of(demand.segment):
         return "" if bridge in room.bridges else f"has no bridge {bridge}"
     return (
-        f"has no way to other hosts for the network {network_of(demand.segment)}"
+        f"has no tunnels to other hosts for the network {network_of(demand.segment)}"
         if demand.segment and not room.tunnels
         else ""
     )
 
 
 def _lack(demand: Demand, room: Room) -> str:
-    """What a host that does not fit lacks, in words."""
+    """Describe why a VM does not fit on a host."""
     if room.closed:
         return "is drained"
     if lack := _lacks_network(demand, room):
         return lack
     if demand.tls and not room.certificate:
-        return "has no certificate, and the disk is reached over TLS only"
+        return "has no certificate, and the disk requires TLS"
     if demand.hardware > room.hardware:
         return f"does not support hardware version {demand.hardware}"
     if demand.cpus > room.cpus:
@@ -148,16 +148,16 @@ def _lack(demand: Demand, room: Room) -> str:
     free_mib = max(0, room.memory_mib - room.memory_taken_mib)
     if demand.memory_mib > free_mib:
         return f"has {free_mib} of {room.memory_mib} MiB free, {demand.memory_mib} are needed"
-    return f"shares its {cpus_in_words(room.cpus)} among {room.cpus_taken} virtual ones already"
+    return f"already has {room.cpus_taken} vCPUs on its {cpus_in_words(room.cpus)}"
 
 
 def cpus_in_words(cpus: int) -> str:
-    """``1 CPU``, ``2 CPUs``."""
+    """Format a count as ``1 CPU`` or ``2 CPUs``."""
     return "1 CPU" if cpus == 1 else f"{cpus} CPUs"
 
 
 def with_demand(room: Room, demand: Demand) -> Room:
-    """As it is once the VM is there."""
+    """Return the host's capacity after placing the VM on it."""
     return msgspec.structs.replace(
         room,
         cpus_taken=room.cpus_taken + demand.cpus,
@@ -167,26 +167,26 @@ def with_demand(room: Room, demand: Demand) -> Room:
 
 
 def fullness(room: Room) -> float:
-    """The larger of the two shares that are taken, 0 to 1."""
+    """Return a host's load from 0 to 1: the larger of its memory and vCPU utilization."""
     return max(room.memory_taken_mib / max(1, room.memory_mib), room.cpus_taken / max(1, room.cpus * CPUS_SHARED))
 
 
 def _why_nowhere(demand: Demand, rooms: Sequence[Room]) -> str:
     parts = [f"{room.host} {_lack(demand, room)}" for room in rooms[:_NAMED]]
     if len(rooms) > _NAMED:
-        parts.append(f"{len(rooms) - _NAMED} more have no room either")
+        parts.append(f"{len(rooms) - _NAMED} more hosts cannot take it either")
     return "; ".join(parts) or "no host is alive"
 
 
 def _why_there(demand: Demand, fitting: Sequence[Room], rooms: Sequence[Room]) -> str:
-    """The chosen host is the first of ``fitting``."""
+    """Explain why the first host of ``fitting`` was chosen."""
     parts = [f"{room.host} would be {fullness(with_demand(room, demand)):.0%} full" for room in fitting[:_NAMED]]
     if len(fitting) > _NAMED:
         parts.append(f"{len(fitting) - _NAMED} more would be fuller")
     elif len(rooms) <= _NAMED:
         parts += [f"{room.host} {_lack(demand, room)}" for room in rooms if room not in fitting]
     parts += [
-        f"{room.host} has {_of_its_kind(demand, room)} of {demand.spread!r} already"
+        f"{room.host} already has {_of_its_kind(demand, room)} of spread group {demand.spread!r}"
         for room in fitting[:_NAMED]
         if _of_its_kind(demand, room)
     ]

@@ -1,8 +1,8 @@
-"""The controller of the VM plane: looks at the records of hosts, pools and VMs, and says which have to change.
+"""The VM controller: reads the records of hosts, pools and VMs, and decides which to change.
 
-`next_step` says for each VM what has to happen. All that need a host are placed together (`placement`), so that a dead
-host's VMs know of each other and of those that are on their way already. `ownership` makes the records, and says why no
-second copy of a VM can come of it. What the controller remembers between two looks are times only.
+`next_step` decides what has to happen to each VM. All VMs that need a host are then placed together (`placement`), so
+that the VMs of a dead host account for each other and for VMs that are already moving. `ownership` builds the writes,
+and explains why a VM can never run twice. Between calls, the controller keeps only timestamps.
 """
 
 import math
@@ -43,18 +43,22 @@ from plasmacloud.vmc.model.transactions import Edit, transactions
 from plasmacloud.vmc.network.names import bridge_of
 
 MARGIN_S: Final = 0.2
-"""A host without a lease is lost after this time: one that gets a new lease at once keeps its VMs."""
+"""The grace period before a host without a lease is lost. A host that gets a new lease at once keeps its VMs."""
 MANY_MARGIN_S: Final = 30.0
-"""No host is lost for this time from when more are missing than alive: the power, the network or the store was gone,
-and they come back one after the other. The first ones must not take the VMs of all."""
+"""The grace period once more hosts are missing than alive.
+
+That indicates a power, network or store outage, after which hosts return one by one. The first to return must not take
+over the VMs of all the others.
+"""
 
 log = get_logger("controller")
 
 
 class Controller:
-    """A `Reconciler`. ``host``: where it runs, for the records; ``wall_clock_ns``: for the times in them.
+    """The `Reconciler` for VMs.
 
-    ``here_s`` tells for how long that host has been there, without a restart.
+    ``host`` (where it runs) and ``wall_clock_ns`` are only written into records. ``here_s`` returns how long that host
+    has been up since its last restart.
     """
 
     def __init__(
@@ -81,7 +85,7 @@ class Controller:
         self._illegible: FirstSeen[str] = FirstSeen()
 
     def decide(self, view: View, now_s: float) -> Decision:
-        """What has to change. ``now_s``: monotonic seconds."""
+        """Return the changes to make. ``now_s`` is monotonic time in seconds."""
         now = Moment(now_s, self._wall_clock_ns())
         inventory = self._reader.read(view)
         self._log_illegible(inventory, now)
@@ -108,8 +112,8 @@ class Controller:
                     edits.append(editor.migrate(vm, choose_target(vm, inventory), Cause.MIGRATED))
                 elif isinstance(step, HandOver):
                     edits.append(editor.hand_over(vm))
-            except Exception:  # a defect that one VM brings to light must not keep the others from moving
-                log.error("a defect: nothing is decided about this VM", vm=vm.name, exc_info=True)
+            except Exception:  # a bug triggered by one VM must not block the others
+                log.error("internal error while reconciling a VM; skipping it", vm=vm.name, exc_info=True)
                 continue
             if isinstance(step, NeedHost):
                 needs[vm.name] = step
@@ -125,14 +129,14 @@ class Controller:
             return Decision(tuple(transactions(edits)), min([*again, others_s]))
         placed = list(_place(needs, inventory, editor, lost, now, self._rules.starts_at_once))
         edits += placed
-        if not placed and len(lost) == len(missing):  # who has no host comes first
+        if not placed and len(lost) == len(missing):  # VMs without a host take precedence over drains
             edits += _drain(inventory, settled, editor, now)
         return Decision(tuple(transactions(edits)), min(again, default=None))
 
     def _rescues(
         self, inventory: Inventory, settled: Collection[str], now: Moment
     ) -> tuple[dict[str, NeedHost], list[float]]:
-        """The next VM that has waited long enough for its disk and has room elsewhere; when others will have waited."""
+        """Pick the next VM to restart because its host cannot reach its disk. Also return when others become due."""
         cut_off = cut_off_vms(inventory)
         since = self._cut_off.look((_phase_of(inventory.vms[name]) for name in cut_off), now)
         left_s = {phase[0]: seen.s + self._rules.cut_off_s - now.s for phase, seen in since.items()}
@@ -145,7 +149,7 @@ class Controller:
         return rescues, [wait_s for wait_s in left_s.values() if wait_s > 0]
 
     def _lost_at(self, missing: Mapping[str, Moment], alive: int, now: Moment) -> dict[str, float]:
-        """From when on the VMs of each missing host may go elsewhere."""
+        """Return, for each missing host, the time from which its VMs may fail over."""
         many = len(missing) > alive
         if many and self._many_s is None:
             self._many_s = now.s
@@ -159,14 +163,14 @@ class Controller:
         keys += [key for vm in inventory.vms.values() for key in vm.illegible]
         for key, since in self._illegible.look(keys, now).items():
             if since is now:
-                log.error("a record cannot be read, and what it is about is left alone", key=key)
+                log.error("cannot decode a record; leaving its VM or host untouched", key=key)
 
 
 _PhaseOf = tuple[str, str, int, Phase, int]
 
 
 def _phase_of(vm: Vm) -> _PhaseOf:
-    """What a VM's times count from: another attempt is another phase."""
+    """Return the key under which a VM's time in its phase is measured. Each retry counts as a new phase."""
     owner = vm.owner or new_owner(vm)
     return vm.name, owner.uuid, owner.generation, owner.phase, owner.failures
 
@@ -176,7 +180,7 @@ def _alive(inventory: Inventory) -> int:
 
 
 def _missing_hosts(inventory: Inventory) -> set[str]:
-    """Hosts without a lease that VMs belong to."""
+    """Return the hosts that own VMs but have no lease."""
     owning = {vm.owner.host for vm in inventory.vms.values() if vm.owner and vm.owner.host}
     there = {host.name for host in inventory.hosts.values() if host.lease or ALIVE + host.name in host.illegible}
     return owning - there
@@ -195,7 +199,7 @@ def _host_state(vm: Vm, inventory: Inventory, lost: Collection[str]) -> HostStat
 
 
 def _target_gone(vm: Vm, inventory: Inventory) -> bool:
-    """Of a VM that is migrating: whether its next host cannot take it any more."""
+    """Return whether the target of a VM's migration is lost, restarted or drained."""
     if vm.owner is None or vm.owner.phase is not Phase.MIGRATING:
         return False
     host = inventory.hosts.get(vm.owner.next_host)
@@ -211,7 +215,7 @@ def _place(
     now: Moment,
     starts_at_once: int,
 ) -> Iterator[Edit]:
-    """Begin the next generation of all VMs that need a host, or let them wait."""
+    """Begin the next generation of each VM that needs a host, or record why it has to wait."""
     if not needs:
         return
     kept = {name: choice for name in needs if (choice := kept_room(inventory, name)) is not None}
@@ -233,7 +237,7 @@ def _place(
 
 
 def _drain(inventory: Inventory, settled: Collection[str], editor: OwnerEditor, now: Moment) -> Iterator[Edit]:
-    """Have the next VM of a drained host move: while it runs, or else by shutting down and starting anew."""
+    """Move the next VM off a drained host: by live migration if possible, or else by a restart."""
     choice = next_departure(inventory, settled)
     if choice is not None:
         vm = inventory.vms[choice.vm]
@@ -241,20 +245,24 @@ def _drain(inventory: Inventory, settled: Collection[str], editor: OwnerEditor, 
         if can_go(vm, inventory, choice.host):
             yield editor.migrate(vm, choice, Cause.HOST_DRAINED)
             return
-        reason = f"{vm.owner.host} is drained; it goes to {choice.host}"
+        reason = f"{vm.owner.host} is drained; moving to {choice.host}"
         change = Change(event=Event.DRAINED, reason=reason, next_host=choice.host)
         yield editor.change(vm, change, since=now, host_lost=False)
 
 
 def _why_not(vm: Vm, free: Collection[Room], choice: Choice | None) -> str:
-    """Without numbers that change: it is written only when it changes. `placement` tells the details at any time."""
+    """Explain why a VM cannot be placed.
+
+    The text is rewritten to the store whenever it changes, so it omits fluctuating numbers. `placement` can give those
+    details at any time.
+    """
     assert vm.spec is not None
     if choice is None:
-        return f"the pool {vm.spec.pool!r} is not there"
+        return f"the pool {vm.spec.pool!r} is offline"
     if not free:
         return "no host is alive"
     if all(room.closed for room in free):
-        return "all hosts that are alive are drained"
+        return "all live hosts are drained"
     if all(room.hardware < vm.spec.hardware for room in free if not room.closed):
         return f"no available host supports hardware version {vm.spec.hardware}"
     bridge = bridge_of(vm.spec.segment)
@@ -262,4 +270,4 @@ def _why_not(vm: Vm, free: Collection[Room], choice: Choice | None) -> str:
     if any(room.hardware < vm.spec.hardware for room in free):
         which += f" {'and' if bridge else 'with'} hardware version {vm.spec.hardware}"
     which += " with OVN" if is_on_ovn(vm.spec.segment) else ""
-    return f"{which} has room for {cpus_in_words(vm.spec.cpus)} and {vm.spec.memory_mib} MiB"
+    return f"{which} has capacity for {cpus_in_words(vm.spec.cpus)} and {vm.spec.memory_mib} MiB"

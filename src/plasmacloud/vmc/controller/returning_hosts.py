@@ -1,7 +1,7 @@
-"""Hosts that come back together, after a power cut or when all were stopped: the first one must not get every VM.
+"""Delay placement when hosts return together, as after a power cut, so that the first does not get every VM.
 
-VMs that need a host then wait for a moment for the hosts that are still missing, and are placed together. A host that
-dies alone holds up nobody: those that are alive have been there for longer.
+VMs that need a host wait briefly for the hosts that are still missing, and are then placed together. The failure of a
+single host causes no delay, because the surviving hosts have been up for longer than the grace period.
 """
 
 from typing import Final
@@ -9,16 +9,16 @@ from typing import Final
 from plasmacloud.vmc.model.inventory import Inventory
 
 GRACE_S: Final = 5.0
-"""For how long at most, from when the controller's host had its first lease."""
+"""The longest delay, counted from when the controller's host got its first lease."""
 
 
 def wait_s(inventory: Inventory, here_s: float) -> float:
-    """How much longer; 0: all are there, or too late. ``here_s``: for how long the controller's host has been back."""
+    """Return how much longer placement should wait, or 0. ``here_s`` is the uptime of the controller's host."""
     left_s = GRACE_S - here_s
     return left_s if left_s > 0 and missing_hosts(inventory) else 0.0
 
 
 def missing_hosts(inventory: Inventory) -> list[str]:
-    """Hosts that could take VMs if they were there, and may come back."""
+    """Return the hosts that are not ready, but may return and could then take VMs."""
     known = (host for host in inventory.hosts.values() if host.record is not None)
     return [host.name for host in known if not (host.ready or host.closed or host.confirmed_dead)]

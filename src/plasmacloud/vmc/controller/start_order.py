@@ -1,8 +1,8 @@
-"""Who is started before whom, when many VMs are to be started: after a power cut, or when a host is lost.
+"""The start order when many VMs need starting, as after a power cut or the loss of a host.
 
-A VM waits for those that its user has named (`VmSpec.after`), but only while they are on their way. One that is
-stopped, has failed, has no room or lacks its disk holds up nobody: an order is no reason to stay down. VMs that wait
-for each other in a circle do not wait. And a host starts only some at once, those with the highest priority first.
+A VM waits for its dependencies (`VmSpec.after`), but only while they are starting. A dependency that is stopped,
+failed, unplaceable or missing its disk blocks nothing, because ordering is no reason to stay down. Circular
+dependencies are ignored. Each host starts a limited number of VMs at once, highest priority first.
 """
 
 from collections import Counter
@@ -16,16 +16,16 @@ _STARTING = (Phase.FENCING, Phase.STARTING)
 
 
 def held_back(inventory: Inventory, choices: Mapping[str, Choice], starts_at_once: int) -> Mapping[str, str]:
-    """Of the VMs for which a host was chosen, those that are not started yet, and why."""
+    """Return the placed VMs that must not start yet, each with the reason."""
     placed = {name: choice.host for name, choice in choices.items() if choice.host}
     starting = Counter(vm.owner.host for vm in inventory.vms.values() if vm.owner and _is_starting(vm, inventory))
     held: dict[str, str] = {}
     for name in sorted(placed, key=lambda name: (-_priority(inventory.vms[name]), name)):
         first = _waits_for(name, inventory, placed)
         if first:
-            held[name] = f"{first} is started first"
+            held[name] = f"{first} must start first"
         elif starting[placed[name]] >= starts_at_once:
-            held[name] = f"it is its turn when {placed[name]} has started others"
+            held[name] = f"{placed[name]} is busy starting other VMs"
         else:
             starting[placed[name]] += 1
     return held
@@ -36,7 +36,7 @@ def _priority(vm: Vm) -> int:
 
 
 def _waits_for(name: str, inventory: Inventory, placed: Mapping[str, str]) -> str:
-    """The first VM that is on its way, and has to run before this one; nothing: none."""
+    """Return the first dependency that is still starting, or ""."""
     for first in _after(name, inventory):
         if _is_on_its_way(first, inventory, placed) and not _leads_to(first, name, inventory):
             return first
@@ -53,13 +53,13 @@ def _is_on_its_way(name: str, inventory: Inventory, placed: Mapping[str, str]) -
 
 
 def _is_starting(vm: Vm, inventory: Inventory) -> bool:
-    """Whether it is about to run, and nothing is known that hinders that."""
+    """Return whether a VM is starting and nothing is known to block it."""
     starting = vm.owner is not None and vm.owner.phase in _STARTING
     return starting and vm.spec is not None and vm.spec.pool in inventory.pools and not vm.pool_says
 
 
 def _leads_to(name: str, target: str, inventory: Inventory) -> bool:
-    """Whether the first one, by way of any others, waits for the second."""
+    """Return whether ``name`` depends on ``target``, directly or indirectly."""
     seen: set[str] = set()
     ahead = [name]
     while ahead:

@@ -1,6 +1,7 @@
-"""VMs whose host lives, and does not reach the server of their disk although other hosts do. Pure.
+"""Find VMs whose host is alive but cannot reach their storage server, although other hosts can. No I/O.
 
-Such a guest cannot migrate, since its writes do not end. It is started anew elsewhere, behind the usual fence.
+Such a guest cannot be live-migrated, because its writes never complete. It is restarted elsewhere, after the usual
+fence.
 """
 
 from plasmacloud.vmc.model.inventory import Inventory
@@ -8,7 +9,7 @@ from plasmacloud.vmc.model.records import Phase
 
 
 def cut_off_vms(inventory: Inventory) -> dict[str, frozenset[str]]:
-    """For each, the hosts that reach its disk. None while nobody does: a restart would not help."""
+    """Map each such VM to the hosts that can reach its disk. If none can, the VM is omitted: a restart cannot help."""
     reaches = {name: host.record.reaches for name, host in inventory.hosts.items() if host.ready and host.record}
     lost = {address for answers in reaches.values() for address, answered in answers.items() if not answered}
     others = {address: frozenset(host for host, answers in reaches.items() if answers.get(address)) for address in lost}

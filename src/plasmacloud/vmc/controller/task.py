@@ -1,4 +1,4 @@
-"""The controller as a task of each host's agent: one of them leads, and the others stand by."""
+"""The controller as a task in each host's agent. One instance leads, and the others stand by."""
 
 import math
 from collections.abc import Callable
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 
 async def run_controller(client: "Client", host_name: str, here_s: Callable[[], float] = lambda: math.inf) -> None:
-    """Stand for election, and control the VM plane while elected. Runs until it is cancelled.
+    """Campaign for leadership and run the VM controller while elected, until cancelled.
 
-    ``here_s``: see `Controller`.
+    See `Controller` for ``here_s``.
     """
     loop = ElectedLoop(
         client,

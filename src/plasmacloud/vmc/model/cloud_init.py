@@ -1,7 +1,7 @@
-"""What a guest is told at its first boot: the files of cloud-init's NoCloud source.
+"""A VM's cloud-init data: the files of the NoCloud data source.
 
-They lie in the store beside the VM, so that every host can give them to the guest; no host needs a copy. `VmSpec` has
-only their digest: it is read by every host, and the files only by the one that starts the VM.
+The files are kept in the store, so any host can provide them to the guest. `VmSpec` holds only their digest, because
+every host reads the spec, while only the host that starts the VM needs the files.
 
 https://cloudinit.readthedocs.io/en/latest/reference/datasources/nocloud.html
 """
@@ -19,35 +19,35 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 MAX_BYTES: Final = 64 << 10
-"""Of all files of a VM together."""
+"""The size limit for all of a VM's files together."""
 _FILES: Final = {"user-data": "user_data", "meta-data": "meta_data", "network-config": "network_config"}
 
 
 def digest(seed: CloudInit) -> str:
-    """Short, and another one for other files."""
+    """Return a short hash of the files."""
     return hashlib.sha256(msgspec.json.encode(seed)).hexdigest()[:16]
 
 
 def check_size(seed: CloudInit) -> CloudInit:
-    """The same, if it may be stored. Raises `ConfigError`."""
+    """Return ``seed``, or raise `ConfigError` if it exceeds `MAX_BYTES`."""
     size = sum(len(text.encode()) for text in (seed.user_data, seed.meta_data, seed.network_config))
     if size > MAX_BYTES:
-        raise _too_large("all of it together")
+        raise _too_large("the total of its files")
     return seed
 
 
 def _too_large(what: object) -> ConfigError:
-    hint = "have the guest fetch what is large, for example with `#include` and a URL"
-    return ConfigError(f"cloud-init may have {MAX_BYTES >> 10} KiB, and {what} is larger", hint=hint)
+    hint = "have the guest download large content, for example with `#include` and a URL"
+    return ConfigError(f"cloud-init data is limited to {MAX_BYTES >> 10} KiB, but {what} is larger", hint=hint)
 
 
 def read_seed(path: Path) -> CloudInit:
-    """From a file, the user-data; or from a directory with files of NoCloud's names. Raises `ConfigError`."""
+    """Read a user-data file, or a directory of NoCloud files. Raises `ConfigError`."""
     if not path.is_dir():
         return check_size(CloudInit(user_data=_read(path)))
     there = {field: _read(path / name) for name, field in _FILES.items() if (path / name).exists()}
     if "user_data" not in there:
-        raise ConfigError(f"{path} has no file user-data", hint="meta-data and network-config may be there as well")
+        raise ConfigError(f"{path} has no user-data file", hint="only meta-data and network-config are optional")
     return check_size(CloudInit(**there))
 
 
@@ -61,11 +61,11 @@ def _read(path: Path) -> str:
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not text in UTF-8") from error
+        raise ConfigError(f"{path} is not valid UTF-8 text") from error
 
 
 async def stored_seed(client: "Client", spec: VmSpec) -> CloudInit | None:
-    """That of a VM. None: it has none, or what is there is not what was written with the VM."""
+    """Read a VM's cloud-init data. Return None if it has none, or if the data does not match the spec's digest."""
     found = (await client.get(SEEDS + spec.name)).first
     try:
         seed = None if found is None else decode_record(found.value, CloudInit)
@@ -75,7 +75,7 @@ async def stored_seed(client: "Client", spec: VmSpec) -> CloudInit | None:
 
 
 def files_of(seed: CloudInit, name: str, uuid: str) -> dict[str, bytes]:
-    """As the guest finds them. Without meta-data, it learns its name, and that it is another machine than others."""
+    """Return the files for the guest. The default meta-data gives it its host name and a unique instance ID."""
     meta_data = seed.meta_data or f"instance-id: {uuid}\nlocal-hostname: {name}\n"
     files = {"user-data": seed.user_data.encode(), "meta-data": meta_data.encode()}
     return files | ({"network-config": seed.network_config.encode()} if seed.network_config else {})

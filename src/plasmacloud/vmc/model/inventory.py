@@ -1,6 +1,6 @@
-"""The records of the VM plane, read: hosts, pools and VMs as objects instead of keys and values.
+"""The inventory: the store's records decoded and grouped into hosts, pools and VMs.
 
-A record that cannot be read harms only what it is about: it is named in ``illegible``, and everybody else goes on.
+An undecodable record affects only its own host or VM, which lists the key in ``illegible``.
 """
 
 from collections.abc import Mapping
@@ -29,7 +29,7 @@ View = Mapping[str, KeyValue]
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
-    """``lease``: it is alive. ``illegible``: keys of its records that nobody here understands."""
+    """All records of a host. It is alive if it has a ``lease``. ``illegible`` lists the keys that cannot be decoded."""
 
     name: str
     record: HostRecord | None = None
@@ -40,22 +40,22 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ready(self) -> bool:
-        """Alive, and its agent has said in this life what it can do."""
+        """Whether the host is alive and its agent has registered its capabilities in this incarnation."""
         return self.lease is not None and self.record is not None and self.record.incarnation == self.lease.incarnation
 
     @property
     def confirmed_dead(self) -> bool:
-        """An operator has said so, and it has not been alive since."""
+        """Whether an operator has declared the host dead and it has not returned since."""
         return self.death is not None and self.lease is None
 
     @property
     def closed(self) -> bool:
-        """It gets no VMs. A drain that cannot be read counts, too."""
+        """Whether the host is drained and accepts no VMs. An undecodable drain record also counts."""
         return self.drain is not None or records.DRAINS + self.name in self.illegible
 
 
 class Vm(msgspec.Struct, frozen=True, kw_only=True):
-    """All that is known of a VM but its moves."""
+    """All records of a VM except its moves."""
 
     name: str
     spec: VmSpec | None = None
@@ -68,19 +68,19 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def current_export(self) -> Export | None:
-        """What the pool says of the owner's generation."""
+        """The pool's export record, if it is for the owner's generation."""
         return self.export if self.owner and self.export and _same(self.owner, self.export) else None
 
     @property
     def highest_generation(self) -> int:
-        """That anybody knows of: higher than the owner's when its record was lost, or the store was restored."""
+        """The highest generation in any record. It exceeds the owner's if that was lost or the store was restored."""
         named = self.owner or self.spec
         records = (self.owner, self.export, self.report)
         return max((each.generation for each in records if each and named and each.uuid == named.uuid), default=0)
 
     @property
     def has_screen(self) -> bool:
-        """Whether its guest was started with one."""
+        """Whether the guest was started with a screen."""
         started = self.owner.screen if self.owner is not None else None
         return self.spec is not None and (self.spec.screen if started is None else started)
 
@@ -92,20 +92,20 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def pool_says(self) -> str:
-        """How far the pool is with the disk, or what hinders it; nothing: it is open, or not wanted."""
+        """The pool's progress or problem with the disk. Empty if the disk is exported or not needed."""
         export = self.export if self.owner and self.export and self.export.uuid == self.owner.uuid else None
         return "" if export is None or export.name else export.problem
 
     @property
     def runs_as_wanted(self) -> bool:
-        """Its guest runs, or stands still since its user has paused it; and not because something is wrong."""
+        """Whether the guest is running, or is paused at its user's request rather than by a failure."""
         state = self.current_report.state if self.current_report else None
         paused = self.spec is not None and self.spec.paused and state is RunState.PAUSED
         return paused or state is RunState.RUNNING
 
     @property
     def current_report(self) -> Report | None:
-        """What a host says of the owner's generation."""
+        """The host's report, if it is for the owner's generation."""
         return self.report if self.owner and self.report and _same(self.owner, self.report) else None
 
 
@@ -114,7 +114,7 @@ def _same(owner: Owner, other: Export | Report) -> bool:
 
 
 class Inventory(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything, by name, in the order of the names."""
+    """All hosts, pools and VMs, keyed and sorted by name."""
 
     hosts: dict[str, Host]
     pools: dict[str, PoolRecord]
@@ -134,11 +134,11 @@ _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
     records.ARRIVALS: (Arrival, Vm, "arrival"),
     records.DEPARTURES: (Departure, Vm, "departure"),
 }
-"""By prefix: what the record is, and of what it is which field."""
+"""By key prefix: the record type, the object that it belongs to, and the field that holds it."""
 
 
 class _Known(NamedTuple):
-    """A version of a record, decoded. ``record`` None: it cannot be read."""
+    """A decoded version of a record. ``record`` is None if it cannot be decoded."""
 
     revision: int
     of: type[Any]
@@ -148,13 +148,13 @@ class _Known(NamedTuple):
 
 
 class InventoryReader:
-    """Reads views, and decodes each version of a record once."""
+    """Builds inventories from views of the store, decoding each version of a record only once."""
 
     def __init__(self) -> None:
-        self._known: dict[str, _Known | None] = {}  # by key; None: it is about something else
+        self._known: dict[str, _Known | None] = {}  # by key; None for keys that are not part of the inventory
 
     def read(self, view: View) -> Inventory:
-        """What the records of the view say."""
+        """Build the inventory of a view."""
         before, self._known = self._known, {}
         found: dict[type[Any], dict[str, dict[str, Any]]] = {Host: {}, PoolRecord: {}, Vm: {}}
         for key, kv in view.items():
@@ -181,7 +181,7 @@ _NEW: Final = _Known(-1, Vm, "", "", None)
 
 
 def _decode(key: str, kv: KeyValue) -> _Known | None:
-    """None: its prefix is none of these. A record that is about something else than its key cannot be read either."""
+    """Decode a record, or return None for an unrelated key. A name that differs from the key makes it undecodable."""
     prefix = key[: key.find("/", len(records.PREFIX)) + 1]
     if prefix not in _FIELDS:
         return None

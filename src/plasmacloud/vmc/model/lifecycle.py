@@ -1,6 +1,6 @@
-"""The phases of a VM as one table: (phase, event) -> phase. What the table does not have cannot happen.
+"""The VM state machine as one table: (phase, event) -> phase. Transitions that are not in it are illegal.
 
-The controller finds out which event there is; the table says where it leads. `diagram` draws it for the manual.
+The controller determines the event, and the table gives the next phase. `diagram` renders it for the manual.
 """
 
 from enum import Enum
@@ -11,14 +11,14 @@ from plasmacloud.vmc.model.records import Phase
 
 
 class Event(Enum):
-    """What can happen to a VM."""
+    """An event in a VM's lifecycle."""
 
     PLACED = "a host is chosen"  # for a new generation
-    HELD = "no host can take it"  # or it has to wait before it is tried again
+    HELD = "no host can take it"  # or it is backing off before a retry
     FENCED = "older ways to the disk are closed"
     RUNS = "the host says it runs"
     STOP = "its user stops it"
-    DRAINED = "its host is drained"  # and another one has room
+    DRAINED = "its host is drained"  # and another host has capacity
     MIGRATES = "it moves while it runs"
     STAYED = "it could not move"
     RESTARTED = "its user restarts it"
@@ -33,14 +33,14 @@ class Cause(Enum):
     STARTED = "started"
     RESTARTED = "restarted"  # by its user
     HOST_LOST = "host lost"  # its keeper has no lease any more
-    HOST_RESTARTED = "host restarted"  # its keeper has begun a new life, without the VMs of the one before
+    HOST_RESTARTED = "host restarted"  # its keeper has a new incarnation, without the earlier VMs
     HOST_DRAINED = "host drained"
-    MIGRATED = "migrated"  # while it ran
+    MIGRATED = "migrated"  # by live migration
     ENDED = "ended by itself"
-    STORE_RESTORED = "store restored"  # from a time before the VM's present generation
-    WRITES_LOST = "disk lost power"  # and with it what the guest had not flushed
+    STORE_RESTORED = "store restored"  # to a time before the VM's current generation
+    WRITES_LOST = "disk lost power"  # the guest's unflushed writes were lost
     CUT_OFF = "cut off from its disk"
-    NOT_STARTED = "could not be started"  # by the host or the pool that were to do it
+    NOT_STARTED = "could not be started"  # by its host or its pool
 
 
 TABLE: Final[dict[tuple[Phase, Event], Phase]] = {
@@ -66,13 +66,13 @@ TABLE: Final[dict[tuple[Phase, Event], Phase]] = {
     (Phase.RUNNING, Event.ENDED): Phase.STOPPED,
     (Phase.RUNNING, Event.GAVE_UP): Phase.FAILED,
     (Phase.RUNNING, Event.MIGRATES): Phase.MIGRATING,
-    (Phase.MIGRATING, Event.PLACED): Phase.FENCING,  # its memory is on the next host, or its own one is lost
+    (Phase.MIGRATING, Event.PLACED): Phase.FENCING,  # the copy is complete, or the source is lost
     (Phase.MIGRATING, Event.STAYED): Phase.RUNNING,
     (Phase.MIGRATING, Event.HELD): Phase.WAITING,
     (Phase.MIGRATING, Event.STOP): Phase.STOPPING,
     (Phase.MIGRATING, Event.ENDED): Phase.STOPPED,
     (Phase.MIGRATING, Event.GAVE_UP): Phase.FAILED,
-    (Phase.STOPPING, Event.PLACED): Phase.FENCING,  # it was stopped to start anew elsewhere
+    (Phase.STOPPING, Event.PLACED): Phase.FENCING,  # it was stopped in order to restart
     (Phase.STOPPING, Event.HELD): Phase.WAITING,
     (Phase.STOPPING, Event.ENDED): Phase.STOPPED,
     (Phase.FAILED, Event.PLACED): Phase.FENCING,
@@ -82,18 +82,18 @@ TABLE: Final[dict[tuple[Phase, Event], Phase]] = {
 
 
 class IllegalEvent(PlasmaError):
-    """This cannot happen to a VM in this phase. Nothing has changed."""
+    """The event is not allowed in the VM's current phase. Nothing has changed."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
     def __init__(self, phase: Phase, event: Event) -> None:
-        super().__init__(f"a VM that is {phase.value} cannot take the event {event.value!r}")
+        super().__init__(f"event {event.value!r} is not allowed for a VM that is {phase.value}")
         self.phase = phase
         self.event = event
 
 
 def after(phase: Phase, event: Event) -> Phase:
-    """The phase that follows. Raises `IllegalEvent`."""
+    """Return the next phase. Raises `IllegalEvent`."""
     following = TABLE.get((phase, event))
     if following is None:
         raise IllegalEvent(phase, event)
@@ -101,7 +101,7 @@ def after(phase: Phase, event: Event) -> Phase:
 
 
 def diagram() -> str:
-    """The table as a Mermaid state diagram: one arrow for each pair of phases, with all events that lead there."""
+    """Render the table as a Mermaid state diagram, with one arrow per pair of phases."""
     arrows: dict[tuple[Phase, Phase], list[str]] = {}
     for (phase, event), following in TABLE.items():
         arrows.setdefault((phase, following), []).append(event.value)

@@ -1,4 +1,4 @@
-"""What a user may say of a VM: the same in a file, in the HTTP API, and in what that gives back."""
+"""The user-facing specification of a VM, shared by VM files and by the HTTP API's requests and responses."""
 
 from typing import Annotated, Any, Self
 
@@ -11,9 +11,10 @@ from plasmacloud.vmc.network.names import NetworkName, wanted_network
 
 
 class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Each field is the one of `VmSpec` with the same name.
+    """The settings of a VM that a user can choose.
 
-    But of ``cloud_init`` that has only the digest, and ``network`` is in two of its fields.
+    Each field corresponds to the `VmSpec` field of the same name, except that `VmSpec` stores only a digest of
+    ``cloud_init`` and splits ``network`` into two fields.
     """
 
     image: str
@@ -28,17 +29,17 @@ class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     network: NetworkName = "none"
     screen: bool = False
     hardware: HardwareVersion | None = None
-    """Left out: a new VM gets the newest version that all hosts support, and an existing VM keeps its version."""
+    """If omitted, a new VM gets the newest version that all hosts support, and an existing VM keeps its version."""
     cloud_init: CloudInit | None = None
-    """For a new VM. Left out: of one that is there, what it has."""
+    """Applies to a new VM. If omitted, an existing VM keeps its data."""
 
     @classmethod
     def of(cls, spec: VmSpec) -> Self:
-        """What was said of a VM that is there."""
+        """Return the settings of an existing VM, without its cloud-init data."""
         return cls(**{field: _said(spec, field) for field in cls.__struct_fields__ if field != "cloud_init"})
 
     def differences(self, spec: VmSpec) -> dict[str, tuple[Any, Any]]:
-        """What is otherwise in the store: by field, what is there and what is wanted."""
+        """Return the (stored, desired) values of each field that differs from ``spec``."""
         found = {}
         for field in self.__struct_fields__:
             before, wanted = _said(spec, field), getattr(self, field)

@@ -1,7 +1,7 @@
-"""Edits of many VMs, in few transactions.
+"""Batch the edits of many VMs into few transactions.
 
-An `Edit` is what has to be written about one VM, with the versions of the records that it was decided on. A dead host
-may have had hundreds of VMs; their edits travel together, as many in a transaction as a store takes.
+An `Edit` holds the writes for one VM, with the record versions that they are based on. A dead host may have had
+hundreds of VMs, so their edits are packed into transactions as large as the store allows.
 """
 
 from collections.abc import Iterable, Iterator
@@ -13,12 +13,12 @@ from plasmacloud.client.ops import Compare, Op, Txn, mod_revision
 from plasmacloud.control.reconciler import View, Write
 
 _MOST: Final = 100
-"""Comparisons, and operations, in a transaction. etcd takes 128, and the leadership is compared as well."""
+"""The limit on comparisons and on operations per transaction. etcd allows 128, and the leadership fence needs some."""
 _NAMED: Final = 5
 
 
 class Edit(msgspec.Struct, frozen=True, kw_only=True):
-    """About one VM. ``why``: for the log."""
+    """The conditional writes for one VM. ``why`` is logged."""
 
     compares: tuple[Compare, ...]
     ops: tuple[Op, ...]
@@ -26,12 +26,12 @@ class Edit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def unchanged(view: View, *keys: str) -> tuple[Compare, ...]:
-    """The records are as in the view; those that it does not have are still missing."""
+    """Return comparisons that the keys are unchanged since ``view``, or still absent."""
     return tuple(mod_revision(key) == (view[key].mod_revision if key in view else 0) for key in keys)
 
 
 def transactions(edits: Iterable[Edit]) -> Iterator[Write]:
-    """All edits, in their order."""
+    """Pack the edits into transactions, preserving their order."""
     compares: dict[Compare, None] = {}
     ops: list[Op] = []
     whys: list[str] = []
