@@ -1,8 +1,8 @@
-"""The certificate of a host or of a server of disks: for what QEMU sends over the network, and when it is needed.
+"""TLS credentials for QEMU's network traffic on hosts and storage servers, and the check of when TLS is required.
 
-It is the one with which the machine reaches the store. QEMU finds certificates under names of its own, reads them when
-an object is made of them, and never again. So there are links with those names, and the name of an object tells which
-files it was made of: whoever connects after a renewal makes another one.
+QEMU uses the same certificate with which the machine connects to the store. It expects fixed file names, and reads the
+files only once, when a credentials object is created. This module therefore creates symlinks with those names, and
+derives the object's ID from the state of the files, so that the first connection after a renewal creates a new object.
 """
 
 import ipaddress
@@ -27,14 +27,14 @@ YdEIqUuyyOP7uWrat2DX9GgdT0Kj3jlN9K5W7edjcrsZCwenyO4KbXCeAvzhzffi
 ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
 -----END DH PARAMETERS-----
 """
-"""The group of RFC 7919. Where QEMU finds none it makes one, for seconds of CPU time, and answers nobody meanwhile."""
+"""The DH group of RFC 7919. Without it, QEMU generates one, and is unresponsive for the seconds that this takes."""
 
 Execute = Callable[[str, dict[str, object]], Awaitable[Any]]
-"""A command of QEMU's monitor."""
+"""A function that executes a QMP command."""
 
 
 class TlsCredentials:
-    """``files``: all three. ``directory``: for the links; made when missing. Raises `ConfigError`."""
+    """A certificate, key and CA, linked into ``directory`` under QEMU's file names. Raises `ConfigError`."""
 
     def __init__(self, files: TlsFiles, directory: Path) -> None:
         assert files.certificate is not None
@@ -55,11 +55,11 @@ class TlsCredentials:
             raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
 
     def as_client(self) -> dict[str, object]:
-        """The object for connections from here, as `object-add` wants it."""
+        """Return the `object-add` arguments for outgoing connections."""
         return self._object("client")
 
     def as_server(self) -> dict[str, object]:
-        """The same for connections to here."""
+        """Return the `object-add` arguments for incoming connections."""
         return self._object("server")
 
     def _object(self, endpoint: str) -> dict[str, object]:
@@ -69,12 +69,12 @@ class TlsCredentials:
             "endpoint": endpoint,
             "dir": str(self._directory),
             "verify-peer": True,
-            "sanity-check": False,  # before version 10.2 that refuses keys on elliptic curves (RFC 8813)
+            "sanity-check": False,  # before QEMU 10.2, this check rejects elliptic-curve keys (RFC 8813)
         }
 
 
 async def add_credentials(execute: Execute, credentials: Mapping[str, object]) -> str:
-    """Have QEMU read the files, unless it has. Returns the name of the object. Raises as ``execute`` does."""
+    """Create the credentials object in QEMU unless it exists, and return its ID. Errors of ``execute`` propagate."""
     name = str(credentials["id"])
     any_there = "objects" in {each["name"] for each in await execute("qom-list", {"path": "/"})}
     there = await execute("qom-list", {"path": "/objects"}) if any_there else ()
@@ -84,15 +84,15 @@ async def add_credentials(execute: Execute, credentials: Mapping[str, object]) -
 
 
 def is_complete(files: TlsFiles | None) -> bool:
-    """Whether the machine can show a certificate, and check others."""
+    """Return whether ``files`` has a certificate, a key and a CA."""
     return files is not None and None not in (files.certificate, files.key, files.authority)
 
 
 def speaks_tls(files: TlsFiles | None, listen: Address, reached: Address, *, insecure: bool, what: str) -> bool:
-    """Whether a server takes connections over TLS only, from whoever has a certificate of the same authority.
+    """Return whether a server should require TLS with client certificates from its own CA.
 
-    ``listen``, ``reached``: its address, here and for others. ``what``: crosses the network. Raises `ConfigError` when
-    that would be in plain text, and nobody has said that the network is safe.
+    ``listen`` and ``reached`` are its bind and advertised addresses. ``what`` describes its traffic for the error
+    message. Raises `ConfigError` if that traffic would cross the network unencrypted without ``insecure``.
     """
     if insecure:
         return False
@@ -101,14 +101,14 @@ def speaks_tls(files: TlsFiles | None, listen: Address, reached: Address, *, ins
         raise ConfigError(
             f"--listen {listen} can be reached from other machines, and {what} would cross the network in plain text: "
             f"{lacking}",
-            hint=f"{FLAGS} of one that `plasma pki issue NAME --host ADDRESS` makes; or, where the network between "
-            "the machines is safe, --insecure",
+            hint=f"pass {FLAGS} for a certificate from `plasma pki issue NAME --host ADDRESS`, "
+            "or use --insecure on a trusted network",
         )
     return not lacking
 
 
 def _lacking(files: TlsFiles | None, host: str) -> str:
-    """Why the machine cannot be a server there; nothing: it can."""
+    """Return why the machine's certificate cannot serve ``host``, or "" if it can."""
     if files is None or files.certificate is None or not is_complete(files):
         return "this machine has no certificate"
     from plasmacloud.base.pki import read_certificate
@@ -117,7 +117,7 @@ def _lacking(files: TlsFiles | None, host: str) -> str:
     if not certificate.server:
         return f"{files.certificate} is for clients only"
     if host not in certificate.hosts and f"*.{host.partition('.')[2]}" not in certificate.hosts:
-        return "" if _is_unspecified(host) else f"{files.certificate} is not for {host}"
+        return "" if _is_unspecified(host) else f"{files.certificate} is not valid for {host}"
     return ""
 
 

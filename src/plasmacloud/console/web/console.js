@@ -1,11 +1,11 @@
-// Keeps the page as things are, runs clocks, and sends commands. All text comes escaped from the server.
+// Live page updates, running clocks, the command bar and VM consoles. The server escapes all HTML that it sends.
 "use strict";
 
 const $ = (id) => document.getElementById(id);
 const SILENCE_MS = 3000, HIDDEN_MS = 30000, SERIAL_CHARS = 65536;
-let heard = performance.now(); // when the store was last heard of
+let heard = performance.now(); // when the store last responded
 
-// -- the parts of the page
+// -- live updates
 
 const shown = new Map();
 
@@ -14,7 +14,7 @@ function show(id, html) {
   if (!part || shown.get(id) === html) return;
   shown.set(id, html);
   const serial = part.querySelector(".serial");
-  if (serial && html.includes('class="serial"')) return; // it fills itself
+  if (serial && html.includes('class="serial"')) return; // keep the live console
   if (part.querySelector(".screen") && html.includes('class="screen"')) return;
   serial?.source.close();
   const focused = part.contains(document.activeElement) ? document.activeElement.outerHTML : null;
@@ -29,7 +29,7 @@ function startClocks(part) {
   for (const clock of part.querySelectorAll("time[data-ms]")) clock.began = performance.now() - clock.dataset.ms;
 }
 
-function duration(ms) { // as `clock` of the server says it
+function duration(ms) { // same format as the server's `format_elapsed`
   const s = ms / 1000;
   if (s < 60) return `${s.toFixed(1)} s`;
   return s < 3600 ? `${Math.round(s / 60)} min` : s < 172800 ? `${Math.round(s / 3600)} h` : `${Math.round(s / 86400)} days`;
@@ -46,7 +46,7 @@ setInterval(() => {
 
 let source, again;
 
-function follow() { // browsers open six connections to a server at most: a page that nobody sees looks now and then
+function follow() { // browsers allow only six connections per server, so hidden tabs poll instead of streaming
   clearTimeout(again);
   source?.close();
   source = new EventSource(`/live?page=${encodeURIComponent(location.pathname)}`);
@@ -65,10 +65,10 @@ function follow() { // browsers open six connections to a server at most: a page
     if (document.hidden) { source.close(); again = setTimeout(follow, HIDDEN_MS); }
   });
   source.onerror = async () => {
-    if (source.readyState !== EventSource.CLOSED) return; // it tries again by itself
+    if (source.readyState !== EventSource.CLOSED) return; // the browser reconnects by itself
     await renew();
     const page = await fetch(location.pathname, { method: "HEAD", headers: { Accept: "text/html" } }).catch(() => null);
-    if (page?.redirected) location.replace(page.url); // to sign in
+    if (page?.redirected) location.replace(page.url); // the sign-in page
     else again = setTimeout(follow, 1000);
   };
 }
@@ -79,21 +79,21 @@ document.addEventListener("visibilitychange", () => {
   follow();
 });
 
-// -- who looks
+// -- sessions
 
-async function renew() { // one page at a time: a refresh token is good once
+async function renew() { // one tab at a time, because a refresh token is single-use
   if (!$("sign-out") && !$("sign-in")) return false;
   const ask = () => fetch("/session/renew", { method: "POST" }).then((answer) => answer.ok, () => false);
   return navigator.locks ? navigator.locks.request("plasma-session", ask) : ask();
 }
 
 async function signIn(form) {
-  if (location.hash.length > 1) { // a link for a screen on the wall: what is behind # is in no log
+  if (location.hash.length > 1) { // a wall display link: the token is in the fragment, so it is never logged
     const token = location.hash.slice(1);
     history.replaceState(null, "", location.pathname);
     const answer = await fetch("/session/wall", { method: "POST", body: token });
     if (answer.ok) return location.replace("/");
-    $("refused").textContent = "This link is not good any more.";
+    $("refused").textContent = "This link is invalid or has expired.";
   } else if (await renew()) return location.replace(form.elements.to.value);
   form.hidden = false;
   form.elements.name.focus();
@@ -134,11 +134,11 @@ $("bar")?.addEventListener("submit", async (event) => {
     answer.textContent = (await run(bar.value)) || "";
     bar.select();
   } catch (problem) {
-    answer.textContent = `No answer: ${problem.message}`;
+    answer.textContent = `Request failed: ${problem.message}`;
   }
 });
 
-// -- a serial console: lines, carriage returns and backspaces; `plasma vm console` is a whole terminal
+// -- serial console: handles only newline, carriage return and backspace; use `plasma vm console` for a full terminal
 
 function write(log, text) {
   const stays = log.scrollTop + log.clientHeight >= log.scrollHeight - 4;
@@ -167,12 +167,12 @@ function connect(log) {
     source.addEventListener("begin", () => { log.textContent = ""; log.column = 0; });
     source.addEventListener("text", (event) => write(log, JSON.parse(event.data)));
     source.onerror = () => {
-      if (source.readyState === EventSource.CLOSED) log.textContent = "It cannot be read. Consoles take the role operator.";
+      if (source.readyState === EventSource.CLOSED) log.textContent = "Cannot open the console. It requires the operator role.";
     };
   };
   listen();
   document.addEventListener("visibilitychange", listen);
-  const type = async (text) => { // what is typed while the last keys are under way goes together
+  const type = async (text) => { // keys typed during a request are batched into the next one
     typed += text;
     while (typed && !sending) {
       const body = typed;
@@ -195,12 +195,12 @@ function connect(log) {
   });
 }
 
-// -- a screen: pictures, keys and clicks; `plasma vm screen` is for a whole viewer
+// -- screen: screenshots, keys and clicks; use `plasma vm screen` for a full VNC viewer
 
 const KEYSYMS = { Backspace: 0xff08, Tab: 0xff09, Enter: 0xff0d, Escape: 0xff1b, Home: 0xff50, ArrowLeft: 0xff51, ArrowUp: 0xff52,
   ArrowRight: 0xff53, ArrowDown: 0xff54, PageUp: 0xff55, PageDown: 0xff56, End: 0xff57, Insert: 0xff63, Delete: 0xffff };
 
-function keysyms(event) { // QEMU presses the keys of a US keyboard
+function keysyms(event) { // QEMU assumes a US keyboard layout
   const name = event.ctrlKey && event.altKey && event.key === "End" ? "Delete" : event.key, text = name.length === 1;
   const key = KEYSYMS[name] ?? (/^F\d+$/.test(name) ? 0xffbd + Number(name.slice(1)) : text && name.charCodeAt(0));
   const shift = text ? /[A-Z~!@#$%^&*()_+{}|:"<>?]/.test(name) : event.shiftKey, plain = event.getModifierState("AltGraph");
@@ -234,7 +234,7 @@ async function watch(canvas) {
   });
   while (canvas.isConnected) {
     const reply = document.hidden ? null : await fetch(path).catch(() => null);
-    if (reply?.status === 403) return canvas.replaceWith("It cannot be seen. Screens take the role operator.");
+    if (reply?.status === 403) return canvas.replaceWith("Cannot show the screen. It requires the operator role.");
     const picture = reply?.ok && await reply.blob().then((blob) => createImageBitmap(blob)).catch(() => null);
     canvas.classList.toggle("stale", !picture);
     if (picture) {
@@ -249,7 +249,7 @@ async function watch(canvas) {
 if (document.body.dataset.live) {
   startClocks(document);
   follow();
-  setInterval(renew, 240000); // an access token is good for ten minutes
+  setInterval(renew, 240000); // access tokens expire after ten minutes
   document.querySelectorAll(".serial").forEach(connect);
   document.querySelectorAll(".screen").forEach(watch);
 }

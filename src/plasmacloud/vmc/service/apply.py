@@ -1,4 +1,4 @@
-"""What has to be done so that there are the VMs that a user describes. VMs that he does not name are left alone."""
+"""Plan and apply the changes that make VMs match their descriptions. Other VMs are left alone."""
 
 from collections.abc import Iterator, Mapping
 from enum import Enum
@@ -20,7 +20,7 @@ _FROM_NEXT_START: Final = ("cpus", "memory_mib", "network", "screen", "hardware"
 
 
 class Action(Enum):
-    """What is done with a VM."""
+    """The action that `apply` takes for a VM."""
 
     NOTHING = "is as described"
     LAUNCH = "launched"
@@ -28,7 +28,11 @@ class Action(Enum):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """``changes``: by field of `VmSpec`, what is there and what is wanted. ``restart``: needed for some of them."""
+    """The planned action for one VM.
+
+    ``changes`` maps each differing field to its (stored, desired) values. ``restart`` means that some take effect only
+    after a restart.
+    """
 
     vm: str
     wanted: WantedVm
@@ -38,7 +42,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan(described: Mapping[str, WantedVm], inventory: Inventory) -> Iterator[Step]:
-    """In the order of the descriptions. Raises `VmError` for what cannot be changed."""
+    """Yield one step per described VM, in order. Raises `VmError` if an immutable field would change."""
     for name, wanted in described.items():
         for first in wanted.after:
             if first not in described and first not in inventory.vms:
@@ -55,15 +59,15 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
     changes = wanted.differences(spec)
     if "cloud_init" in changes:
         raise VmError(
-            f"{name}: its cloud-init cannot change: the guest has read it at its first boot",
-            hint=f"delete {name} with its disk, and make it anew; or leave cloud-init out",
+            f"{name}: cloud-init data cannot be changed, because the guest reads it only at its first boot",
+            hint=f"delete {name} with its disk, and recreate it; or omit cloud-init",
         )
     for field in _FOR_GOOD:
         if field in changes:
             before, after = changes[field]
             raise VmError(
-                f"{name}: its {field.removesuffix('_bytes')} is {before!r} and cannot become {after!r}",
-                hint=f"delete {name} with its disk, and make it anew; or give the new one another name",
+                f"{name}: {field.removesuffix('_bytes')} cannot be changed from {before!r} to {after!r}",
+                hint=f"delete {name} with its disk, and recreate it; or give the new VM another name",
             )
     resized = spec.running and any(field in changes for field in _FROM_NEXT_START)
     action = Action.CHANGE if changes else Action.NOTHING
@@ -71,7 +75,7 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
 
 
 async def carry_out(client: "Client", step: Step) -> VmSpec | None:
-    """Returns what was written last; None: nothing had to be. Raises `VmError`."""
+    """Execute a step. Return the last spec written, or None if nothing changed. Raises `VmError`."""
     wanted = step.wanted
     if step.action is Action.LAUNCH:
         return await vms.launch(client, name=step.vm, **msgspec.structs.asdict(wanted))

@@ -1,10 +1,10 @@
-"""Which running VMs move, one after the other, until the hosts are about equally full: a pure function.
+"""Plan the live migrations that even out the load of the hosts. No I/O.
 
-A VM goes from a fuller host to an emptier one, and only if it leaves the first at least as full as the second gets. So
-nothing moves to and fro: of the two, the fuller one is emptier than before after each move, and that has an end.
+A VM moves from a more loaded host to a less loaded one, and only if the source remains at least as loaded as the
+target. Each move lowers the higher of the two loads, so VMs never move back and forth and the plan terminates.
 
-No move may leave a VM without a refuge that had one (`protection`), neither afterwards nor while both hosts keep room
-for the one that moves. VMs that are to be kept apart do not come closer together.
+No move may cost a VM its failover capacity (`protection`), either afterwards or while both hosts reserve capacity for
+the moving VM. No move makes an anti-affinity group less spread out.
 """
 
 from collections.abc import Collection, Iterator
@@ -20,12 +20,12 @@ from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.protection import homeless
 
 TOLERANCE: Final = 0.1
-"""Hosts are equally full when they differ by no more."""
+"""Hosts whose loads differ by no more than this are considered balanced."""
 _ON_THE_WAY: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
 
 
 class BalanceMove(msgspec.Struct, frozen=True, kw_only=True):
-    """One VM, and how full both hosts are before it moves."""
+    """A planned migration, with the load of both hosts before it."""
 
     vm: str
     source: str
@@ -35,7 +35,7 @@ class BalanceMove(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan(inventory: Inventory) -> tuple[list[BalanceMove], Inventory]:
-    """All moves, and how it will be after them if nothing else happens."""
+    """Return all planned moves, and the inventory that would result from them."""
     moves = []
     while (move := next_move(inventory)) is not None:
         moves.append(move)
@@ -44,7 +44,7 @@ def plan(inventory: Inventory) -> tuple[list[BalanceMove], Inventory]:
 
 
 def next_move(inventory: Inventory, without: Collection[str] = ()) -> BalanceMove | None:
-    """The first one. ``without``: VMs that stay where they are. None: the hosts are as equal as they can be."""
+    """Return the next move, ignoring the VMs in ``without``, or None if the balance cannot be improved."""
     protected_before: set[str] | None = None
     for move in _candidates(inventory, without):
         if protected_before is None:
@@ -56,7 +56,7 @@ def next_move(inventory: Inventory, without: Collection[str] = ()) -> BalanceMov
 
 
 def on_the_way(inventory: Inventory) -> list[str]:
-    """VMs that are just being started, moved or stopped, or whose host is lost: they come first."""
+    """Return the VMs that are starting, moving, stopping or on a lost host. Balancing has to wait for them."""
     alive = {host.name for host in inventory.hosts.values() if host.lease is not None}
     owners = {vm.name: vm.owner for vm in inventory.vms.values() if vm.owner is not None}
     return [
@@ -65,7 +65,7 @@ def on_the_way(inventory: Inventory) -> list[str]:
 
 
 def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[BalanceMove]:
-    """Moves that make two hosts more equal: from the fullest host first, to the emptiest, the largest VM."""
+    """Yield the moves that improve the balance: most loaded source, least loaded target and largest VM first."""
     there = sorted(rooms(inventory), key=lambda room: (-fullness(room), room.host))
     movable: dict[str, list[Demand]] = {room.host: [] for room in there}
     for vm in inventory.vms.values():
@@ -89,7 +89,7 @@ def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[Bala
 
 
 def _can_move(vm: Vm, inventory: Inventory) -> bool:
-    """It runs, and nothing else is to happen with it."""
+    """Return whether a VM is running normally with no other change pending."""
     owner, spec = vm.owner, vm.spec
     if vm.illegible or owner is None or spec is None or owner.phase is not Phase.RUNNING or not vm.runs_as_wanted:
         return False
@@ -114,13 +114,13 @@ def _unprotected(inventory: Inventory) -> set[str]:
 
 
 def _moving(inventory: Inventory, move: BalanceMove) -> Inventory:
-    """While it is copied, both hosts keep room for it."""
+    """Return the inventory during a move, when both hosts reserve capacity for the VM."""
     return _with_owner(inventory, move.vm, phase=Phase.MIGRATING, next_host=move.target)
 
 
 def _moved(inventory: Inventory, move: BalanceMove) -> Inventory:
     lease = inventory.hosts[move.target].lease
-    assert lease is not None, "it has room, so it is alive"
+    assert lease is not None, "a host with capacity has a lease"
     return _with_owner(inventory, move.vm, host=move.target, incarnation=lease.incarnation)
 
 

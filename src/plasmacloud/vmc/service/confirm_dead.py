@@ -1,12 +1,11 @@
-"""An operator's word that a host is dead: its VMs go elsewhere at once, instead of after the margins of
-`vmc.controller.reconciler`.
+"""Declare a host dead, so that its VMs fail over without the grace periods of `vmc.controller.reconciler`.
 
-It shortens a wait, and proves nothing: the pool closes each disk for older generations before the VM starts elsewhere,
-as always. So a wrong word costs the host's VMs a restart, and nobody's data.
+A confirmation only shortens a wait; it is not a fence. The pool still fences older generations from each disk before
+the VM starts elsewhere. A mistaken confirmation therefore restarts the host's VMs, but loses no data.
 
-A host that renews its lease is alive, whatever anybody says. One that has missed three renewals is silent. If its lease
-still lasts, for an hour perhaps, it is revoked in the host's name. A host that was only slow takes another one, which
-makes the word void: `vmc.host.keeper.lease_holder` removes the record with its claim.
+A host that renews its lease is alive and cannot be declared dead. A host that has missed three renewals is
+unresponsive, and its lease, which may have an hour left, is revoked on its behalf. A host that was only slow then takes
+a new lease, which cancels the confirmation: `vmc.host.keeper.lease_holder` deletes the record when it claims the host.
 """
 
 import asyncio
@@ -24,40 +23,38 @@ if TYPE_CHECKING:
 
 _LOOK_EVERY_S: Final = 0.1
 _WATCHED_S: Final = 6.0
-"""By then a host with the usual lease has renewed it, or is silent."""
+"""How long to observe the lease. By then, a host with the default TTL has either renewed it or is unresponsive."""
 _SILENT_AFTER: Final = 1 / 2
-"""Of the lease. Hosts renew it after a sixth."""
+"""The fraction of the TTL after which a host is unresponsive. Hosts renew after one sixth."""
 
 
 class HostAnswers(VmError):
-    """It holds its lease, and is alive as far as one can tell."""
+    """The host holds its lease and appears to be alive."""
 
 
 class RenewalWatch:
-    """Finds out whether somebody renews a lease, from how long it still lasts. The store tells that in whole seconds,
-    rounded down.
-    """
+    """Detects lease renewals from the remaining TTL, which the store rounds down to whole seconds."""
 
     def __init__(self, now_s: float, left_s: int) -> None:
         self._began_s = now_s
         self._left_s = left_s
 
     def age_s(self, now_s: float) -> float:
-        """How long it has been watched."""
+        """Return how long the lease has been observed."""
         return now_s - self._began_s
 
     def renewed(self, now_s: float, left_s: int) -> bool:
-        """Whether it lasts longer than it could if nobody had renewed it since the beginning."""
+        """Return whether the remaining TTL is higher than it could be without a renewal."""
         return left_s > self._left_s + 1 - (now_s - self._began_s)
 
 
 def silent_in_s(granted_s: int, left_s: int) -> float:
-    """When a host whose lease lasts so long counts as silent, if it does not renew it; 0: it does."""
+    """Return the seconds until a host counts as unresponsive unless it renews its lease, or 0 if it already does."""
     return max(0.0, left_s + 1 - granted_s * (1 - _SILENT_AFTER))
 
 
 async def confirm_dead(client: "Client", host: str, *, operator: str, reason: str) -> ConfirmedDeath:
-    """Record it. Raises `HostAnswers` for one that is alive, and `NoSuchHost`."""
+    """Record that a host is dead. Raises `HostAnswers` if it is alive, or `NoSuchHost`."""
     inventory = await read_inventory(client)
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
@@ -72,12 +69,12 @@ async def confirm_dead(client: "Client", host: str, *, operator: str, reason: st
 
 
 async def _take_lease(client: "Client", host: str, lease: int) -> None:
-    """Revoke it, if the host is silent. Raises `HostAnswers`."""
+    """Revoke the host's lease if the host is unresponsive. Raises `HostAnswers` otherwise."""
     clock = asyncio.get_running_loop().time
     watch = None
     try:
         while True:
-            asked_s = clock()  # before it answers, so that the time between two answers is not overrated
+            asked_s = clock()  # read before the call, so that the elapsed time is never overestimated
             seen = await client.lease_time_to_live(lease)
             watch = watch or RenewalWatch(clock(), seen.ttl_s)
             still_s = silent_in_s(seen.granted_ttl_s, seen.ttl_s)
@@ -88,17 +85,17 @@ async def _take_lease(client: "Client", host: str, lease: int) -> None:
                 raise _answers(host)
             if watch.age_s(asked_s) > _WATCHED_S:
                 raise HostAnswers(
-                    f"{host} may be alive: it has a lease of {seen.granted_ttl_s} s, and has renewed it "
+                    f"{host} may be alive: it has a lease of {seen.granted_ttl_s} s, and renewed it "
                     f"{seen.granted_ttl_s - seen.ttl_s} s ago",
-                    hint=f"it counts as silent in {still_s:.0f} s; try again then",
+                    hint=f"try again in {still_s:.0f} s, when it counts as unresponsive",
                 )
             await asyncio.sleep(_LOOK_EVERY_S)
     except LeaseNotFound:
-        pass  # it has just run out
+        pass  # it has just expired
 
 
 def _answers(host: str) -> HostAnswers:
     return HostAnswers(
-        f"{host} is alive: it holds its lease and renews it",
-        hint=f"`plasma host drain {host}` empties it; one that must not run on has to lose its power first",
+        f"{host} is alive: it is still renewing its lease",
+        hint=f"move its VMs with `plasma host drain {host}`, or power it off first",
     )

@@ -1,4 +1,4 @@
-"""Whether a VM is as its user wanted it: what everybody waits for who has given an order."""
+"""Predicates for whether a request for a VM has taken effect, used by everything that waits for one."""
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.vmc.model.inventory import Vm
@@ -6,13 +6,13 @@ from plasmacloud.vmc.model.records import Phase, RunState, VmSpec
 
 
 class NeverArrives(PlasmaError):
-    """The VM has come to a stop elsewhere, and will not go on by itself."""
+    """The VM has settled in another state, and will not reach the requested one by itself."""
 
     exit_code = ExitCode.FAILED
 
 
 def has_arrived(vm: Vm | None, ordered: VmSpec) -> bool:
-    """``ordered``: the specification that was written with the order. Raises `NeverArrives`."""
+    """Return whether the VM matches ``ordered``, the spec that the request wrote. Raises `NeverArrives`."""
     there = vm is not None and vm.spec is not None and vm.spec.uuid == ordered.uuid
     if vm is None or vm.spec is None or not there or ordered.deleted:
         return not there and not ordered.running
@@ -22,7 +22,7 @@ def has_arrived(vm: Vm | None, ordered: VmSpec) -> bool:
 
 
 def has_moved(vm: Vm | None, ordered: VmSpec) -> bool:
-    """The same for a VM that was to migrate. Raises `NeverArrives` when it stays where it is."""
+    """Return whether a requested migration has completed. Raises `NeverArrives` if it was refused or aborted."""
     owner = vm.owner if vm is not None else None
     if vm is None or owner is None or owner.uuid != ordered.uuid or owner.migrations < ordered.migrations:
         return False
@@ -32,13 +32,13 @@ def has_moved(vm: Vm | None, ordered: VmSpec) -> bool:
 
 
 def has_stayed(vm: Vm | None, ordered: VmSpec) -> bool:
-    """The same for one whose move was to be broken off; it may have been too late for that."""
+    """Return whether a cancelled migration has ended, even if the cancellation came too late."""
     owner = vm.owner if vm is not None else None
     return owner is not None and owner.migrations >= ordered.migrations and owner.phase is Phase.RUNNING
 
 
 def _runs(vm: Vm, ordered: VmSpec) -> bool:
-    """For this order, not an earlier one; and whether it is paused as ordered."""
+    """Return whether the VM runs as a result of this request or a later one, and is paused exactly if requested."""
     owner = vm.owner
     if owner is None or owner.uuid != ordered.uuid:
         return False

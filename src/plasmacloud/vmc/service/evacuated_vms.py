@@ -1,4 +1,4 @@
-"""Which VMs would be on a host if it had not been drained: what their moves say since the drain began."""
+"""Find the VMs that a drain has moved off a host, from their move records."""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 async def read_drained_away(client: "Client", host: str) -> tuple[str, ...]:
-    """Ask before the drain is ended: its record says since when. See `drained_away`."""
+    """Read the result of `drained_away`. Call this before undraining, since the drain record marks the start."""
     drain = (await client.get(DRAINS + host)).first
     if drain is None:
         return ()
@@ -29,10 +29,10 @@ async def read_drained_away(client: "Client", host: str) -> tuple[str, ...]:
 
 
 def drained_away(inventory: Inventory, host: str, moves: Iterable[tuple[str, Move]]) -> tuple[str, ...]:
-    """VMs that run elsewhere since the host is drained, or are just leaving it, the most important first.
+    """Return the VMs that the drain has moved or is moving off the host, highest priority first.
 
-    Not those that have changed their host once more since, for whatever reason. ``moves``: with the VM's name, since
-    the drain began, in the order of the generations.
+    VMs that have changed host again since then are excluded. ``moves`` holds (VM name, move) pairs since the drain
+    began, in order of generation.
     """
     last: dict[str, Move] = {}
     for name, move in moves:
@@ -48,7 +48,7 @@ def drained_away(inventory: Inventory, host: str, moves: Iterable[tuple[str, Mov
 
 
 def _is_leaving(inventory: Inventory, name: str, host: str) -> bool:
-    """Whether a drain is moving it away at this moment."""
+    """Return whether a drain is migrating the VM off the host right now."""
     owner = inventory.vms[name].owner
     return owner is not None and owner.host == host and owner.phase is Phase.MIGRATING and owner.drain_attempts > 0
 

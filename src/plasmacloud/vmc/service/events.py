@@ -1,4 +1,4 @@
-"""What has happened between two looks at the records, in words: a failover as people follow it."""
+"""Describe the differences between two inventories as human-readable events."""
 
 from collections.abc import Iterator
 
@@ -10,7 +10,7 @@ from plasmacloud.vmc.service.vm_state import last_failure
 
 
 class News(msgspec.Struct, frozen=True, kw_only=True):
-    """``kind``: host, pool or vm."""
+    """An event. ``kind`` is host, pool or vm."""
 
     kind: str
     name: str
@@ -18,12 +18,15 @@ class News(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def news(before: Inventory, after: Inventory) -> Iterator[News]:
-    """Hosts and pools first: they are the cause of what happens to VMs. What came and went in between is not seen."""
+    """Yield the events between two inventories, missing any state that came and went in between.
+
+    Host and pool events come first, because they cause the VM events.
+    """
     for name in sorted({*before.hosts, *after.hosts}):
         if what := _host(before.hosts.get(name), after.hosts.get(name)):
             yield News(kind="host", name=name, what=what)
     for name in sorted(before.pools.keys() ^ after.pools.keys()):
-        yield News(kind="pool", name=name, what="is there" if name in after.pools else "is gone")
+        yield News(kind="pool", name=name, what="is online" if name in after.pools else "is offline")
     for name in sorted({*before.vms, *after.vms}):
         if what := _vm(before.vms.get(name), after.vms.get(name)):
             yield News(kind="vm", name=name, what=what)
@@ -31,7 +34,7 @@ def news(before: Inventory, after: Inventory) -> Iterator[News]:
 
 def _host(before: Host | None, after: Host | None) -> str:
     if after is not None and after.death is not None and (before is None or before.death != after.death):
-        return f"is dead, says {after.death.operator}: {after.death.reason}"
+        return f"was confirmed dead by {after.death.operator}: {after.death.reason}"
     old = before.lease if before else None
     new = after.lease if after else None
     if old is not None and new is None:
@@ -42,7 +45,7 @@ def _host(before: Host | None, after: Host | None) -> str:
         return "has restarted"
     if after is not None and (before.drain if before else None) != after.drain:
         reason = f": {after.drain.reason}" if after.drain and after.drain.reason else ""
-        return f"is drained{reason}" if after.drain else "takes VMs again"
+        return f"is drained{reason}" if after.drain else "accepts VMs again"
     return ""
 
 
@@ -56,13 +59,13 @@ def _vm(before: Vm | None, after: Vm | None) -> str:
     if _state(after) != _state(before) and after.owner is not None and after.owner.phase is Phase.RUNNING:
         return {
             RunState.PAUSED: "is paused" if after.spec.paused else "is paused: its host has no lease",
-            RunState.BLOCKED: "stands still: its disk cannot be reached",
-            RunState.RUNNING: "goes on",
+            RunState.BLOCKED: "is stalled: its disk is unreachable",
+            RunState.RUNNING: "has resumed",
         }.get(_state(after), "")  # type: ignore[arg-type]
     if after.pool_says and after.pool_says != before.pool_says:
         return f"pool {after.spec.pool}: {after.pool_says}"
     if after.spec.deleted and not before.spec.deleted:
-        return "is to be deleted"
+        return "is being deleted"
     return ""
 
 
@@ -75,26 +78,26 @@ def _step(owner: Owner | None) -> tuple[object, ...]:
 
 
 def _phase(vm: Vm, owner: Owner, spec: VmSpec) -> str:
-    """Where it is on its way."""
-    because = f": {owner.reason}" if owner.reason else ""  # told before it is tried again
+    """Describe the phase that a VM has entered."""
+    because = f": {owner.reason}" if owner.reason else ""
     match owner.phase:
         case Phase.FENCING:
             failure = f" ({said})" if (said := last_failure(vm)) else ""
             return f"{owner.cause}{failure}: generation {owner.generation} goes to {owner.host}"
         case Phase.STARTING:
-            return f"its disk is closed for older generations; {owner.host} starts it"
+            return f"older generations are fenced from its disk; starting on {owner.host}"
         case Phase.RUNNING if owner.stayed:
             return f"stays on {owner.host}: {owner.stayed}"
         case Phase.RUNNING:
             return f"runs on {owner.host}"
         case Phase.MIGRATING:
-            return f"is copied from {owner.host} to {owner.next_host} while it runs"
+            return f"is migrating from {owner.host} to {owner.next_host}"
         case Phase.STOPPING if owner.next_host:
-            return f"{owner.host} asks it to shut down, to start it on {owner.next_host}"
+            return f"is shutting down on {owner.host} to restart on {owner.next_host}"
         case Phase.STOPPING:
-            return f"{owner.host} {'cuts its power' if spec.force else 'asks it to shut down'}"
+            return f"is {'powering off' if spec.force else 'shutting down'} on {owner.host}"
         case Phase.WAITING:
-            return f"waits{because}"
+            return f"is waiting{because}"
         case Phase.STOPPED:
             return f"is stopped{because}"
         case Phase.FAILED:

@@ -1,4 +1,4 @@
-"""All that is known of one host."""
+"""The detailed view of one host."""
 
 from typing import TYPE_CHECKING
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class PoolWay(msgspec.Struct, frozen=True, kw_only=True):
-    """From a host to one server of disks. ``reached``: the host has not said that it gets no answer."""
+    """A host's connectivity to one storage server. ``reached`` is true unless the host has reported otherwise."""
 
     pool: str
     address: str
@@ -23,7 +23,7 @@ class PoolWay(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostDetails(HostStatus, frozen=True, kw_only=True):
-    """``cpu``: the model of its processors. ``networks``: the kinds that its VMs can be on."""
+    """A host's status with its CPU model, pool connectivity, supported kinds of network and failover plan."""
 
     cpu: str | None
     pools: list[PoolWay]
@@ -32,7 +32,7 @@ class HostDetails(HostStatus, frozen=True, kw_only=True):
 
 
 async def read_host(client: "Client", name: str) -> HostDetails:
-    """Raises `NoSuchHost`."""
+    """Read the details of a host. Raises `NoSuchHost`."""
     inventory = await read_inventory(client)
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)

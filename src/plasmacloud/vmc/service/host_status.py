@@ -1,4 +1,4 @@
-"""Hosts as people see them: one word, and what VMs take of each."""
+"""The user-facing status of hosts: state and resource usage."""
 
 from typing import Final
 
@@ -12,23 +12,23 @@ HOST_STATES: Final = ("ready", "starting", "draining", "drained", "lost", "dead"
 
 
 class DrainNote(msgspec.Struct, frozen=True):
-    """Why it is to be empty."""
+    """Why a host is drained."""
 
     reason: str
 
 
 class DeathNote(msgspec.Struct, frozen=True):
-    """Who says that it is dead, and why."""
+    """Who declared a host dead, and why."""
 
     operator: str
     reason: str
 
 
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """``state``: one of `HOST_STATES`. None: not known, or not so.
+    """The status of a host. ``state`` is one of `HOST_STATES`. A field is null if it is unknown or does not apply.
 
-    ``tunnels``: its VMs can be on networks that span hosts; ``bridges``: and on these. ``hardware``: the newest
-    hardware version that it supports.
+    ``tunnels``: its VMs can join networks that span hosts. ``bridges``: the bridges that they can attach to.
+    ``hardware``: the newest hardware version that it supports.
     """
 
     name: str
@@ -50,7 +50,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def host_statuses(inventory: Inventory) -> list[HostStatus]:
-    """By name."""
+    """Return the status of all hosts, sorted by name."""
     taken = {room.host: room for room in rooms(inventory)}
     return [_status(host, taken.get(host.name), inventory) for host in inventory.hosts.values()]
 

@@ -1,4 +1,4 @@
-"""What operators ask of a host: to be empty, to take VMs again, and to be forgotten. The controller does the rest."""
+"""Drain, undrain and remove hosts. These functions only write records; the controller does the work."""
 
 import time
 from typing import TYPE_CHECKING
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 
 
 class HostInUse(VmError):
-    """It is alive, or VMs belong to it."""
+    """The host cannot be removed because it is alive or still has VMs."""
 
 
 async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = True) -> bool:
-    """It gets no VMs, and those that it has go elsewhere. One that is drained already may get another reason.
+    """Mark a host as drained, or update the reason of its drain. Return whether it was already drained.
 
-    ``disks``: as in `Drain`. Returns whether it was.
+    With ``disks``, the disks that it serves are moved too.
     """
     inventory = await read_inventory(client)
     if host not in inventory.hosts:
@@ -40,7 +40,7 @@ async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = 
 
 
 async def undrain(client: "Client", host: str) -> bool:
-    """It takes VMs again. Returns whether it was drained."""
+    """Let a host accept VMs again. Return whether it was drained."""
     inventory = await read_inventory(client)
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
@@ -49,13 +49,13 @@ async def undrain(client: "Client", host: str) -> bool:
 
 
 async def remove(client: "Client", host: str) -> None:
-    """Forget a host that has no lease and no VMs. Raises `HostInUse` and `NoSuchHost`."""
+    """Remove a host that has no lease and no VMs. Raises `HostInUse` or `NoSuchHost`."""
     inventory = await read_inventory(client)
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
     vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host]
     if vms:
-        raise HostInUse(f"{host} still has VMs: {', '.join(vms)}", hint=f"`plasma host drain {host}` empties it")
+        raise HostInUse(f"{host} still has VMs: {', '.join(vms)}", hint=f"move them with `plasma host drain {host}`")
     forget = [delete(prefix + host) for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS)]
     if not (await client.txn(Txn().when(missing(records.ALIVE + host)).then(*forget))).succeeded:
         raise HostInUse(f"{host} is alive", hint="stop its `plasma host run` first")

@@ -1,4 +1,4 @@
-"""Images in pools, from outside: to all servers of a pool at once, since each makes disks when the others are gone."""
+"""The client for image operations. They go to all servers of a pool, since any of them may have to create disks."""
 
 import asyncio
 import contextlib
@@ -36,18 +36,18 @@ _KNOWN_S: Final = 5.0
 _PAUSES_S: tuple[float, ...] = (0.3, 1.0, 3.0)
 _LOOK_S: Final = 0.05
 _ANSWER_S: Final = 120.0
-"""The last answer to an import comes when the image is on the medium."""
+"""The response timeout. It is long because an import is acknowledged only once the image is on stable storage."""
 
 
 class ImagePlace(NamedTuple):
-    """Where a server takes images. ``context``: for TLS, if it speaks that."""
+    """The image endpoint of a storage server. ``context`` is set if it uses TLS."""
 
     address: str
     context: ssl.SSLContext | None = None
 
 
 async def image_servers(client: "Client", pool: str = "", tls: "TlsFiles | None" = None) -> dict[str, list[ImagePlace]]:
-    """Where images are taken, by pool. ``tls``: whoever asks. Raises `ImageRefused` if nowhere."""
+    """Return the image endpoints by pool, using the client certificates in ``tls``. Raises `ImageRefused` if none."""
     found: dict[str, list[ImagePlace]] = {}
     for kv in await client.get(IMAGE_SERVERS + (f"{pool}/" if pool else ""), prefix=True):
         server = decode_record(kv.value, ImageServer)
@@ -55,33 +55,33 @@ async def image_servers(client: "Client", pool: str = "", tls: "TlsFiles | None"
         found.setdefault(server.pool, []).append(place)
     if not found:
         raise ImageRefused(
-            f"no server of the pool {pool!r} is there" if pool else "no pool is served", hint="see `plasma pool list`"
+            f"no server of the pool {pool!r} is online" if pool else "no pool is online", hint="see `plasma pool list`"
         )
     return found
 
 
 def _context(tls: "TlsFiles | None", address: str) -> ssl.SSLContext:
     if tls is None:
-        raise ImageRefused(f"the pool's server at {address} speaks TLS only", hint="--cacert, --cert and --key")
+        raise ImageRefused(f"the pool's server at {address} requires TLS", hint="pass --cacert, --cert and --key")
     from plasmacloud.base.tls import ClientTls
 
     return ClientTls(tls, protocols=()).context
 
 
 async def ask(place: ImagePlace, request: Request) -> Answer:
-    """One request to one server. Raises `ImageRefused`."""
+    """Send one request to one server. Raises `ImageRefused`."""
     async with _Conversation(place) as server:
         return await server.say(msgspec.json.encode(request) + b"\n")
 
 
 async def list_everywhere(places: list[ImagePlace]) -> Mapping[str, tuple[ImageInfo, ...]]:
-    """What each server has."""
+    """Return the images on each server, by address."""
     answers = await asyncio.gather(*(ask(place, ListImages()) for place in places))
     return {place.address: answer.images for place, answer in zip(places, answers, strict=True)}
 
 
 async def delete_everywhere(places: list[ImagePlace], name: str) -> None:
-    """From all servers that have it. Raises `ImageRefused` if none does."""
+    """Delete an image from all servers that have it. Raises `ImageRefused` if none does."""
     there = await list_everywhere(places)
     having = [place for place in places if name in {image.name for image in there[place.address]}]
     await asyncio.gather(*(ask(place, DeleteImage(name=name)) for place in having or places))
@@ -90,7 +90,7 @@ async def delete_everywhere(places: list[ImagePlace], name: str) -> None:
 async def import_everywhere(
     places: list[ImagePlace], request: ImportImage, data: AsyncIterator[bytes], progress: Callable[[int], None]
 ) -> ImageInfo:
-    """Send an image to all of them. ``progress`` is told how many bytes have arrived. Raises `ImageRefused`."""
+    """Upload an image to all servers, calling ``progress`` with the bytes sent so far. Raises `ImageRefused`."""
     async with contextlib.AsyncExitStack() as stack:
         servers = [await stack.enter_async_context(_Conversation(place)) for place in places]
 
@@ -108,15 +108,16 @@ async def import_everywhere(
 
 
 async def receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> None:
-    """As qcow2, from the one server whose job that is. Raises `ImageRefused`, and `OSError` of the file.
+    """Download a disk as qcow2 from the server responsible for it. Raises `ImageRefused`, or `OSError` for the file.
 
-    While its copies change hands nobody sends it, so it is asked for a few times.
+    No server sends a disk while its replicas are changing roles, so the request is retried a few times.
     """
     for pause_s in _PAUSES_S:
         try:
             return await _receive_disk(places, disk, file)
         except ImageRefused as error:
-            if str(error) not in (NOT_HERE, GAVE_WAY) and len(places) < 2:  # of several, one may just have died
+            # with several servers, one may have just died
+            if str(error) not in (NOT_HERE, GAVE_WAY) and len(places) < 2:
                 raise
         await asyncio.sleep(pause_s)
     return await _receive_disk(places, disk, file)
@@ -140,7 +141,7 @@ async def _receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> 
 
 
 async def until_known(client: "Client", pool: str, name: str) -> None:
-    """Until VMs can be launched with an image that was just imported: the pool's record names it a moment later."""
+    """Wait until the pool's record lists a newly imported image, so that VMs can be launched from it."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_KNOWN_S):
             while True:
@@ -152,7 +153,7 @@ async def until_known(client: "Client", pool: str, name: str) -> None:
 
 
 async def _in_parts(data: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """As large as a message may be, however the data comes."""
+    """Regroup a byte stream into chunks of the maximum message size."""
     waiting = bytearray()
     async for each in data:
         waiting += each
@@ -164,7 +165,7 @@ async def _in_parts(data: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 
 class _Conversation:
-    """With one server."""
+    """A connection to one server's image endpoint."""
 
     def __init__(self, place: ImagePlace) -> None:
         self._address, self._context = place
@@ -186,7 +187,7 @@ class _Conversation:
         self._writer.transport.abort()
 
     async def say(self, message: bytes) -> Answer:
-        """Send something, and hear what comes of it. Raises `ImageRefused`."""
+        """Send a message and return the response. Raises `ImageRefused`."""
         try:
             async with asyncio.timeout(_ANSWER_S):
                 self._writer.write(message)
@@ -199,7 +200,7 @@ class _Conversation:
         return answer
 
     async def read(self, length: int) -> bytes:
-        """So many bytes. Raises `ImageRefused`."""
+        """Read exactly ``length`` bytes. Raises `ImageRefused`."""
         try:
             async with asyncio.timeout(_ANSWER_S):
                 return await self._reader.readexactly(length)
@@ -208,4 +209,4 @@ class _Conversation:
 
     def _lost(self, error: Exception) -> ImageRefused:
         why = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)
-        return ImageRefused(f"the pool's server at {self._address}: {why}", hint="can this machine reach it?")
+        return ImageRefused(f"the pool's server at {self._address}: {why}", hint="check the connection to it")

@@ -1,7 +1,7 @@
-"""Whether each VM is protected: if its host died now, it would run elsewhere.
+"""VM protection: a VM is *protected* if it would restart on another host if its own died now.
 
-The answer is the placement of every failover, asked when somebody wants to know: nothing is stored, and the controller
-does nothing for it.
+This is computed on demand, with the same placement as a real failover. Nothing is stored, and the controller is not
+involved.
 """
 
 import asyncio
@@ -24,20 +24,20 @@ from plasmacloud.vmc.service.what_if import missing_members
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_NAMED: Final = 3  # VMs and hosts in a sentence
+_NAMED: Final = 3  # maximum number of names in a message
 
 
 class Protection(msgspec.Struct, frozen=True):
-    """Of one VM. ``why``: it is not protected."""
+    """Whether a VM is protected and, if not, why."""
 
     protected: bool
     why: str = ""
 
 
 class Protections:
-    """Of the VMs of one moment. Each host is looked at once, and only if somebody asks about one of its VMs.
+    """The protection of the VMs in one inventory. Each host's failover is simulated once, on demand.
 
-    ``silent``: members of a store that cannot lose another one (`missing_members`).
+    ``silent`` lists the missing members of a store that cannot lose another (see `missing_members`).
     """
 
     def __init__(self, inventory: Inventory, silent: Iterable[str] = (), disks: DiskPlaces | None = None) -> None:
@@ -47,7 +47,7 @@ class Protections:
         self._elsewhere: dict[str, Mapping[str, Choice]] = {}
 
     def of(self, vm: Vm) -> Protection | None:
-        """None: it is not to run."""
+        """Return a VM's protection, or None if it is not meant to be running."""
         if vm.spec is None or vm.spec.deleted or not vm.spec.running:
             return None
         host = (vm.owner.next_host or vm.owner.host) if vm.owner is not None else ""
@@ -59,25 +59,25 @@ class Protections:
             self._elsewhere[host] = elsewhere(self.inventory, host)
         choice = self._elsewhere[host].get(vm.name)
         if choice is None or not choice.host:
-            return Protection(False, choice.why if choice is not None else "its records contradict each other")
+            return Protection(False, choice.why if choice is not None else "its records are inconsistent")
         copies = self._disks.copies.get(disk_name(vm.name, vm.spec.uuid))
         server = self._disks.servers.get(copies.server) if copies and not self._disks.is_safe(copies) else None
         if server is not None and server.host == host:
-            return Protection(False, f"the only complete copy of its disk is on {host}, too")
+            return Protection(False, f"the only complete copy of its disk is also on {host}")
         if self._silent:
-            return Protection(False, f"the store has no member to spare while {', '.join(self._silent)} is missing")
+            return Protection(False, f"the store cannot lose another member while {', '.join(self._silent)} is missing")
         return Protection(True)
 
 
 async def read_protections(client: "Client") -> Protections:
-    """With everything there is."""
+    """Read the inventory, the store's health and the disk replicas, and return the protection of all VMs."""
     return Protections(*await asyncio.gather(read_inventory(client), missing_members(client), read_places(client)))
 
 
 def homeless(inventory: Inventory) -> dict[str, list[str]]:
-    """Hosts that are alive and must not die, and their VMs that would have no room elsewhere.
+    """Return, by live host, the VMs that would not fit elsewhere if that host died.
 
-    VMs that have just been ordered count as if the controller had placed them.
+    Newly requested VMs are counted as if the controller had already placed them.
     """
     soon = _once_placed(inventory)
     alive = [host.name for host in soon.hosts.values() if host.lease is not None]
@@ -86,25 +86,25 @@ def homeless(inventory: Inventory) -> dict[str, list[str]]:
 
 
 def warning(inventory: Inventory) -> str:
-    """What to tell somebody who has just asked for more; nothing: any one of the hosts may die."""
+    """Return a warning if the loss of some host would leave VMs without capacity, or else ""."""
     found = homeless(inventory)
     if not found:
         return ""
     host, vms = max(found.items(), key=lambda each: len(each[1]))
     others = _listed([other for other in found if other != host])
-    said = f"{host} must not die now: {_listed(vms)} would have no room elsewhere"
-    return f"{said}. The same holds for {others}" if others else said
+    said = f"{host} must not die now: {_listed(vms)} would not fit on another host"
+    return f"{said}. The same applies to {others}" if others else said
 
 
 def _listed(names: list[str]) -> str:
-    """``a, b, c and 4 more``; nothing for none."""
+    """Join names as ``a, b, c and 4 more``."""
     if len(names) > _NAMED:
         return f"{', '.join(names[:_NAMED])} and {len(names) - _NAMED} more"
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
 
 
 def _once_placed(inventory: Inventory) -> Inventory:
-    """As it will be when the VMs that need a host have one."""
+    """Return the inventory as it will be once all VMs that need a host are placed."""
     needing = {vm.name: "" for vm in inventory.vms.values() if _needs_host(vm)}
     if not needing:
         return inventory
@@ -125,7 +125,7 @@ def _once_placed(inventory: Inventory) -> Inventory:
 
 
 def _needs_host(vm: Vm) -> bool:
-    """By the controller's own rule."""
+    """Return whether the controller would place this VM now."""
     if vm.owner is not None and vm.owner.host:
         return False
     return isinstance(next_step(vm, HostState.NONE, math.inf, Rules()), NeedHost)

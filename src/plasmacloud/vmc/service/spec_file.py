@@ -1,4 +1,4 @@
-"""VMs described in a file, TOML or YAML: what `plasma vm apply` makes.
+"""The TOML or YAML file of VM descriptions that `plasma vm apply` reads.
 
 ::
 
@@ -10,7 +10,7 @@
     image = "debian"
     after = ["db1"]
 
-A mistake is reported with the number of its line.
+Errors are reported with their line number.
 """
 
 import difflib
@@ -33,18 +33,18 @@ from plasmacloud.vmc.service.vms import BadName, check_name
 
 _MIB: Final = 1 << 20
 _WORDS: Final = ("memory", "disk", "cloud_init")
-"""Fields that `WantedVm` has in another form."""
+"""The fields that have a different form in `WantedVm`."""
 _PLACE: Final = re.compile(r"(.*) - at `\$(.*)`", re.DOTALL)
 
 
 class DescribedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A VM as a file describes it. Sizes are words, such as ``4GiB``."""
+    """A VM as described in a file. Sizes are strings such as ``4GiB``."""
 
     image: str
     cpus: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
     memory: str = "64MiB"
     disk: str = ""
-    """Empty: as large as the image."""
+    """If empty, the disk has the size of the image."""
     pool: str = "default"
     running: bool = True
     priority: Annotated[int, msgspec.Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
@@ -54,10 +54,10 @@ class DescribedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     screen: bool = False
     hardware: HardwareVersion | None = None
     cloud_init: str = msgspec.field(default="", name="cloud-init")
-    """A file or directory, as `vmc.model.cloud_init.read_seed` takes it; as seen from the file that names it."""
+    """A file or directory for `vmc.model.cloud_init.read_seed`, relative to the VM file."""
 
     def wanted(self, seed: CloudInit | None) -> WantedVm:
-        """In numbers. Memory is in whole MiB. ``seed``: what ``cloud-init`` names."""
+        """Convert to numeric sizes, rounding memory up to whole MiB. ``seed`` is the loaded ``cloud-init`` data."""
         fields = {name: getattr(self, name) for name in self.__struct_fields__ if name not in _WORDS}
         disk_bytes = parse_size(self.disk) if self.disk else 0
         memory_mib = -(-parse_size(self.memory) // _MIB)
@@ -65,14 +65,14 @@ class DescribedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 def read_descriptions(text: str, file: str) -> Mapping[str, WantedVm]:
-    """By name, each behind those that it is to be started after. Raises `ConfigError`."""
+    """Parse a VM file. Return the VMs by name, each after its start dependencies. Raises `ConfigError`."""
     values = _parse(text, file)
     vms = values.get("vm") if isinstance(values, dict) else None
     others = [str(key) for key in values if key != "vm"] if isinstance(values, dict) else []
     if not isinstance(vms, dict) or others:
-        what = f"there is no {others[0]!r}" if others else "it describes no VMs"
+        what = f"unknown key {others[0]!r}" if others else "the file describes no VMs"
         raise ConfigError(
-            f"{file}{_line_of(text, others[:1])}: {what}", hint="a VM is a table with its name, such as [vm.web1]"
+            f"{file}{_line_of(text, others[:1])}: {what}", hint="describe each VM in a table such as [vm.web1]"
         )
     described = {}
     for name, fields in vms.items():
@@ -85,7 +85,7 @@ def read_descriptions(text: str, file: str) -> Mapping[str, WantedVm]:
 
 
 def describe(vm: WantedVm) -> dict[str, Any]:
-    """What `read_descriptions` makes this of, without cloud-init and without what is as by default."""
+    """Convert a VM to its file form, omitting cloud-init data and default values."""
     fields = {name: getattr(vm, name) for name in DescribedVm.__struct_fields__ if name not in _WORDS}
     described = DescribedVm(memory=_exact_size(vm.memory_mib * _MIB), disk=_exact_size(vm.disk_bytes), **fields)
     plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(described))
@@ -118,7 +118,7 @@ def _parse(text: str, file: str) -> Any:
 
 
 def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) -> ConfigError:
-    """With the line, and the name that was perhaps meant."""
+    """Convert a validation error into one with a line number and a spelling suggestion."""
     found = _PLACE.fullmatch(str(error))
     what, path = (found[1], found[2]) if found else (str(error), "")
     keys = [name, *re.findall(r"\.(\w+)", path)]
@@ -126,17 +126,17 @@ def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) 
     if unknown := re.search(r"unknown field `(.*)`", what):
         known = [field.encode_name for field in msgspec.structs.fields(DescribedVm)]
         close = difflib.get_close_matches(unknown[1], known, n=1)
-        hint = f"did you mean {close[0]!r}?" if close else f"known are {', '.join(known)}"
-        what, keys = f"there is no {unknown[1]!r}", [name, unknown[1]]
+        hint = f"did you mean {close[0]!r}?" if close else f"valid keys: {', '.join(known)}"
+        what, keys = f"unknown key {unknown[1]!r}", [name, unknown[1]]
     elif missing := re.search(r"missing required field `(.*)`", what):
         what = f"{missing[1]!r} is missing"
     else:
-        what = f"{keys[-1]}: {what[:1].lower()}{what[1:]}" if len(keys) > 1 else f"it is no table: {what.lower()}"
+        what = f"{keys[-1]}: {what[:1].lower()}{what[1:]}" if len(keys) > 1 else f"not a table: {what.lower()}"
     return ConfigError(f"{file}{_line_of(text, keys)}: {name}: {what}", hint=hint)
 
 
 def _check(name: str, vm: DescribedVm, text: str, file: str) -> None:
-    """What types do not say."""
+    """Validate the constraints that the field types cannot express."""
     try:
         check_name(name)
     except BadName as error:
@@ -144,7 +144,7 @@ def _check(name: str, vm: DescribedVm, text: str, file: str) -> None:
     for field in ("memory", "disk"):
         try:
             if getattr(vm, field) and parse_size(getattr(vm, field)) < _MIB:
-                raise ConfigError(f"{field} is at least 1MiB")
+                raise ConfigError(f"{field} must be at least 1MiB")
         except ConfigError as error:
             line = _line_of(text, [name, field])
             raise ConfigError(f"{file}{line}: {name}: {error}", hint=error.hint) from error
@@ -160,7 +160,7 @@ def _seed(name: str, vm: DescribedVm, text: str, file: str) -> CloudInit | None:
 
 
 def _line_of(text: str, keys: list[str]) -> str:
-    """``:7``, where the last of the keys stands behind the ones before; nothing, if it is written in another way."""
+    """Return the line of a nested key as a suffix such as ``:7``, or "" if it cannot be found."""
     number = 0
     lines = text.split("\n")
     for key in keys:
@@ -172,13 +172,13 @@ def _line_of(text: str, keys: list[str]) -> str:
 
 
 def _in_order(described: Mapping[str, DescribedVm], text: str, file: str) -> dict[str, DescribedVm]:
-    """As in the file, but each behind those that it names. Raises `ConfigError` where they form a circle."""
+    """Sort the VMs so that each follows its dependencies, otherwise in file order. Raises `ConfigError` on a cycle."""
     ordered: dict[str, DescribedVm] = {}
 
     def add(name: str, waiting: tuple[str, ...]) -> None:
         if name in waiting:
             circle = " after ".join((*waiting[waiting.index(name) :], name))
-            raise ConfigError(f"{file}{_line_of(text, [name, 'after'])}: {circle}: none of them can be the first")
+            raise ConfigError(f"{file}{_line_of(text, [name, 'after'])}: circular start order: {circle}")
         if name in described and name not in ordered:
             for first in described[name].after:
                 add(first, (*waiting, name))

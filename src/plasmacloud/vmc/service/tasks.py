@@ -1,5 +1,8 @@
-"""Long work that is under way. A task is no record: it follows from what is wanted and what is, so none gets lost with
-whoever ordered it, and none is left over."""
+"""Long-running tasks.
+
+Tasks are not stored, but derived from the difference between desired and observed state. A task therefore cannot be
+lost when its client exits, or be left behind when the work is done.
+"""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
@@ -22,12 +25,15 @@ _KINDS: Final = {
     "stopping": "stop",
     "deleting": "delete",
 }
-"""By the state of a VM."""
+"""The kind of task for each VM state."""
 _MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value)
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """``id``: ``KIND/SUBJECT``. ``subject``: a host for a drain, else a VM. ``says``: how far it is."""
+    """A running task.
+
+    ``id`` is ``KIND/SUBJECT``. ``subject`` is a host for a drain, and otherwise a VM. ``says`` describes its progress.
+    """
 
     id: str
     kind: str
@@ -37,7 +43,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find_tasks(inventory: Inventory, disks: DiskPlaces) -> list[Task]:
-    """By their IDs."""
+    """Return all running tasks, sorted by ID."""
     return sorted((*_of_vms(inventory), *_of_hosts(inventory), *_of_disks(disks)), key=lambda task: task.id)
 
 
@@ -60,7 +66,7 @@ def _of_hosts(inventory: Inventory) -> Iterator[Task]:
         if host.closed:
             so_far = progress(inventory, host.name, ())
             if left := [*so_far.leaving, *so_far.staying]:
-                yield _task("drain", host.name, f"still to leave: {', '.join(left)}", cancellable=True)
+                yield _task("drain", host.name, f"VMs still to move: {', '.join(left)}", cancellable=True)
 
 
 def _of_disks(disks: DiskPlaces) -> Iterator[Task]:
@@ -70,12 +76,12 @@ def _of_disks(disks: DiskPlaces) -> Iterator[Task]:
 
 
 async def read_tasks(client: "Client") -> list[Task]:
-    """Raises `ClientError`."""
+    """Read the running tasks. Raises `ClientError`."""
     return find_tasks(await vms.read_inventory(client), await read_places(client))
 
 
 async def cancel(client: "Client", task: Task) -> None:
-    """A VM that starts is stopped, one that moves stays, a host takes VMs again. Raises `VmError` and `ClientError`."""
+    """Cancel a task: stop a starting VM, abort a migration, or undrain a host. Raises `VmError` or `ClientError`."""
     if not task.cancellable:
         raise vms.VmError(f"{task.id} cannot be cancelled", hint=f"plasma task watch {task.id}")
     if task.kind == "drain":

@@ -1,4 +1,4 @@
-"""The state of a VM as people see it: one word, and why it is no further."""
+"""The user-facing state of a VM, and the reason for it."""
 
 from typing import Final
 
@@ -10,15 +10,15 @@ VM_STATES: Final = (
     *(phase.value for phase in Phase),
     *("new", "deleting", "paused", "io-error", "unreachable", "unreadable"),
 )
-"""All words of `state_of`."""
+"""All values that `state_of` can return."""
 _NEEDS_DISK = (Phase.FENCING, Phase.STARTING, Phase.RUNNING, Phase.MIGRATING)
 
 
 def state_of(vm: Vm, inventory: Inventory) -> str:
-    """A `Phase`, or: new, deleting, paused, io-error, unreachable (its host has no lease, or has just started anew),
-    unreadable.
+    """Return a VM's state: a `Phase` value, or new, deleting, paused, io-error, unreachable or unreadable.
 
-    A VM whose host is lost, and that no other one can take, is waiting, too.
+    A VM is unreachable if its host has no lease or has just restarted. It is waiting if its host is lost and no other
+    host can take it.
     """
     if vm.illegible:
         return "unreadable"
@@ -41,11 +41,11 @@ def state_of(vm: Vm, inventory: Inventory) -> str:
 
 
 def reason_of(vm: Vm, inventory: Inventory) -> str:
-    """What it waits for, or how it ended; nothing: all is as it should be."""
+    """Return what a VM is waiting for or why it stopped, or "" if there is nothing to report."""
     if vm.illegible:
         return f"these records cannot be read: {', '.join(vm.illegible)}"
     if vm.spec is None:
-        return "its record is gone: it is being ended"
+        return "its record was deleted, so it is being stopped"
     if vm.owner is None:
         if not vm.spec.running:
             return ""
@@ -53,23 +53,23 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return "no controller has seen it yet" if alive else "no host is alive"
     needs_disk = vm.spec.deleted or vm.owner.phase in _NEEDS_DISK
     if needs_disk and vm.spec.pool not in inventory.pools:
-        return f"the pool {vm.spec.pool!r} is not there"
+        return f"the pool {vm.spec.pool!r} is offline"
     if needs_disk and vm.pool_says:
         return f"pool {vm.spec.pool}: {vm.pool_says}"
     host = inventory.hosts.get(vm.owner.host)
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and host is not None and host.drain is not None:
-        return f"{host.name} is drained; it leaves when another host has room"
+        return f"{host.name} is drained; the VM moves when another host has capacity"
     if vm.spec.paused and state_of(vm, inventory) == RunState.PAUSED.value:
-        return "its user has paused it"
+        return "paused by the user"
     if vm.owner.phase is Phase.MIGRATING and not vm.owner.reason:
-        return f"it is copied to {vm.owner.next_host}{_how_far(vm)}"
+        return f"migrating to {vm.owner.next_host}{_how_far(vm)}"
     if not vm.owner.reason and vm.owner.phase in (Phase.FENCING, Phase.STARTING) and (failure := last_failure(vm)):
-        return f"it is tried again: {failure}"
+        return f"retrying after: {failure}"
     return vm.owner.reason
 
 
 def last_failure(vm: Vm) -> str:
-    """How the generation before this one ended by itself, until the host says something of this one; else nothing."""
+    """Return how the previous generation crashed, or "" if it did not or the current one has been reported."""
     owner, report = vm.owner, vm.report
     if owner is None or report is None or report.uuid != owner.uuid or report.generation >= owner.generation:
         return ""
@@ -77,9 +77,9 @@ def last_failure(vm: Vm) -> str:
 
 
 def _how_far(vm: Vm) -> str:
-    """Of its memory."""
+    """Describe the progress of a migration's memory copy."""
     assert vm.owner is not None
     departure = transfer(vm.owner, vm.arrival, vm.departure).departure
     if departure is None or not departure.copied_bytes:
         return ""
-    return f": {departure.copied_bytes >> 20} MiB are there, {departure.left_bytes >> 20} are left"
+    return f": {departure.copied_bytes >> 20} MiB copied, {departure.left_bytes >> 20} MiB left"

@@ -1,8 +1,8 @@
-"""What users ask for: launch, start, stop and delete a VM, and see what there is.
+"""User operations on VMs: launch, start, stop, migrate, delete and read.
 
-Each function writes what the user wants into the VM's `VmSpec` and returns; the controller does the rest. A write
-compares the record that it changes, so two users who change a VM at once do not lose each other's words. When the
-answer to a write is lost, the record is read again: a call succeeds, or fails with an error that says what is known.
+Each operation writes the desired state to the VM's `VmSpec` and returns; the controller does the work. Writes use
+compare-and-swap, so concurrent changes are not lost. If the response to a write is lost, the record is read again, so
+that a call either succeeds or fails with an error that states what is known.
 """
 
 import difflib
@@ -40,7 +40,7 @@ PREFIXES: Final = (
     records.ARRIVALS,
     records.DEPARTURES,
 )
-"""All that an `Inventory` is made of."""
+"""The key prefixes from which an `Inventory` is built."""
 DEFAULT_MEMORY_MIB: Final = 64
 _ATTEMPTS: Final = 5
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
@@ -53,7 +53,7 @@ class VmError(PlasmaError):
 
 
 class BadName(VmError):
-    """The name cannot be used."""
+    """The name is not a valid VM name."""
 
     exit_code = ExitCode.USAGE
 
@@ -75,7 +75,7 @@ class NameTaken(VmError):
 
 
 class NoSuchPool(VmError):
-    """No pool of this name is there."""
+    """No pool of this name is online."""
 
 
 class NoSuchImage(VmError):
@@ -87,34 +87,34 @@ class UnbootableImage(VmError):
 
 
 class VmRuns(VmError):
-    """What was asked for needs a VM that is stopped."""
+    """The operation requires a stopped VM."""
 
 
 class VmStopped(VmError):
-    """What was asked for needs a VM that runs."""
+    """The operation requires a running VM."""
 
 
 class Busy(VmError):
-    """Others change the VM all the time."""
+    """The write kept conflicting with concurrent changes."""
 
 
 def check_name(name: str) -> str:
-    """The name, if a VM can have it: also as the name of a file, of a process and of a machine in a network."""
+    """Return ``name`` if it is a valid VM name, which is also usable as a file, process and host name."""
     if _NAME.fullmatch(name):
         return name
     raise BadName(
-        f"{name!r} cannot be the name of a VM",
-        hint="use up to 40 small letters, digits and hyphens, with a letter or digit at both ends",
+        f"{name!r} is not a valid VM name",
+        hint="use up to 40 lower-case letters, digits and hyphens, with a letter or digit at both ends",
     )
 
 
 async def read_inventory(client: "Client") -> Inventory:
-    """Hosts, pools and VMs as of one revision."""
+    """Read all hosts, pools and VMs at one revision."""
     return InventoryReader().read(await _read(client, *PREFIXES))
 
 
 async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
-    """How the last generations of a VM came about, the newest last. Those that cannot be read are left out."""
+    """Read a VM's recent moves, newest last, skipping any that cannot be decoded."""
     moves = []
     for kv in (await _read(client, f"{records.MOVES}{vm}/")).values():
         try:
@@ -187,7 +187,7 @@ async def launch(
         try:
             succeeded = (await client.txn(txn)).succeeded
         except OutcomeUnknown as unknown:
-            with still_unknown(unknown):  # once more: at most one of the two can succeed
+            with still_unknown(unknown):  # safe to retry: at most one of the two attempts can succeed
                 succeeded = (await client.txn(txn)).succeeded
         view = {} if succeeded else await _read(client, key, owner, prefix=False)
         there = _legible(view.get(key), VmSpec)
@@ -195,11 +195,11 @@ async def launch(
             return wanted
         if view or not is_switched(card.segment):
             raise _taken(name, there)
-    raise Busy(f"others take the addresses of {network} all the time", hint="try again")
+    raise Busy(f"address allocation on {network} kept conflicting with other requests", hint="try again")
 
 
 async def _default_hardware(client: "Client") -> int:
-    """The record of a host that is down counts only if no host is alive, because it may never come back."""
+    """Return the default hardware version. Hosts that are down may never return, so they count only if all are."""
     hosts = InventoryReader().read(await _read(client, records.HOSTS, records.ALIVE)).hosts.values()
     alive = [host for host in hosts if host.lease is not None]
     return default_version(host.record.hardware for host in alive or hosts if host.record is not None)
@@ -207,12 +207,12 @@ async def _default_hardware(client: "Client") -> int:
 
 def _check_hardware(version: int) -> int:
     if version not in VERSIONS:
-        raise VmError(f"there is no hardware version {version}", hint=f"this release knows {OLDEST} to {NEWEST}")
+        raise VmError(f"there is no hardware version {version}", hint=f"this release supports {OLDEST} to {NEWEST}")
     return version
 
 
 async def _allocate(client: "Client", vm: str, segment: str) -> Allocation:
-    """An address, if that is the name of a network with a subnet."""
+    """Allocate an address if ``segment`` names a network with a subnet."""
     try:
         return await allocate(client, vm, segment) if is_switched(segment) else Allocation(segment, Txn())
     except NetworkError as error:
@@ -220,7 +220,7 @@ async def _allocate(client: "Client", vm: str, segment: str) -> Allocation:
 
 
 async def start(client: "Client", name: str) -> VmSpec:
-    """Let it run; one that runs already goes on. Raises `VmError`."""
+    """Start a VM, or resume it if it is paused. Raises `VmError`."""
 
     def started(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         return msgspec.structs.replace(spec, running=True, force=False, paused=False, starts=spec.starts + 1)
@@ -229,31 +229,31 @@ async def start(client: "Client", name: str) -> VmSpec:
 
 
 async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
-    """Have its processors stand still until it is resumed, started or restarted; or not any more. Raises `VmError`."""
+    """Pause a VM until it is resumed, started or restarted. With ``paused=False``, resume it. Raises `VmError`."""
 
     def stands(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         if not spec.running:
-            raise VmStopped(f"{name} is stopped", hint=f"`plasma vm start {name}` starts it")
+            raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
         return msgspec.structs.replace(spec, paused=paused)
 
     return await _change(client, name, stands)
 
 
 async def restart(client: "Client", name: str) -> VmSpec:
-    """Have the guest shut down and start anew, on the same host if there is room. Raises `VmError`."""
+    """Shut a VM down and start it again, on the same host if it still fits. Raises `VmError`."""
 
     def restarted(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         if not spec.running:
-            raise VmStopped(f"{name} is stopped", hint=f"`plasma vm start {name}` starts it")
+            raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
         return msgspec.structs.replace(spec, restarts=spec.restarts + 1, force=False, paused=False)
 
     return await _change(client, name, restarted)
 
 
 async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool = False) -> VmSpec:
-    """Have a running VM move to another host, or to the one named, without a pause that its guest notices.
+    """Live-migrate a running VM to the host ``to``, or by default to any other host. Raises `VmError`.
 
-    Where it is under way to another one, that is broken off. ``with_disk``: as `VmSpec.local_disk`. Raises `VmError`.
+    A migration that is already in progress is cancelled. ``with_disk`` sets `VmSpec.local_disk`.
     """
     if to and to not in (hosts := (await read_inventory(client)).hosts):
         raise no_such_host(to, hosts)
@@ -261,18 +261,18 @@ async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool 
     def migrated(spec: VmSpec, owner: Owner | None) -> VmSpec:
         if not spec.running or owner is None or owner.phase not in (Phase.RUNNING, Phase.MIGRATING):
             state = owner.phase.value if owner is not None else Phase.STOPPED.value
-            raise VmStopped(f"{name} is {state}, and only a VM that runs can move", hint=f"see `plasma vm show {name}`")
+            raise VmStopped(f"{name} is {state}; only a running VM can migrate", hint=f"see `plasma vm show {name}`")
         return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=to, local_disk=with_disk)
 
     return await _change(client, name, migrated)
 
 
 async def stay(client: "Client", name: str) -> VmSpec:
-    """Break off its move to another host, if that is not too late. Raises `VmError`."""
+    """Cancel a VM's migration, unless it is too late. Raises `VmError`."""
 
     def stays(spec: VmSpec, owner: Owner | None) -> VmSpec:
         if owner is None or owner.phase is not Phase.MIGRATING:
-            raise VmError(f"{name} is not on its way to another host", hint=f"see `plasma vm show {name}`")
+            raise VmError(f"{name} is not migrating", hint=f"see `plasma vm show {name}`")
         return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=owner.host)
 
     return await _change(client, name, stays)
@@ -291,7 +291,7 @@ async def change(
     screen: bool | None = None,
     hardware: int | None = None,
 ) -> VmSpec:
-    """Change what is given. A running VM gets a new size, network, screen or hardware version at its next start.
+    """Change the given settings. A running VM gets a new size, network, screen or hardware version at its next start.
 
     Raises `VmError`.
     """
@@ -324,18 +324,18 @@ async def stop(client: "Client", name: str, *, force: bool = False) -> VmSpec:
 
 
 def _may_run(owner: Owner) -> bool:
-    """Also between two hosts: the guest of a migration waits there with its memory."""
+    """Return whether a guest may exist. This includes a migrated guest that is waiting for its fence."""
     return owner.phase in records.HAS_GUEST or (owner.phase is Phase.FENCING and owner.generation > 1)
 
 
 async def delete(client: "Client", name: str, *, force: bool = False) -> VmSpec:
-    """Remove a VM with its disk: one that does not run, or any with ``force``. Raises `VmError`."""
+    """Delete a VM and its disk. A running VM requires ``force``. Raises `VmError`."""
 
     def deleted(spec: VmSpec, owner: Owner | None) -> VmSpec:
         if owner is not None and _may_run(owner) and not force:
             raise VmRuns(
                 f"{name} is {owner.phase.value}, and its disk would be deleted with it",
-                hint=f"stop {name} first, or force it",
+                hint=f"stop {name} first, or force the deletion",
             )
         return msgspec.structs.replace(spec, running=False, force=True, deleted=True)
 
@@ -345,9 +345,9 @@ async def delete(client: "Client", name: str, *, force: bool = False) -> VmSpec:
 async def _change(
     client: "Client", name: str, change: Callable[[VmSpec, Owner | None], VmSpec], *, joins: str = ""
 ) -> VmSpec:
-    """Write another specification, if nobody else does meanwhile; else look again. Returns what is written.
+    """Update a VM's spec by compare-and-swap, retrying on conflicts, and return the spec that was written.
 
-    ``joins``: the network that it is to be on from now.
+    ``joins`` names a network on which to allocate an address.
     """
     key, owner_key = records.VMS + check_name(name), records.OWNERS + name
     sent: VmSpec | None = None
@@ -357,7 +357,7 @@ async def _change(
             view = await _read(client, key, owner_key, prefix=False)
         spec = _legible(view.get(key), VmSpec)
         if unknown is not None and sent is not None and (spec == sent or (spec is None and sent.deleted)):
-            return sent  # it has arrived, only the answer was lost
+            return sent  # the write was applied; only the response was lost
         if spec is None and key in view:
             raise VmError(f"the record of {name} cannot be read", hint=f"see `plasma kv get {key}`")
         if spec is None:
@@ -377,24 +377,24 @@ async def _change(
             unknown = error
     if unknown is not None:
         raise unknown
-    raise Busy(f"{name} is being changed by others all the time", hint="try again")
+    raise Busy(f"the change to {name} kept conflicting with concurrent changes", hint="try again")
 
 
 def no_such_vm(name: str, names: Iterable[str]) -> NoSuchVm:
-    """The error, with the name that was perhaps meant."""
+    """Build the error for an unknown VM, with a spelling suggestion."""
     close = difflib.get_close_matches(name, names, n=1)
     return NoSuchVm(f"there is no VM {name!r}", hint=f"did you mean {close[0]!r}?" if close else "see `plasma vm list`")
 
 
 def no_such_host(name: str, names: Iterable[str]) -> NoSuchHost:
-    """The error, with the name that was perhaps meant."""
+    """Build the error for an unknown host, with a spelling suggestion."""
     close = difflib.get_close_matches(name, names, n=1)
     hint = f"did you mean {close[0]!r}?" if close else "see `plasma host list`"
     return NoSuchHost(f"there is no host {name!r}", hint=hint)
 
 
 async def _check_after(client: "Client", name: str, after: Iterable[str]) -> tuple[str, ...]:
-    """Names of other VMs, each once. A wrong one is told at once; one that is deleted later does no harm."""
+    """Validate and deduplicate start dependencies. They must exist now, but may safely be deleted later."""
     names = tuple(dict.fromkeys(after))
     if name in names:
         raise VmError(f"{name} cannot be started after itself")
@@ -406,7 +406,7 @@ async def _check_after(client: "Client", name: str, after: Iterable[str]) -> tup
 
 
 async def _read_specs(client: "Client") -> list[VmSpec]:
-    """Of all VMs whose records can be read."""
+    """Read the specs of all VMs, skipping any that cannot be decoded."""
     found = [_legible(kv, VmSpec) for kv in (await _read(client, records.VMS)).values()]
     return [spec for spec in found if spec is not None]
 
@@ -415,11 +415,11 @@ async def _check_image(client: "Client", image: str, pool: str) -> tuple[int, in
     """Refuse a missing or unbootable image. Return its minimum and default MiB of memory, each 0 if unknown."""
     pools = {key.removeprefix(records.POOLS): kv for key, kv in (await _read(client, records.POOLS)).items()}
     if pool not in pools:
-        hint = f"there are: {', '.join(sorted(pools))}" if pools else "`plasma pool serve` runs one"
-        raise NoSuchPool(f"the pool {pool!r} is not there", hint=hint)
+        hint = f"online pools: {', '.join(sorted(pools))}" if pools else "start one with `plasma pool serve`"
+        raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint=hint)
     record = _legible(pools[pool], PoolRecord)
     if record is not None and record.images and image not in record.images:
-        raise NoSuchImage(f"the pool {pool!r} has no image {image!r}", hint=f"it has: {', '.join(record.images)}")
+        raise NoSuchImage(f"the pool {pool!r} has no image {image!r}", hint=f"available: {', '.join(record.images)}")
     if record is not None and image in record.unbootable:
         problem, _, hint = record.unbootable[image].partition("; ")
         raise UnbootableImage(problem, hint=hint or None)
@@ -430,12 +430,12 @@ async def _check_image(client: "Client", image: str, pool: str) -> tuple[int, in
 
 def _taken(name: str, there: VmSpec | None) -> NameTaken:
     if there is not None and not there.deleted:
-        return NameTaken(f"there is a VM {name!r} already", hint=f"`plasma vm show {name}`; or take another name")
-    return NameTaken(f"a VM {name!r} is still being deleted", hint="try again in a moment, or take another name")
+        return NameTaken(f"VM {name!r} already exists", hint=f"see `plasma vm show {name}`, or choose another name")
+    return NameTaken(f"VM {name!r} is still being deleted", hint="try again in a moment, or choose another name")
 
 
 async def _read(client: "Client", *keys: str, prefix: bool = True) -> dict[str, "KeyValue"]:
-    """All of them as of one revision, in the order of their keys."""
+    """Read keys or prefixes at one revision, sorted by key."""
     answer = await client.txn(Txn().then(*(get(key, prefix=prefix) for key in keys)))
     found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
     return {kv.key.decode(errors="surrogateescape"): kv for kv in sorted(found, key=lambda kv: kv.key)}

@@ -1,4 +1,4 @@
-"""Whether hosts may die: where their VMs would go, by the placement of a real failover, and whether the store holds."""
+"""Simulate the loss of a host: where its VMs would be placed, and whether the store would keep its quorum."""
 
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Destination(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a VM would go; None: it would have no room. ``why``: what placement says."""
+    """Where a VM would restart. ``to`` is null if it would not fit anywhere. ``why`` explains the placement."""
 
     name: str
     to: str | None
@@ -25,7 +25,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostOutlook(msgspec.Struct, frozen=True, kw_only=True):
-    """If this host died now. ``alive``: it has not done so already. ``may_die``: all its VMs would have room."""
+    """The effect of losing one host. ``may_die`` is true if all its VMs would fit elsewhere."""
 
     name: str
     alive: bool
@@ -34,7 +34,11 @@ class HostOutlook(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outlook(msgspec.Struct, frozen=True, kw_only=True):
-    """``may_die``: any one of these hosts. ``store_waits_for``: silent members of a store that cannot lose another."""
+    """The result of a failure simulation.
+
+    ``may_die``: any one of these hosts can be lost. ``store_waits_for``: the missing members of a store that cannot
+    lose another.
+    """
 
     may_die: bool
     store_waits_for: list[str]
@@ -42,7 +46,7 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def look_ahead(client: "Client", host: str | None = None) -> Outlook:
-    """If this host died now, or any one of them. Raises `NoSuchHost`."""
+    """Simulate the loss of ``host``, or by default of each host in turn. Raises `NoSuchHost`."""
     inventory = await read_inventory(client)
     if host is not None and host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
@@ -53,7 +57,7 @@ async def look_ahead(client: "Client", host: str | None = None) -> Outlook:
 
 
 def outlook(inventory: Inventory, hosts: Iterable[str], silent: list[str]) -> Outlook:
-    """If one of these hosts died now. ``silent``: see `missing_members`."""
+    """Simulate the loss of each of ``hosts`` in turn. ``silent`` is the result of `missing_members`."""
     alive = {each.name for each in inventory.hosts.values() if each.lease is not None}
     found = [_of_host(name, name in alive, elsewhere(inventory, name)) for name in hosts]
     may_die = bool(alive) and not silent and all(host.may_die for host in found)
@@ -66,14 +70,14 @@ def _of_host(name: str, alive: bool, places: Mapping[str, Choice]) -> HostOutloo
 
 
 async def missing_members(client: "Client") -> list[str]:
-    """The members of the store that do not answer, if it could not lose one more: then nothing would move.
+    """Return the store's unreachable members if losing one more would break quorum, and so prevent any failover.
 
-    Two members need each other, so they lack a third one.
+    A two-member store cannot lose either member, so it is reported as missing a third.
     """
     try:
         seen = await client.cluster_view()
     except ClientError:
-        return []  # etcd does not tell
+        return []  # etcd does not report this
     voters = [member for member in seen.members if member.role == "voter"]
     silent = [member.name for member in voters if not member.active and member.id != seen.leader_id]
     if len(voters) == 2 and not silent:
