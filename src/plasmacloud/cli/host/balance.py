@@ -9,7 +9,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.commands import NotYet, follow, safe
+from plasmacloud.cli.vm.progress import NotYet, follow, safe
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.inventory import Inventory

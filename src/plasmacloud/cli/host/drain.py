@@ -12,7 +12,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 from plasmacloud.cli.host.what_if import choice_cells, choices_plain
-from plasmacloud.cli.vm.commands import NotYet, safe
+from plasmacloud.cli.vm.progress import NotYet, safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

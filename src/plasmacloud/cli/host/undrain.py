@@ -9,7 +9,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.commands import NotYet, follow, safe
+from plasmacloud.cli.vm.progress import NotYet, follow, safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

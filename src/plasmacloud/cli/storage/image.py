@@ -19,7 +19,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
-from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -7,7 +7,7 @@ import click
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.commands import safe, warn_of_risk
+from plasmacloud.cli.vm.progress import safe, warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

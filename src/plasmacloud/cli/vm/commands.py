@@ -1,6 +1,5 @@
 """`plasma vm`: launch, start, stop, migrate and delete virtual machines."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -12,28 +11,19 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit, printable
+from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.vm.network_option import NETWORK_HELP, NetworkName
+from plasmacloud.cli.vm.options import AFTER_HELP, HARDWARE_HELP, PRIORITY, PRIORITY_HELP, SCREEN_HELP, SPREAD_HELP
+from plasmacloud.cli.vm.progress import follow, warn_of_risk
+from plasmacloud.cli.vm.progress import safe as safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client, Mirror
-    from plasmacloud.vmc.model.inventory import Inventory, Vm
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
 
 _MIB = 1 << 20
-
-PRIORITY = click.IntRange(-100, 100)
-PRIORITY_HELP = "VMs with a higher priority are placed and started first."
-AFTER_HELP = "Start after this VM when both need starting. Repeatable."
-SCREEN_HELP = "Serve the VM's display over VNC, for `plasma vm screen`."
-HARDWARE_HELP = "Virtual hardware version: 1 is that of 0.2.0; 2 adds a display adapter and disk serial numbers."
-SPREAD_HELP = "Anti-affinity: VMs with the same WORD run on different hosts if capacity allows."
-
-
-def safe(text: str) -> str:
-    """Make untrusted text safe to print by neutralizing terminal control characters."""
-    return printable(text.encode(errors="surrogateescape"))
 
 
 class _VmGroup(LazyGroup):
@@ -322,15 +312,6 @@ class _Ambiguous(PlasmaError):
     exit_code = ExitCode.USAGE
 
 
-# Waiting for the result of a request
-
-
-class NotYet(PlasmaError):
-    """The wait timed out. The request is stored and is still being carried out."""
-
-    exit_code = ExitCode.FAILED
-
-
 def _carry_out(
     settings: Settings,
     name: str,
@@ -373,99 +354,3 @@ def _carry_out(
         emit({"name": name, "state": state, "host": host or None, "seconds": round(took_s, 3)}, settings.output)
         return
     click.echo(f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}")
-
-
-def warn_of_risk(inventory: "Inventory") -> None:
-    """Print a warning if the loss of some host would leave VMs without capacity."""
-    from plasmacloud.vmc.service.protection import warning
-
-    if text := warning(inventory):
-        errors.say(f"{safe(text)} (see `plasma host what-if`)")
-
-
-async def follow(
-    client: "Client",
-    name: str,
-    order: "Callable[[Client], Awaitable[VmSpec]]",
-    within_s: float,
-    arrived: "Callable[[Vm | None, VmSpec], bool] | None",
-) -> "tuple[Inventory, float]":
-    """Submit a request and wait for it to complete. Return the inventory and the elapsed seconds.
-
-    Raises `NotYet` on timeout, or if the request can no longer complete.
-    """
-    from plasmacloud.vmc.service.convergence import NeverArrives, has_arrived
-    from plasmacloud.vmc.service.vms import PREFIXES
-
-    has_ended = arrived or has_arrived
-    async with client.mirror(PREFIXES) as mirror:
-        progress = _Progress(mirror, name)
-        telling = asyncio.create_task(progress.run())
-        ordered = None
-        try:
-            ordered = await order(client)
-            while True:
-                revision, now = mirror.revision, progress.tell()
-                if has_ended(now.vms.get(name), ordered):
-                    return now, progress.passed_s
-                if progress.passed_s >= within_s:
-                    raise NotYet(f"{_how_far(now, name)} after {format_duration(within_s)}", hint=_see(name))
-                await mirror.changed(revision, within_s - progress.passed_s)
-        except NeverArrives as error:
-            raise NotYet(safe(str(error)), hint=_see(name)) from error
-        except asyncio.CancelledError:  # Ctrl-C
-            if ordered is not None:
-                errors.say(f"the request for {name} continues in the background; {_see(name)}")
-            raise
-        finally:
-            telling.cancel()
-            await asyncio.wait([telling])
-
-
-class _Progress:
-    """Prints a VM's events as they happen, even while the request is still being submitted."""
-
-    def __init__(self, mirror: "Mirror", name: str) -> None:
-        from plasmacloud.vmc.model.inventory import InventoryReader
-
-        self._mirror = mirror
-        self._name = name
-        self._reader = InventoryReader()
-        self._last = self._reader.read(mirror.view)
-        self._began_s = asyncio.get_running_loop().time()
-
-    @property
-    def passed_s(self) -> float:
-        return asyncio.get_running_loop().time() - self._began_s
-
-    async def run(self) -> None:
-        """Print events until cancelled."""
-        while True:
-            revision = self._mirror.revision
-            self.tell()
-            await self._mirror.changed(revision)
-
-    def tell(self) -> "Inventory":
-        """Print the events since the last call, and return the current inventory."""
-        from plasmacloud.vmc.service.events import news
-
-        now = self._reader.read(self._mirror.view)
-        for each in news(self._last, now):
-            if (each.kind, each.name) == ("vm", self._name):
-                errors.say(f"{format_duration(self.passed_s):>8}  {safe(each.what)}")
-        self._last = now
-        return now
-
-
-def _how_far(inventory: "Inventory", name: str) -> str:
-    from plasmacloud.vmc.service.vm_state import reason_of, state_of
-
-    vm = inventory.vms.get(name)
-    if vm is None:
-        return f"{name} no longer exists"
-    reason = reason_of(vm, inventory)
-    return f"{name} is still {state_of(vm, inventory)}{f' ({safe(reason)})' if reason else ''}"
-
-
-def _see(name: str) -> str:
-    return f"see `plasma vm show {name}`"

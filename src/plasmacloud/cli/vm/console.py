@@ -18,8 +18,8 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import raw
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
-from plasmacloud.cli.vm.commands import safe
 from plasmacloud.cli.vm.location import NoConsole, Place, find_place
+from plasmacloud.cli.vm.progress import safe
 from plasmacloud.client import ClientError
 
 if TYPE_CHECKING:

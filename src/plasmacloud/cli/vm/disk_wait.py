@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.vm.commands import NotYet, safe
+from plasmacloud.cli.vm.progress import NotYet, safe
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import COPIES, SERVERS

@@ -9,7 +9,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -12,8 +12,8 @@ from websockets.exceptions import ConnectionClosed, WebSocketException
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.vm.commands import safe
 from plasmacloud.cli.vm.location import NoConsole, Place
+from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.host.agent.websocket_relay import relay
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.commands import safe
 from plasmacloud.cli.vm.location import NoConsole, Place, find_place
 from plasmacloud.cli.vm.port_forwarder import connect_to, lead, listen, why_closed
+from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

@@ -8,17 +8,10 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
-from plasmacloud.cli.vm.commands import (
-    AFTER_HELP,
-    HARDWARE_HELP,
-    PRIORITY,
-    PRIORITY_HELP,
-    SCREEN_HELP,
-    SPREAD_HELP,
-    warn_of_risk,
-)
 from plasmacloud.cli.vm.listing import MIB
 from plasmacloud.cli.vm.network_option import NETWORK_HELP, NetworkName
+from plasmacloud.cli.vm.options import AFTER_HELP, HARDWARE_HELP, PRIORITY, PRIORITY_HELP, SCREEN_HELP, SPREAD_HELP
+from plasmacloud.cli.vm.progress import warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
