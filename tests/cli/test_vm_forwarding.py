@@ -3,7 +3,7 @@
 import asyncio
 import socket
 
-from plasmacloud.cli.vm.port_forwarder import lead
+from plasmacloud.cli.vm.port_forwarder import forward_connections
 
 
 def test_it_ends_while_somebody_is_connected():
@@ -14,7 +14,7 @@ def test_it_ends_while_somebody_is_connected():
             asked.set()
             await asyncio.Event().wait()
 
-        leading = asyncio.create_task(lead(listener, reach))
+        leading = asyncio.create_task(forward_connections(listener, reach))
         await asyncio.wait_for(asked.wait(), 30)
         leading.cancel()
         ended, _ = await asyncio.wait([leading], timeout=30)

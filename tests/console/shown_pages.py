@@ -5,15 +5,15 @@ from pathlib import Path
 from stories import Story
 
 from plasmacloud.console.web.layout import ASSETS, VERSION, Viewer, document
-from plasmacloud.console.web.page_context import Happening, Scene
+from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.operations.health.overview import look
 
 
-def page_file(directory: Path, story: Story, path: str = "/", *happenings: Happening) -> Path:
+def page_file(directory: Path, story: Story, path: str = "/", *events: TimedEvent) -> Path:
     """The page at ``path``, with its style and script beside it."""
     snapshot = story.snapshot()
-    scene = Scene(snapshot=snapshot, overview=look(snapshot), happenings=happenings)
+    scene = PageContext(snapshot=snapshot, overview=look(snapshot), events=events)
     page = draw(path, scene)
     assert page is not None, path
     text = document(page, Viewer(), scene.overview.verdict.level, snapshot.now_ns)

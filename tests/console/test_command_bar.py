@@ -2,7 +2,7 @@
 
 import pytest
 
-from plasmacloud.console.server.commands import Reply, understand
+from plasmacloud.console.server.commands import Reply, parse_command
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ from plasmacloud.console.server.commands import Reply, understand
     ],
 )
 def test_what_a_browser_can_do(line: str, reply: Reply) -> None:
-    assert understand(line) == reply
+    assert parse_command(line) == reply
 
 
 @pytest.mark.parametrize(
@@ -58,6 +58,6 @@ def test_what_a_browser_can_do(line: str, reply: Reply) -> None:
     ],
 )
 def test_what_it_cannot_do_is_said_and_calls_nothing(line: str, says: str) -> None:
-    reply = understand(line)
+    reply = parse_command(line)
     assert says in reply.says
     assert (reply.method, reply.page) == ("", "")

@@ -13,7 +13,7 @@ from plasmacloud.cluster.records import DRILLS, DrilledVm, DrillRecord
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.console.web.layout import Viewer, document
-from plasmacloud.console.web.page_context import Happening, Scene
+from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.operations.health.overview import look
 from plasmacloud.operations.health.verdict import Level
@@ -37,10 +37,10 @@ class Tags(HTMLParser):
         self.handlers += [name for name, _ in attrs if name.startswith("on")]
 
 
-def scene(story: Story) -> Scene:
+def scene(story: Story) -> PageContext:
     snapshot = story.snapshot()
-    happened = (Happening(at_ns=snapshot.now_ns, kind="vm", name=HOSTILE, what=HOSTILE),)
-    return Scene(snapshot=snapshot, overview=look(snapshot), happenings=happened)
+    happened = (TimedEvent(at_ns=snapshot.now_ns, kind="vm", name=HOSTILE, what=HOSTILE),)
+    return PageContext(snapshot=snapshot, overview=look(snapshot), events=happened)
 
 
 def failed_over() -> Story:

@@ -66,9 +66,9 @@ class Chassis:
                 await self._run("ip", "address", "add", str(address), "dev", TUNNEL_BRIDGE)
             if not has_carrier(TUNNEL_BRIDGE):
                 await self._run("ip", "link", "set", TUNNEL_BRIDGE, "up")
-        cards = {name: index for name, index in there.items() if name.startswith(INTERFACE_PREFIX)}
-        if cards != self._plugged:
-            await self._plug(cards)
+        nics = {name: index for name, index in there.items() if name.startswith(INTERFACE_PREFIX)}
+        if nics != self._plugged:
+            await self._plug(nics)
         reads = (
             select("Bridge", "external_ids", name=INTEGRATION_BRIDGE),
             select("Interface", "options", "bfd_status", type="geneve"),
@@ -136,17 +136,17 @@ class Chassis:
             commands.append(["--may-exist", "add-port", bridge, interface])
         await self._vsctl(commands)
 
-    async def _plug(self, cards: dict[str, int]) -> None:
+    async def _plug(self, nics: dict[str, int]) -> None:
         """Attach these interfaces to the integration bridge. One recreated under the same name is detached first."""
         (rows,) = await self._database.transact(_DATABASE, select("Interface", "name", "external_ids"))
         plugged = {row["name"]: int(ids[_INDEX]) for row in rows if _INDEX in (ids := as_map(row["external_ids"]))}
-        if gone := plugged.items() - cards.items():
+        if gone := plugged.items() - nics.items():
             await self._vsctl([["del-port", name] for name, _ in gone], wait=self.vswitchd.answers)
         commands = []
-        for name, index in cards.items() - plugged.items():
+        for name, index in nics.items() - plugged.items():
             shield_host(name)
             marks = f"external_ids:iface-id={json.dumps(name)}", f"external_ids:{_INDEX}={index}"
             commands += [["--may-exist", "add-port", INTEGRATION_BRIDGE, name], ["set", "Interface", name, *marks]]
         if commands:
             await self._vsctl(commands)
-        self._plugged = cards
+        self._plugged = nics

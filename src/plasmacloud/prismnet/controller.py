@@ -20,7 +20,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, Mirror
 from plasmacloud.common.network_model.records import DATABASES, TOPOLOGY
 from plasmacloud.common.network_model.state import WANTED, NetworkState
-from plasmacloud.prismnet.jsonrpc import JsonRpc, NotNow, as_map, select
+from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed, as_map, select
 from plasmacloud.prismnet.northbound import OPTIONS, wanted_rows
 from plasmacloud.prismnet.raft_status import RaftStatus
 from plasmacloud.prismnet.rows import TABLES, operations
@@ -36,11 +36,11 @@ log = get_logger("network")
 
 
 class Northbound:
-    """A snapshot of the northbound database. Raises `NotNow` if northd has not initialized it yet."""
+    """A snapshot of the northbound database. Raises `PreconditionFailed` if northd has not initialized it yet."""
 
     def __init__(self, tables: list[Any]) -> None:
         if not tables[0]:
-            raise NotNow("the northbound database is still empty")
+            raise PreconditionFailed("the northbound database is still empty")
         self._global = tables[0][0]
         self._found = dict(zip(TABLES, tables[1:], strict=True))
         written = as_map(self._global["external_ids"]).get(EPOCH, "")
@@ -93,7 +93,7 @@ class Controller:
                     if not status.leads:
                         await asyncio.sleep(_STEP_IN_S)
                     view = mirror.view
-                    with contextlib.suppress(NotNow):
+                    with contextlib.suppress(PreconditionFailed):
                         if await self.reconcile(mirror):
                             done, index, looked_s = view, status.log, time.monotonic()
                 await mirror.changed(mirror.revision, _TURN_S)

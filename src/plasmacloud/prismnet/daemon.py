@@ -21,7 +21,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.restart_policy import describe_ending
-from plasmacloud.common.network_model.records import Piece
+from plasmacloud.common.network_model.records import ProcessStatus
 from plasmacloud.prismnet.config import environment
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError
 
@@ -57,10 +57,10 @@ class Daemon:
         self._adopt()
 
     @property
-    def piece(self) -> Piece:
+    def piece(self) -> ProcessStatus:
         """The process's entry in the host's status."""
         state = "running" if self.answers else f"failing, see {self.name}.log" if self._failures > 1 else "starting"
-        return Piece(state, self._restarts)
+        return ProcessStatus(state, self._restarts)
 
     @property
     def wanted(self) -> bool:

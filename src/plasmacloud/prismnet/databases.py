@@ -11,7 +11,7 @@ import time
 from typing import Final
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.common.network_model.records import CLIENT_PORTS, DATABASES, Piece, Voter
+from plasmacloud.common.network_model.records import CLIENT_PORTS, DATABASES, ProcessStatus, Voter
 from plasmacloud.prismnet.config import HostConfig, tls_flags
 from plasmacloud.prismnet.daemon import Daemon
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, select
@@ -50,12 +50,14 @@ class Databases:
             self.status[name] = RaftStatus()
             (self._config.directory / f"{name}.db").unlink(missing_ok=True)
 
-    def pieces(self) -> dict[str, Piece]:
+    def pieces(self) -> dict[str, ProcessStatus]:
         """Return the entries of these processes for the host's status."""
         found = {"northd": self.northd.piece} if self.northd.wanted else {}
         for name, server in self.servers.items():
             if server.wanted:
-                found[name] = Piece(self.status[name].state, server.piece.restarts) if server.answers else server.piece
+                found[name] = (
+                    ProcessStatus(self.status[name].state, server.piece.restarts) if server.answers else server.piece
+                )
         return found
 
     async def follow_leaders(self) -> None:

@@ -24,7 +24,7 @@ class OvnError(PlasmaError):
     """An OVN program returned an error or did not answer."""
 
 
-class NotNow(OvnError):
+class PreconditionFailed(OvnError):
     """A transaction's precondition failed. Nothing was written."""
 
 
@@ -59,7 +59,7 @@ class JsonRpc:
         results = await self.call("transact", database, *operations, timeout=timeout)
         for result in results:
             if result and "error" in result:
-                kind = NotNow if result["error"] == "timed out" else OvnError  # from a "wait" operation
+                kind = PreconditionFailed if result["error"] == "timed out" else OvnError  # from a "wait" operation
                 raise kind(f"{database}: {result['error']}: {result.get('details', '')}")
         return [result.get("rows", []) for result in results]
 

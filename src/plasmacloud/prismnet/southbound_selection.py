@@ -25,7 +25,7 @@ _CONNECT_S: Final = 0.3
 log = get_logger("network")
 
 
-class Steering:
+class SouthboundSelector:
     """Chooses ovn-controller's southbound server. ``connected``: it is connected to a server that has quorum."""
 
     def __init__(self, config: HostConfig, chassis: Chassis, central: Central) -> None:

@@ -15,7 +15,7 @@ from plasmacloud.client import Client, ClientError, Txn, mod_revision, put
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.interfaces import has_carrier, interfaces
 from plasmacloud.common.network_model.nics import VM_INTERFACE_PREFIX
-from plasmacloud.common.network_model.records import Host, HostStatus, Piece
+from plasmacloud.common.network_model.records import Host, HostStatus, ProcessStatus
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.control.duties import announce, repeat
 from plasmacloud.prismnet.chassis import Chassis
@@ -23,7 +23,7 @@ from plasmacloud.prismnet.config import HostConfig
 from plasmacloud.prismnet.controller import Controller
 from plasmacloud.prismnet.databases import Databases
 from plasmacloud.prismnet.membership import Membership
-from plasmacloud.prismnet.southbound_selection import Steering
+from plasmacloud.prismnet.southbound_selection import SouthboundSelector
 
 _TURN_S: Final = 0.1
 _SLOW_TURN_S: Final = 0.5
@@ -66,7 +66,7 @@ class _Supervisor:
         self._chassis = Chassis(config)
         self._databases = Databases(config)
         self._membership = Membership(config, client, self._databases)
-        self._steering = Steering(config, self._chassis, self._membership.central)
+        self._steering = SouthboundSelector(config, self._chassis, self._membership.central)
         self._local = self._chassis.conf, self._chassis.vswitchd, self._chassis.controller
         self._central = self._databases.northd, *self._databases.servers.values()
         self._registered: Host | None = None
@@ -90,8 +90,8 @@ class _Supervisor:
         finally:
             for daemon in self._central:
                 await daemon.stop()
-            if cards := [name for name in interfaces() if name.startswith(VM_INTERFACE_PREFIX) and has_carrier(name)]:
-                log.warning("leaving the switch running for local VMs; the next start adopts it", vms=len(cards))
+            if nics := [name for name in interfaces() if name.startswith(VM_INTERFACE_PREFIX) and has_carrier(name)]:
+                log.warning("leaving the switch running for local VMs; the next start adopts it", vms=len(nics))
             else:
                 await self._chassis.stop()
 
@@ -128,6 +128,6 @@ class _Supervisor:
     def _status(self) -> bytes:
         pieces = self._databases.pieces() | {daemon.name: daemon.piece for daemon in self._local}
         if pieces["controller"].works and not self._steering.connected:
-            pieces["controller"] = Piece("not connected", pieces["controller"].restarts)
+            pieces["controller"] = ProcessStatus("not connected", pieces["controller"].restarts)
         chassis = self._chassis
         return msgspec.json.encode(HostStatus(pieces, chassis.revision, chassis.unreachable, self._databases.gateways))

@@ -18,7 +18,7 @@ from plasmacloud.lab.sandbox.network.namespaces import environment
 from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR, Cloud, settled
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
 from plasmacloud.prismnet.controller import EPOCH, read_northbound
-from plasmacloud.prismnet.jsonrpc import JsonRpc, NotNow
+from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed
 from served_cluster import PLASMA, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -230,7 +230,7 @@ def test_a_controller_that_wakes_up_late_writes_nothing(cloud):
         finally:
             database.close()
 
-    with pytest.raises(NotNow):
+    with pytest.raises(PreconditionFailed):
         asyncio.run(late())
     assert "(lan)" in cloud.nbctl("ls-list")
 

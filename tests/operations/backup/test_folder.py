@@ -6,7 +6,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.operations.backup.folder import Busy, Folder
 from plasmacloud.operations.backup.records import Backup, Trial
-from plasmacloud.operations.backup.retention import find_superfluous
+from plasmacloud.operations.backup.retention import find_expired
 from plasmacloud.operations.backup.schedule import due_in_s
 
 SECOND = 10**9
@@ -63,9 +63,9 @@ def test_what_cannot_be_read_is_named(tmp_path) -> None:
 
 def test_the_newest_stay_and_the_last_that_was_proven() -> None:
     kept = [backup(9, BAD), backup(8, None)]
-    assert find_superfluous([backup(1), backup(5), *kept], keep=2) == [backup(1)]
-    assert find_superfluous([backup(1), backup(5), backup(9)], keep=1) == [backup(5), backup(1)]
-    assert find_superfluous(kept, keep=5) == []
+    assert find_expired([backup(1), backup(5), *kept], keep=2) == [backup(1)]
+    assert find_expired([backup(1), backup(5), backup(9)], keep=1) == [backup(5), backup(1)]
+    assert find_expired(kept, keep=5) == []
 
 
 def test_when_the_next_one_is_due() -> None:

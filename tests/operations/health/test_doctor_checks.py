@@ -6,7 +6,7 @@ import pytest
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
 from plasmacloud.operations.backup.records import Report
-from plasmacloud.operations.health.doctor_checks import DAY_S, Examination, Space, find_troubles
+from plasmacloud.operations.health.doctor_checks import DAY_S, DoctorInputs, Space, find_troubles
 from plasmacloud.vmc.model.records import DiskServer
 
 NOW_S = 1_800_000_000.0
@@ -19,7 +19,7 @@ def at(days: float) -> int:
 
 MACHINE = MachineStatus(name="n1", program="0.2.0", url="https://10.0.0.1:7300", certificate_until_ns=at(300))
 BACKUP = Report(machine="n1", folder="/mnt/nas", last_ns=at(-1), proven_ns=at(-1), every_s=DAY_S)
-WELL = Examination(
+WELL = DoctorInputs(
     now_s=NOW_S,
     machines=(MACHINE,),
     clocks_s={"n1": -0.7},

@@ -3,7 +3,7 @@
 import pytest
 from stories import GIB, Story, store
 
-from plasmacloud.operations.health.incidents import Way, steps
+from plasmacloud.operations.health.incidents import RecoveryState, steps
 from plasmacloud.operations.health.snapshot import StoreHealth
 
 
@@ -108,7 +108,7 @@ def test_a_vm_without_room_is_down() -> None:
     now = story.look()
     assert story.sentence == "✕ db1 is down: h1 is lost, and no host has room for 1 CPU and 14336 MiB"
     (incident,) = now.incidents
-    assert [each.way for each in incident.returns] == [Way.WAITS]
+    assert [each.way for each in incident.returns] == [RecoveryState.WAITS]
     assert now.hosts[0].blocks[0].note == "waits for h1"
     assert now.advice[0].says == "is lost, and db1 cannot run elsewhere: bring it back, or make room"
 

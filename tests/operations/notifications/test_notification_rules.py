@@ -4,7 +4,7 @@ import msgspec
 from stories import Story, store
 
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.notifications.rules import AWAY_S, LASTS_S, Notice, Teller
+from plasmacloud.operations.notifications.rules import AWAY_S, LASTS_S, Notice, NotificationRules
 
 FULL = Advice(subject="s1", says="has only 1.0 GiB left", command="plasma pool list")
 
@@ -21,7 +21,7 @@ class Room:
 
     def __init__(self, story: Story) -> None:
         self.story = story
-        self.teller = Teller(None, int(story.cluster.now_s * 1e9))
+        self.teller = NotificationRules(None, int(story.cluster.now_s * 1e9))
         self.heard: list[Notice] = []
 
     def wait(self, seconds: float, *troubles: Advice) -> list[str]:
@@ -52,7 +52,9 @@ def test_what_lasts_is_told_once_and_that_it_is_over() -> None:
 def test_the_next_one_to_tell_does_not_repeat_it() -> None:
     room = Room(calm())
     room.wait(2 * LASTS_S, FULL)
-    room.teller = Teller(msgspec.json.decode(msgspec.json.encode(room.teller.told), type=type(room.teller.told)), 0)
+    room.teller = NotificationRules(
+        msgspec.json.decode(msgspec.json.encode(room.teller.told), type=type(room.teller.told)), 0
+    )
     assert room.wait(2 * LASTS_S, FULL) == []
 
 

@@ -10,7 +10,7 @@ from plasmacloud.vmc.controller.next_step import Change, HostState, Rules, Step,
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
 from plasmacloud.vmc.model.records import Export, Owner, Phase, VmSpec
-from plasmacloud.vmc.service.events import news
+from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.vm_state import reason_of
 
 
@@ -246,7 +246,7 @@ def test_a_host_that_cannot_start_a_vm_is_avoided() -> None:
     before = InventoryReader().read(cluster.store.view)
     cluster.decide()
     now = InventoryReader().read(cluster.store.view)
-    assert [each.what for each in news(before, now)] == [
+    assert [each.what for each in events_between(before, now)] == [
         "ended by itself (exit 1: Cannot allocate memory): generation 2 goes to h2"
     ]
     assert reason_of(now.vms["web"], now) == "it is tried again: exit 1: Cannot allocate memory"

@@ -16,7 +16,7 @@ from hypothesis.stateful import (
 from vm_cluster import Cluster
 
 from plasmacloud.vmc.controller import reconciler
-from plasmacloud.vmc.controller.capacity import rooms
+from plasmacloud.vmc.controller.capacity import host_capacities
 from plasmacloud.vmc.controller.placement import CPUS_SHARED
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import Phase
@@ -123,7 +123,7 @@ class Events(RuleBasedStateMachine):
 
     @invariant()
     def no_host_is_promised_twice(self) -> None:
-        for room in rooms(self.inventory):
+        for room in host_capacities(self.inventory):
             assert room.memory_taken_mib <= room.memory_mib
             assert room.cpus_taken <= room.cpus * CPUS_SHARED
 
@@ -145,7 +145,7 @@ class Events(RuleBasedStateMachine):
         for _ in range(3):
             self.cluster.settle(after_s=70)
         inventory = self.inventory
-        takers = [room for room in rooms(inventory) if not room.closed]
+        takers = [room for room in host_capacities(inventory) if not room.closed]
         free_mib = max((room.memory_mib - room.memory_taken_mib for room in takers), default=0)
         for vm in inventory.vms.values():
             assert vm.spec is not None

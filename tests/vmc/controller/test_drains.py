@@ -3,7 +3,7 @@
 import msgspec
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.controller.drain import departures, elsewhere
+from plasmacloud.vmc.controller.drain import departures, plan_failover
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import RunState
@@ -202,7 +202,7 @@ def test_what_would_happen_is_what_happens() -> None:
     for number, name in enumerate("abcdefgh"):
         cluster.launch(name, memory_mib=100 + 50 * number)
     cluster.settle()
-    told = {name: choice.host for name, choice in elsewhere(inventory_of(cluster), "h2").items()}
+    told = {name: choice.host for name, choice in plan_failover(inventory_of(cluster), "h2").items()}
     assert set(told.values()) == {"h1", "h3", ""}
     cluster.lose("h2")
     cluster.settle(after_s=1)
@@ -213,5 +213,5 @@ def test_the_only_host_can_neither_be_emptied_nor_die() -> None:
     cluster = drained(100, hosts=1)
     cluster.settle()
     assert cluster.where() == {"a": "running h1"}
-    for ask in (departures, elsewhere):
+    for ask in (departures, plan_failover):
         assert ask(inventory_of(cluster), "h1")["a"].why == "no other host is alive"

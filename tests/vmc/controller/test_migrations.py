@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.controller.migration import ATTEMPTS, hindrance, time_limit_s
+from plasmacloud.vmc.controller.migration import ATTEMPTS, incompatibility, time_limit_s
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Host
 from plasmacloud.vmc.model.records import Arrival, Departure, HostRecord, RunState
@@ -195,9 +195,9 @@ def host(**fields: object) -> Host:
 
 
 def test_between_which_hosts_a_guest_can_move() -> None:
-    assert not hindrance(host(), host())
-    assert not hindrance(host(), host(qemu="10.0"))
-    assert "newer 8.2" in hindrance(host(), host(qemu="7.2"))
-    assert "other processors" in hindrance(host(), host(cpu="y"))
-    assert "with tcg" in hindrance(host(), host(accelerator="tcg"))
-    assert "emulates" in hindrance(host(accelerator="tcg"), host(accelerator="tcg", qemu="10.0"))
+    assert not incompatibility(host(), host())
+    assert not incompatibility(host(), host(qemu="10.0"))
+    assert "newer 8.2" in incompatibility(host(), host(qemu="7.2"))
+    assert "other processors" in incompatibility(host(), host(cpu="y"))
+    assert "with tcg" in incompatibility(host(), host(accelerator="tcg"))
+    assert "emulates" in incompatibility(host(accelerator="tcg"), host(accelerator="tcg", qemu="10.0"))

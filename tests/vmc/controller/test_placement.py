@@ -4,11 +4,11 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plasmacloud.vmc.controller.placement import CPUS_SHARED, Demand, Room, place
+from plasmacloud.vmc.controller.placement import CPUS_SHARED, Demand, HostCapacity, place
 
 
-def room(host: str, memory_mib: int = 1000, taken_mib: int = 0, cpus: int = 4) -> Room:
-    return Room(host=host, cpus=cpus, memory_mib=memory_mib, memory_taken_mib=taken_mib)
+def room(host: str, memory_mib: int = 1000, taken_mib: int = 0, cpus: int = 4) -> HostCapacity:
+    return HostCapacity(host=host, cpus=cpus, memory_mib=memory_mib, memory_taken_mib=taken_mib)
 
 
 def demand(vm: str, memory_mib: int = 100, cpus: int = 1, avoid: str = "") -> Demand:
@@ -37,7 +37,7 @@ def test_it_says_why_a_host_was_chosen() -> None:
 
 
 def test_it_says_of_each_host_why_not() -> None:
-    full = Room(host="h3", cpus=2, memory_mib=9000, cpus_taken=2 * CPUS_SHARED)
+    full = HostCapacity(host="h3", cpus=2, memory_mib=9000, cpus_taken=2 * CPUS_SHARED)
     choice = place([demand("a", 2000, cpus=2)], [room("h1"), room("h2", 4000, cpus=1), full])["a"]
     assert (choice.host, choice.why) == (
         "",
@@ -58,7 +58,7 @@ demands = st.lists(
 )
 rooms = st.lists(
     st.builds(
-        Room,
+        HostCapacity,
         host=st.sampled_from(["h1", "h2", "h3", "h4"]),
         cpus=st.integers(1, 4),
         memory_mib=st.integers(1, 2000),
@@ -71,7 +71,7 @@ rooms = st.lists(
 
 @given(demands, rooms, st.randoms(use_true_random=False))
 def test_no_host_is_promised_twice_and_the_order_of_the_question_does_not_matter(
-    demands: list[Demand], rooms: list[Room], random: object
+    demands: list[Demand], rooms: list[HostCapacity], random: object
 ) -> None:
     choices = place(demands, rooms)
     assert set(choices) == {each.vm for each in demands}
@@ -102,7 +102,10 @@ def test_a_vm_goes_only_where_its_network_is() -> None:
 
 
 def test_a_vm_whose_disk_is_reached_over_tls_needs_a_host_with_a_certificate() -> None:
-    rooms = [Room(host="h1", cpus=4, memory_mib=1000), Room(host="h2", cpus=4, memory_mib=500, certificate=True)]
+    rooms = [
+        HostCapacity(host="h1", cpus=4, memory_mib=1000),
+        HostCapacity(host="h2", cpus=4, memory_mib=500, certificate=True),
+    ]
     demand = Demand(vm="a", cpus=1, memory_mib=100, tls=True)
     choice = place([demand], rooms)["a"]
     assert choice.host == "h2"

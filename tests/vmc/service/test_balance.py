@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.controller.capacity import rooms
+from plasmacloud.vmc.controller.capacity import host_capacities
 from plasmacloud.vmc.controller.placement import fullness
 from plasmacloud.vmc.model.inventory import Host, Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import HostLease, HostRecord, Owner, Phase, PoolRecord, Report, RunState, VmSpec
-from plasmacloud.vmc.service.balance import TOLERANCE, next_move, on_the_way, plan
-from plasmacloud.vmc.service.protection import homeless
+from plasmacloud.vmc.service.balance import TOLERANCE, next_move, plan, vms_in_transition
+from plasmacloud.vmc.service.protection import vms_without_failover
 
 
 class Wish(msgspec.Struct, frozen=True):
@@ -45,11 +45,11 @@ def cloud(hosts: tuple[int, ...], *wishes: Wish, qemu: tuple[str, ...] = ()) -> 
 
 
 def how_full(inventory: Inventory) -> dict[str, float]:
-    return {room.host: fullness(room) for room in rooms(inventory)}
+    return {room.host: fullness(room) for room in host_capacities(inventory)}
 
 
 def unprotected(inventory: Inventory) -> set[str]:
-    return {vm for vms in homeless(inventory).values() for vm in vms}
+    return {vm for vms in vms_without_failover(inventory).values() for vm in vms}
 
 
 @st.composite
@@ -81,7 +81,7 @@ def test_each_move_makes_hosts_more_equal_and_takes_nobodys_refuge(before: Inven
         assert was[move.source] - was[move.target] > TOLERANCE
         assert was[move.source] > now[move.source] >= now[move.target] > was[move.target]
         assert unprotected(other) <= unprotected(one)
-        assert all(room.memory_taken_mib <= room.memory_mib for room in rooms(other))
+        assert all(room.memory_taken_mib <= room.memory_mib for room in host_capacities(other))
         assert max(now.values()) <= max(was.values())
 
 
@@ -124,10 +124,10 @@ def test_who_has_no_host_comes_first() -> None:
     cluster = Cluster(hosts=2, alike=True)
     for name in "ab":
         cluster.launch(name, memory_mib=100)
-    assert on_the_way(InventoryReader().read(cluster.store.view)) == []
+    assert vms_in_transition(InventoryReader().read(cluster.store.view)) == []
     cluster.decide()
-    assert on_the_way(InventoryReader().read(cluster.store.view)) == ["a", "b"]
+    assert vms_in_transition(InventoryReader().read(cluster.store.view)) == ["a", "b"]
     cluster.settle()
-    assert on_the_way(InventoryReader().read(cluster.store.view)) == []
+    assert vms_in_transition(InventoryReader().read(cluster.store.view)) == []
     cluster.lose("h1")
-    assert on_the_way(InventoryReader().read(cluster.store.view)) == ["a"]
+    assert vms_in_transition(InventoryReader().read(cluster.store.view)) == ["a"]

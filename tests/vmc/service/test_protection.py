@@ -5,7 +5,7 @@ from vm_cluster import Cluster
 
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.service.protection import Protection, Protections, homeless, warning
+from plasmacloud.vmc.service.protection import Protection, Protections, vms_without_failover, warning
 
 
 def inventory(cluster: Cluster) -> Inventory:
@@ -78,7 +78,7 @@ def test_the_warning_names_the_host_and_the_vms_that_would_have_no_room() -> Non
     assert cluster.where() == {"a": "running h1", "b": "running h2", "c": "running h3"}
     assert warning(inventory(cluster)) == ""
     cluster.order("c", memory_mib=700)
-    assert homeless(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
+    assert vms_without_failover(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
     said = "h1 must not die now: a would have no room elsewhere. The same holds for h2 and h3"
     assert warning(inventory(cluster)) == said
 
@@ -89,16 +89,16 @@ def test_vms_that_were_only_just_ordered_count_as_if_they_ran(settled: bool) -> 
     cluster.launch("c", memory_mib=500)
     if settled:
         cluster.settle()
-    assert homeless(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
+    assert vms_without_failover(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
 
 
 def test_one_that_has_failed_or_was_stopped_takes_no_room() -> None:
     cluster = running(600, 600, 500)
     cluster.order("c", running=False)
     cluster.settle()
-    assert homeless(inventory(cluster)) == {}
+    assert vms_without_failover(inventory(cluster)) == {}
     cluster.order("c", running=True, starts=1)
-    assert homeless(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
+    assert vms_without_failover(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
     assert records.OWNERS + "c" in cluster.store.view
 
 

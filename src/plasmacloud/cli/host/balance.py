@@ -9,13 +9,13 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.progress import NotYet, follow, safe
+from plasmacloud.cli.vm.progress import WaitTimeout, follow, safe
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.inventory import Inventory
     from plasmacloud.vmc.service.balance import BalanceMove
 
-_EACH_S = 3600.0
+_MIGRATION_TIMEOUT_S = 3600.0
 """Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
 
 
@@ -38,19 +38,19 @@ def balance(settings: Settings, dry_run: bool) -> None:
 
     before = settings.run(read_inventory)
     if dry_run:
-        _say_plan(settings, before)
+        _print_plan(settings, before)
         return
     moved, stayed = _carry_out(settings)
     after = settings.run(read_inventory)
     if settings.output != "table":
         emit({"moved": moved, "stayed": stayed, "hosts": _fullness(before, after)}, settings.output)
     else:
-        _say_hosts(before, after, then="NOW")
+        _print_load(before, after, then="NOW")
     if stayed:
         raise NotBalanced("\n  ".join(["not all VMs could move", *map(safe, stayed.values())]))
 
 
-def _say_plan(settings: Settings, inventory: "Inventory") -> None:
+def _print_plan(settings: Settings, inventory: "Inventory") -> None:
     from plasmacloud.vmc.service.balance import plan
 
     moves, after = plan(inventory)
@@ -64,19 +64,19 @@ def _say_plan(settings: Settings, inventory: "Inventory") -> None:
             [[*map(safe, (move.vm, move.source, move.target, _why(move)))] for move in moves],
         )
         click.echo()
-    _say_hosts(inventory, after, then="THEN")
+    _print_load(inventory, after, then="THEN")
 
 
 def _carry_out(settings: Settings) -> tuple[dict[str, str], dict[str, str]]:
     """Migrate VMs, planning again after each move. Return the new host of each moved VM, and why the others stayed."""
     from plasmacloud.vmc.service import vms
-    from plasmacloud.vmc.service.balance import next_move, on_the_way
+    from plasmacloud.vmc.service.balance import next_move, vms_in_transition
 
     moved: dict[str, str] = {}
     stayed: dict[str, str] = {}
     while True:
         inventory = settings.run(vms.read_inventory)
-        if others := on_the_way(inventory):
+        if others := vms_in_transition(inventory):
             named = ", ".join(map(safe, others[:5]))
             raise NotBalanced(
                 f"other VMs are still starting or moving: {named}", hint="try again when they are running"
@@ -88,7 +88,7 @@ def _carry_out(settings: Settings) -> tuple[dict[str, str], dict[str, str]]:
         try:
             _move(settings, move.vm, move.target)
             moved[move.vm] = move.target
-        except (NotYet, vms.VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
+        except (WaitTimeout, vms.VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
             stayed[move.vm] = str(error)
 
 
@@ -96,7 +96,11 @@ def _move(settings: Settings, vm: str, target: str) -> None:
     from plasmacloud.vmc.service import vms
     from plasmacloud.vmc.service.convergence import has_moved
 
-    settings.run(lambda client: follow(client, vm, lambda client: vms.migrate(client, vm, target), _EACH_S, has_moved))
+    settings.run(
+        lambda client: follow(
+            client, vm, lambda client: vms.migrate(client, vm, target), _MIGRATION_TIMEOUT_S, has_moved
+        )
+    )
 
 
 def _why(move: "BalanceMove") -> str:
@@ -105,14 +109,14 @@ def _why(move: "BalanceMove") -> str:
 
 def _fullness(before: "Inventory", after: "Inventory") -> dict[str, dict[str, float]]:
     """Return the load of each host before and after, as a fraction of its capacity."""
-    from plasmacloud.vmc.controller.capacity import rooms
+    from plasmacloud.vmc.controller.capacity import host_capacities
     from plasmacloud.vmc.controller.placement import fullness
 
-    was, now = ({room.host: round(fullness(room), 3) for room in rooms(each)} for each in (before, after))
+    was, now = ({room.host: round(fullness(room), 3) for room in host_capacities(each)} for each in (before, after))
     return {host: {"before": was.get(host, 0.0), "after": full} for host, full in now.items()}
 
 
-def _say_hosts(before: "Inventory", after: "Inventory", *, then: str) -> None:
+def _print_load(before: "Inventory", after: "Inventory", *, then: str) -> None:
     rows = [
         [safe(host), f"{full['before']:.0%}", f"{full['after']:.0%}"] for host, full in _fullness(before, after).items()
     ]

@@ -12,7 +12,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 from plasmacloud.cli.host.what_if import choice_cells, choices_plain
-from plasmacloud.cli.vm.progress import NotYet, safe
+from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -68,31 +68,31 @@ def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run:
     code is 9. The host stays drained until `plasma host undrain`, even if this command is interrupted.
     """
     if dry_run:
-        return _say_plan(settings, name, keep_disks=keep_disks)
+        return _print_plan(settings, name, keep_disks=keep_disks)
     if wait_s == 0:
-        settings.run(lambda client: _order(client, name, reason, keep_disks=keep_disks))
+        settings.run(lambda client: _request_drain(client, name, reason, keep_disks=keep_disks))
         if settings.output == "table":
             click.echo(f"{name}: drain requested")
         else:
             emit({"name": name, "state": "ordered"}, settings.output)
         return ExitCode.OK
-    following = _Following(name)
+    following = _DrainWatcher(name)
     try:
         progress = settings.run(lambda client: following.run(client, reason, wait_s, keep_disks=keep_disks))
     except KeyboardInterrupt:
         if following.ordered:
             errors.say(f"the drain of {name} continues; cancel it with `plasma host undrain {name}`")
         raise
-    return _say_end(settings, name, progress, following.passed_s)
+    return _print_result(settings, name, progress, following.passed_s)
 
 
-async def _order(client: "Client", name: str, reason: str, *, keep_disks: bool) -> None:
+async def _request_drain(client: "Client", name: str, reason: str, *, keep_disks: bool) -> None:
     from plasmacloud.vmc.service import hosts
 
     await hosts.drain(client, name, reason=reason, disks=not keep_disks)
 
 
-def _say_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
+def _print_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     from plasmacloud.vmc.controller.drain import departures
     from plasmacloud.vmc.model.replica_status import read_places
     from plasmacloud.vmc.service.hosts import no_such_host
@@ -116,7 +116,7 @@ def _say_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     return ExitCode.INCOMPLETE if staying else ExitCode.OK
 
 
-def _say_end(settings: Settings, name: str, progress: "Progress", took_s: float) -> int:
+def _print_result(settings: Settings, name: str, progress: "Progress", took_s: float) -> int:
     """Print where the host's VMs ended up, and return the exit code."""
     incomplete = bool(progress.staying or progress.down)
     if settings.output != "table":
@@ -135,7 +135,7 @@ def _say_end(settings: Settings, name: str, progress: "Progress", took_s: float)
     raise VmsLeft("\n  ".join([f"not all VMs could be moved off {name}", *parts]), hint=hint)
 
 
-class _Following:
+class _DrainWatcher:
     """Starts a drain and prints the events of the host's VMs until it has finished."""
 
     def __init__(self, name: str) -> None:
@@ -145,8 +145,8 @@ class _Following:
         self.passed_s = 0.0
 
     async def run(self, client: "Client", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
-        """Return the final progress of the drain. Raises `NotYet` on timeout."""
-        from plasmacloud.cli.vm.disk_wait import empty_of_disks
+        """Return the final progress of the drain. Raises `WaitTimeout` on timeout."""
+        from plasmacloud.cli.vm.disk_wait import wait_for_drained_disks
         from plasmacloud.vmc.controller.drain import progress
         from plasmacloud.vmc.model.inventory import InventoryReader
         from plasmacloud.vmc.service.vms import PREFIXES
@@ -158,7 +158,7 @@ class _Following:
         async with client.mirror(PREFIXES) as mirror:
             before = reader.read(mirror.view)
             self.ordered = True  # from here on, the request may have been stored
-            await _order(client, self._name, reason, keep_disks=keep_disks)
+            await _request_drain(client, self._name, reason, keep_disks=keep_disks)
             while True:
                 revision, now = mirror.revision, reader.read(mirror.view)
                 self.passed_s = clock() - began_s
@@ -172,7 +172,7 @@ class _Following:
                     self._say(self._name, f"draining; VMs to move: {', '.join(so_far.leaving) or 'none'}")
                 in_force = drained
                 if in_force and not so_far.leaving:
-                    if needed := await empty_of_disks(client, self._name, wait_s - self.passed_s):
+                    if needed := await wait_for_drained_disks(client, self._name, wait_s - self.passed_s):
                         self._say(
                             self._name,
                             f"must stay powered on: it has the only copy of the disks of {', '.join(needed)}",
@@ -180,7 +180,7 @@ class _Following:
                     self.passed_s = clock() - began_s
                     return so_far
                 if self.passed_s >= wait_s:
-                    raise NotYet(
+                    raise WaitTimeout(
                         f"{self._name} is not empty after {format_duration(wait_s)}: "
                         f"{', '.join(map(safe, so_far.leaving))} not moved yet",
                         hint=f"the drain continues; see `plasma vm list --host {self._name}`",
@@ -188,10 +188,10 @@ class _Following:
                 await mirror.changed(revision, wait_s - self.passed_s)
 
     def _tell(self, before: "Inventory", now: "Inventory") -> None:
-        from plasmacloud.vmc.service.events import news
+        from plasmacloud.vmc.service.events import events_between
 
         self._began_with |= {vm.name for vm in now.vms.values() if vm.owner and vm.owner.host == self._name}
-        for each in news(before, now):
+        for each in events_between(before, now):
             lost = each.kind == "host" and (each.name not in now.hosts or now.hosts[each.name].lease is None)
             if lost or (each.kind == "vm" and each.name in self._began_with):
                 self._say(each.name, each.what)

@@ -9,14 +9,14 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.progress import NotYet, follow, safe
+from plasmacloud.cli.vm.progress import WaitTimeout, follow, safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
 
-_EACH_S = 3600.0
+_MIGRATION_TIMEOUT_S = 3600.0
 """Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
 
 
@@ -66,7 +66,7 @@ def _bring_back(settings: Settings, host: str, away: tuple[str, ...]) -> dict[st
         errors.say(f"migrating {safe(vm)} back to {host}")
         try:
             _move(settings, vm, host)
-        except (NotYet, VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
+        except (WaitTimeout, VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
             stayed[vm] = str(error)
     return stayed
 
@@ -80,4 +80,6 @@ def _move(settings: Settings, vm: str, host: str) -> None:
         here = now is not None and now.owner is not None and now.owner.host == host
         return (here and has_stayed(now, ordered)) or has_moved(now, ordered)
 
-    settings.run(lambda client: follow(client, vm, lambda client: vms.migrate(client, vm, host), _EACH_S, is_back))
+    settings.run(
+        lambda client: follow(client, vm, lambda client: vms.migrate(client, vm, host), _MIGRATION_TIMEOUT_S, is_back)
+    )

@@ -28,9 +28,9 @@ def what_if(settings: Settings, name: str | None) -> int:
     """
     import msgspec
 
-    from plasmacloud.vmc.service.what_if import look_ahead
+    from plasmacloud.vmc.service.what_if import simulate_host_loss
 
-    outlook = settings.run(lambda client: look_ahead(client, name))
+    outlook = settings.run(lambda client: simulate_host_loss(client, name))
     code = ExitCode.OK if outlook.may_die else ExitCode.FAILED
     if settings.output != "table":
         emit(msgspec.to_builtins(outlook), settings.output)

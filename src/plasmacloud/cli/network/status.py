@@ -64,7 +64,7 @@ def trace(settings: Settings, source: str, destination: str, service: str, *, sh
     """
     state = settings.run(read_state)
     packet = explanation.make_packet(state, source, destination, service)
-    steps, remarks = explanation.trace(state, packet), explanation.host_troubles(state, packet)
+    steps, remarks = explanation.trace(state, packet), explanation.host_problems(state, packet)
     try:
         flows = asyncio.run(trace_flows(state, packet, settings.tls))
     except OvnError as error:

@@ -324,7 +324,7 @@ def _carry_out(
 ) -> None:
     """Submit a request, print its progress, and print the result.
 
-    ``arrived`` decides when the request is complete, and defaults to `has_arrived`. With ``takes_room``, warn if the
+    ``arrived`` decides when the request is complete, and defaults to `has_converged`. With ``takes_room``, warn if the
     cluster can no longer survive the loss of a host.
     """
     from plasmacloud.vmc.service.vm_state import state_of

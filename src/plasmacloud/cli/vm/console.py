@@ -18,7 +18,7 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import raw
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
-from plasmacloud.cli.vm.location import NoConsole, Place, find_place
+from plasmacloud.cli.vm.location import NoConsole, VmLocation, locate_vm
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.client import ClientError
 
@@ -101,7 +101,7 @@ class _Session:
             async with asyncio.timeout(_AGAIN_AFTER_S):
                 await self._leave.wait()
 
-    async def _find_again(self, before: str) -> Place:
+    async def _find_again(self, before: str) -> VmLocation:
         """Locate the VM. After the first connection, retry while the store is unavailable."""
         while True:
             try:
@@ -111,10 +111,10 @@ class _Session:
                     raise
                 await self._pause()
 
-    async def _find(self) -> Place:
-        return await find_place(self._client, self._name, last=self._only_log)
+    async def _find(self) -> VmLocation:
+        return await locate_vm(self._client, self._name, last=self._only_log)
 
-    async def _show(self, place: Place) -> None:
+    async def _show(self, place: VmLocation) -> None:
         """Relay one connection until it closes, the VM moves, or the user exits."""
         if not place.address:
             raise NoConsole(f"{self._name} has not run yet")
@@ -167,7 +167,7 @@ class _Session:
         while True:
             await console.send(await self._typed.get())
 
-    async def _until_moved(self, place: Place) -> None:
+    async def _until_moved(self, place: VmLocation) -> None:
         """Poll until the VM is on another host, because a host that loses power does not close its connections."""
         now = place
         while now.host in ("", place.host):
@@ -186,7 +186,7 @@ class _Session:
                     loop.call_soon_threadsafe(self._leave.set)
                     return
 
-    def _welcome(self, place: Place) -> str:
+    def _welcome(self, place: VmLocation) -> str:
         return f"{self._name} on {safe(place.host)}" + ("; press Ctrl-] to exit" if self._raw else "")
 
     def _say(self, text: str) -> None:

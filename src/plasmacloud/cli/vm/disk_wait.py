@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.vm.progress import NotYet, safe
+from plasmacloud.cli.vm.progress import WaitTimeout, safe
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import COPIES, SERVERS
@@ -21,7 +21,7 @@ class DiskStays(PlasmaError):
 
 
 async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[str]], within_s: float) -> DiskMoves:
-    """Wait until the selected disks have moved and are replicated again. Raises `NotYet` on timeout."""
+    """Wait until the selected disks have moved and are replicated again. Raises `WaitTimeout` on timeout."""
     reader, said = InventoryReader(), dict[str, str]()
     deadline_s = asyncio.get_running_loop().time() + within_s
     async with client.mirror([*PREFIXES, COPIES, SERVERS]) as mirror:
@@ -37,11 +37,13 @@ async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[s
             if not left:
                 return moves
             if not await mirror.changed(mirror.revision, deadline_s - asyncio.get_running_loop().time()):
-                raise NotYet(f"the disks of {', '.join(left)} are still being moved", hint="see `plasma pool list`")
+                raise WaitTimeout(
+                    f"the disks of {', '.join(left)} are still being moved", hint="see `plasma pool list`"
+                )
 
 
 async def follow_disk(client: Client, vm: str, within_s: float) -> None:
-    """Wait until a VM's disk is on the VM's host. Raises `NotYet` or `DiskStays`."""
+    """Wait until a VM's disk is on the VM's host. Raises `WaitTimeout` or `DiskStays`."""
 
     def own(moves: DiskMoves) -> list[str]:
         return [disk for disk, copies in moves.places.copies.items() if copies.vm == vm]
@@ -53,10 +55,10 @@ async def follow_disk(client: Client, vm: str, within_s: float) -> None:
             raise DiskStays(f"{vm} has moved, but its disk has not: the new host has no server for its pool", hint=hint)
 
 
-async def empty_of_disks(client: Client, host: str, within_s: float) -> list[str]:
+async def wait_for_drained_disks(client: Client, host: str, within_s: float) -> list[str]:
     """Wait until the disks have left a drained host. Return the VMs whose disks only that host can serve.
 
-    Raises `NotYet` on timeout.
+    Raises `WaitTimeout` on timeout.
     """
     moves = await wait_for_disks(client, lambda moves: moves.on_host(host), within_s)
     return sorted(copies.vm for copies in moves.on_host(host).values() if not moves.places.is_safe(copies))

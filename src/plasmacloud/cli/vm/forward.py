@@ -13,8 +13,8 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.param_type import ParamType
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.location import NoConsole, Place, find_place
-from plasmacloud.cli.vm.port_forwarder import connect_to, lead, listen
+from plasmacloud.cli.vm.location import NoConsole, VmLocation, locate_vm
+from plasmacloud.cli.vm.port_forwarder import connect_to, forward_connections, listen
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
@@ -62,9 +62,9 @@ def forward(settings: Settings, name: str, ports: tuple[Ports, ...]) -> None:
         settings.run(lambda client: _forward(client, name, listeners, settings))
 
 
-async def _find(client: "Client", name: str) -> Place:
+async def _find(client: "Client", name: str) -> VmLocation:
     """Locate the VM. Raises `NoConsole` unless it is running on a network that supports forwarding."""
-    place = await find_place(client, name)
+    place = await locate_vm(client, name)
     if place.over or not place.address:
         raise NoConsole(f"{name} {place.over or 'is not running on any host'}", hint=f"plasma vm show {name}")
     if not place.network:
@@ -87,5 +87,5 @@ async def _forward(client: "Client", name: str, listeners: "dict[Ports, socket.s
         return connect_to(await _find(client, name), name, f"ports/{port}", settings.tls)
 
     await asyncio.gather(
-        *(lead(listener, functools.partial(reach, pair.there)) for pair, listener in listeners.items())
+        *(forward_connections(listener, functools.partial(reach, pair.there)) for pair, listener in listeners.items())
     )

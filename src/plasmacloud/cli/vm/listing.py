@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
-    from plasmacloud.vmc.service.events import News
+    from plasmacloud.vmc.service.events import InventoryEvent
     from plasmacloud.vmc.service.protection import Protections
 
 MIB = 1 << 20
@@ -127,7 +127,7 @@ async def _watch(client: "Client", output: str, host: str | None) -> None:
     """Print the list, then one line per event."""
     from plasmacloud.vmc.model.inventory import InventoryReader
     from plasmacloud.vmc.model.replica_status import read_places
-    from plasmacloud.vmc.service.events import news
+    from plasmacloud.vmc.service.events import events_between
     from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.service.vms import PREFIXES
     from plasmacloud.vmc.service.what_if import missing_members
@@ -140,13 +140,13 @@ async def _watch(client: "Client", output: str, host: str | None) -> None:
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)
-            for each in news(before, now):
+            for each in events_between(before, now):
                 _tell(each, output)
             before = now
             await mirror.changed(revision)
 
 
-def _tell(each: "News", output: str) -> None:
+def _tell(each: "InventoryEvent", output: str) -> None:
     now = datetime.now().astimezone()
     if output == "table":
         click.echo(

@@ -18,7 +18,7 @@ class NoConsole(PlasmaError):
     """The VM's console, screen or port cannot be reached."""
 
 
-class Place(NamedTuple):
+class VmLocation(NamedTuple):
     """Where a VM runs, and how to connect to its host.
 
     ``over`` is set if the VM is not running and will not start automatically. ``screen`` is true if it runs with a
@@ -47,14 +47,14 @@ class Place(NamedTuple):
         return ClientTls(files, protocols=("http/1.1",)).context
 
 
-async def find_place(client: "Client", vm: str, *, last: bool = False) -> Place:
+async def locate_vm(client: "Client", vm: str, *, last: bool = False) -> VmLocation:
     """Locate a VM. With ``last``, fall back to its last host. Raises `NoConsole` if the VM does not exist."""
     spec = await _read(client, records.VMS + vm, records.VmSpec)
     if spec is None:
         raise NoConsole(f"there is no VM {vm}", hint="see `plasma vm list`")
     owner = await _read(client, records.OWNERS + vm, records.Owner)
     if owner is None or owner.uuid != spec.uuid:
-        return Place()
+        return VmLocation()
     over = {Phase.STOPPED: "is stopped", Phase.FAILED: "has failed"}.get(owner.phase, "")
     name = owner.host if owner.phase in records.HAS_GUEST else ""
     if over or (last and not name):
@@ -63,9 +63,9 @@ async def find_place(client: "Client", vm: str, *, last: bool = False) -> Place:
     host = await _read(client, records.HOSTS + name, records.HostRecord) if name else None
     screen = spec.screen if owner.screen is None else owner.screen
     if host is None:
-        return Place(name, "", over, screen)
+        return VmLocation(name, "", over, screen)
     segment = spec.segment if owner.network is None else owner.segment
-    return Place(name, host.console, over, screen, host.tls, network=is_switched(segment))
+    return VmLocation(name, host.console, over, screen, host.tls, network=is_switched(segment))
 
 
 async def _read(client: "Client", key: str, kind: type[records.Record]) -> records.Record | None:

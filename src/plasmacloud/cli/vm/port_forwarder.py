@@ -12,7 +12,7 @@ from websockets.exceptions import ConnectionClosed, WebSocketException
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.vm.location import NoConsole, Place
+from plasmacloud.cli.vm.location import NoConsole, VmLocation
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.host.agent.websocket_relay import relay
 
@@ -33,7 +33,7 @@ def listen(ports: Iterable[int]) -> socket.socket:
     raise ConfigError(f"cannot listen on {problem}", hint="choose another port")
 
 
-def connect_to(place: Place, name: str, what: str, tls: "TlsFiles | None") -> connect:
+def connect_to(place: VmLocation, name: str, what: str, tls: "TlsFiles | None") -> connect:
     """Connect to a VM's endpoint ``what`` on its host, such as ``screen``. Raises `NoConsole`."""
     url, secure = place.url(f"/v1/vms/{name}/{what}"), place.context(tls)
     return connect(
@@ -46,7 +46,7 @@ def why_closed(error: ConnectionClosed) -> str:
     return safe(error.rcvd.reason) if error.rcvd is not None and error.rcvd.reason else "the connection broke"
 
 
-async def lead(listener: socket.socket, reach: Callable[[], Awaitable[connect]]) -> None:
+async def forward_connections(listener: socket.socket, reach: Callable[[], Awaitable[connect]]) -> None:
     """Relay connections from ``listener`` until cancelled. Each one locates the VM again, as it may have moved."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import VmSpec
 
 
-class NotYet(PlasmaError):
+class WaitTimeout(PlasmaError):
     """The wait timed out. The request is stored and is still being carried out."""
 
     exit_code = ExitCode.FAILED
@@ -43,12 +43,12 @@ async def follow(
 ) -> "tuple[Inventory, float]":
     """Submit a request and wait for it to complete. Return the inventory and the elapsed seconds.
 
-    Raises `NotYet` on timeout, or if the request can no longer complete.
+    Raises `WaitTimeout` on timeout, or if the request can no longer complete.
     """
-    from plasmacloud.vmc.service.convergence import NeverArrives, has_arrived
+    from plasmacloud.vmc.service.convergence import NotConverging, has_converged
     from plasmacloud.vmc.service.vms import PREFIXES
 
-    has_ended = arrived or has_arrived
+    has_ended = arrived or has_converged
     async with client.mirror(PREFIXES) as mirror:
         progress = _Progress(mirror, name)
         telling = asyncio.create_task(progress.run())
@@ -60,10 +60,10 @@ async def follow(
                 if has_ended(now.vms.get(name), ordered):
                     return now, progress.passed_s
                 if progress.passed_s >= within_s:
-                    raise NotYet(f"{_how_far(now, name)} after {format_duration(within_s)}", hint=_see(name))
+                    raise WaitTimeout(f"{_how_far(now, name)} after {format_duration(within_s)}", hint=_see(name))
                 await mirror.changed(revision, within_s - progress.passed_s)
-        except NeverArrives as error:
-            raise NotYet(safe(str(error)), hint=_see(name)) from error
+        except NotConverging as error:
+            raise WaitTimeout(safe(str(error)), hint=_see(name)) from error
         except asyncio.CancelledError:  # Ctrl-C
             if ordered is not None:
                 errors.say(f"the request for {name} continues in the background; {_see(name)}")
@@ -98,10 +98,10 @@ class _Progress:
 
     def tell(self) -> "Inventory":
         """Print the events since the last call, and return the current inventory."""
-        from plasmacloud.vmc.service.events import news
+        from plasmacloud.vmc.service.events import events_between
 
         now = self._reader.read(self._mirror.view)
-        for each in news(self._last, now):
+        for each in events_between(self._last, now):
             if (each.kind, each.name) == ("vm", self._name):
                 errors.say(f"{format_duration(self.passed_s):>8}  {safe(each.what)}")
         self._last = now

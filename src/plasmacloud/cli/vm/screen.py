@@ -14,8 +14,8 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.location import NoConsole, Place, find_place
-from plasmacloud.cli.vm.port_forwarder import connect_to, lead, listen, why_closed
+from plasmacloud.cli.vm.location import NoConsole, VmLocation, locate_vm
+from plasmacloud.cli.vm.port_forwarder import connect_to, forward_connections, listen, why_closed
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
@@ -60,9 +60,9 @@ def screen(settings: Settings, name: str, port: int | None, screenshot: Path | N
         settings.run(lambda client: _show(client, name, listener, settings))
 
 
-async def _find(client: "Client", name: str) -> Place:
+async def _find(client: "Client", name: str) -> VmLocation:
     """Locate the VM. Raises `NoConsole` unless it is running with a screen."""
-    place = await find_place(client, name)
+    place = await locate_vm(client, name)
     if place.over or not place.address:
         raise NoConsole(f"{name} {place.over or 'is not running'}, so it has no screen", hint=f"plasma vm show {name}")
     if not place.screen:
@@ -95,4 +95,4 @@ async def _show(client: "Client", name: str, listener: socket.socket, settings: 
     async def reach() -> connect:
         return connect_to(await _find(client, name), name, "screen", settings.tls)
 
-    await lead(listener, reach)
+    await forward_connections(listener, reach)

@@ -10,7 +10,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
-from plasmacloud.cli.vm.progress import NotYet, safe
+from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -60,7 +60,7 @@ def watch(settings: Settings, name: str, wait_s: float) -> None:
                 if says != said:
                     errors.say(safe(said := says))
                 if not await follower.changed(deadline_s - time.monotonic()):
-                    raise NotYet(f"{safe(name)} is still running after {wait_s:g} s")
+                    raise WaitTimeout(f"{safe(name)} is still running after {wait_s:g} s")
         if not said:
             raise _no_such_task(name)
 

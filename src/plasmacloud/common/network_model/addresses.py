@@ -59,7 +59,7 @@ def unchanged(state: NetworkState) -> Txn:
     return Txn().when(*(mod_revision(key) == state.written_at(key) for key in keys))
 
 
-async def give_way(attempt: int) -> None:
+async def back_off(attempt: int) -> None:
     """Back off for a random time after ``attempt`` conflicts."""
     await asyncio.sleep(random.uniform(0, 0.02 * attempt))
 

@@ -13,7 +13,7 @@ import msgspec
 
 from plasmacloud.client import Client, ClientError, OutcomeUnknown, Txn, delete, mod_revision, put, still_unknown
 from plasmacloud.common.network_model import records
-from plasmacloud.common.network_model.addresses import ATTEMPTS, give_way, unchanged
+from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
 from plasmacloud.common.network_model.lockout import lockouts
 from plasmacloud.common.network_model.state import NetworkState, read_state
@@ -45,7 +45,7 @@ async def change(
     With ``trial_s=0`` the change needs no confirmation. Raises `NetworkError`.
     """
     for attempt in range(ATTEMPTS):
-        await give_way(attempt)
+        await back_off(attempt)
         state = await read_state(client)
         if state.on_trial:
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")

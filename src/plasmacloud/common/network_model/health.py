@@ -10,8 +10,8 @@ from plasmacloud.common.network_model.records import DATABASES, VOTERS
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.validation import out_of_reach
 
-PIECES: Final = ("nb", "sb", "northd", "conf", "vswitchd", "controller")
-HOST_COLUMNS: Final = ("host", *PIECES, "lag", "uplinks")
+PROCESSES: Final = ("nb", "sb", "northd", "conf", "vswitchd", "controller")
+HOST_COLUMNS: Final = ("host", *PROCESSES, "lag", "uplinks")
 
 
 class NetworkHealth(msgspec.Struct, frozen=True):
@@ -57,11 +57,11 @@ def host_rows(state: NetworkState) -> list[list[str]]:
     """Return one table row per host, matching `HOST_COLUMNS`."""
     rows = []
     for name, host in sorted(state.hosts.items()):
-        status, cells = state.statuses.get(name), ["?"] * len(PIECES) + ["silent"]
+        status, cells = state.statuses.get(name), ["?"] * len(PROCESSES) + ["silent"]
         if status is not None:
             said = {key: it.state + f" (↻{it.restarts})" * bool(it.restarts) for key, it in status.pieces.items()}
             lag = state.revision - status.revision
-            cells = [*(said.get(piece, "-") for piece in PIECES), f"{lag} revisions" if lag > 0 else "none"]
+            cells = [*(said.get(piece, "-") for piece in PROCESSES), f"{lag} revisions" if lag > 0 else "none"]
         rows.append([name, *cells, ", ".join(host.uplinks) or "-"])
     return rows
 

@@ -13,7 +13,7 @@ INTERFACE_PREFIX: Final = "prism-"
 VM_INTERFACE_PREFIX: Final = INTERFACE_PREFIX + "v"
 INTEGRATION_BRIDGE: Final = "br-int"
 _BYTE: Final = r"(?:25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)"
-_CARD: Final = re.compile(rf"(ovn|socket):([a-z0-9-]+):({_BYTE}(?:\.{_BYTE}){{3}})/([12]?\d)", re.ASCII)
+_SEGMENT: Final = re.compile(rf"(ovn|socket):([a-z0-9-]+):({_BYTE}(?:\.{_BYTE}){{3}})/([12]?\d)", re.ASCII)
 
 
 class Card(NamedTuple):
@@ -30,7 +30,7 @@ class Card(NamedTuple):
 
 def card_of(segment: str) -> Card | None:
     """Parse a segment. Return None if it does not refer to a topology network."""
-    found = _CARD.fullmatch(segment)
+    found = _SEGMENT.fullmatch(segment)
     return Card(found[1], found[2], found[3], int(found[4])) if found else None
 
 

@@ -65,7 +65,7 @@ class Host(msgspec.Struct, frozen=True):
     uplinks: tuple[str, ...] = ()
 
 
-class Piece(msgspec.Struct, frozen=True):
+class ProcessStatus(msgspec.Struct, frozen=True):
     """The status of an OVN process. ``state`` is running, leader, follower, or a description of the problem."""
 
     state: str
@@ -84,7 +84,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     that do not answer BFD. ``gateways``: the active gateway host of each router, reported by the southbound leader.
     """
 
-    pieces: dict[str, Piece]
+    pieces: dict[str, ProcessStatus]
     revision: int = 0
     unreachable: tuple[str, ...] = ()
     gateways: dict[str, str] = {}

@@ -51,7 +51,7 @@ def trace(state: NetworkState, packet: Packet) -> list[Step]:
     return steps
 
 
-def host_troubles(state: NetworkState, packet: Packet) -> list[str]:
+def host_problems(state: NetworkState, packet: Packet) -> list[str]:
     """Return problems on the hosts of both endpoints that could drop a packet even if it passes all steps."""
     ends = [it for it in state.members.values() if it.address in (packet.source, packet.destination)]
     hosts = {host for it in ends if state.topology.network[it.network].backend == "ovn" for host in it.hosts}
@@ -84,11 +84,11 @@ def _steps(state: NetworkState, packet: Packet) -> Iterator[Step]:
             joined = there in topology.reachable_from(here)
             yield Step(joined, f"{f'the router {router}' if joined else 'no router'} connects {here} and {there}")
         elif not there:
-            yield _way_out(state, router, packet)
+            yield _egress(state, router, packet)
     yield from _arrival(state, packet)
 
 
-def _way_out(state: NetworkState, name: str, packet: Packet) -> Step:
+def _egress(state: NetworkState, name: str, packet: Packet) -> Step:
     router = state.topology.router.get(name)
     if router is None or router.outside is None:
         return Step(False, "the network has no router with an address on an uplink")
@@ -119,7 +119,7 @@ def _arrival(state: NetworkState, packet: Packet) -> Iterator[Step]:
         members = {name: member for name, member in members.items() if member.hosts}
         yield Step(bool(members), f"{to} forwards to {', '.join(members) or 'no running member on this port'}")
         if floating or topology.network_at(packet.source) not in topology.router[router].networks:
-            yield _way_out(state, router, packet._replace(destination=_translated(state, packet.source)))
+            yield _egress(state, router, packet._replace(destination=_translated(state, packet.source)))
             packet = packet._replace(source=_translated(state, packet.source))
         if balancer is not None:
             packet = packet._replace(port=balancer.member_port or balancer.port)

@@ -28,7 +28,7 @@ from plasmacloud.common.network_model.topology import (
     Topology,
 )
 
-MOST_OF_A_KIND: Final = 1000
+MAX_PER_KIND: Final = 1000
 HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _SPECIAL: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")))
@@ -38,8 +38,8 @@ _NEEDS_OVN: Final = "socket networks only provide addresses and DHCP; for OVN, r
 def checked(state: NetworkState, wanted: Topology) -> Topology:
     """Validate a topology, and return it with back ends and port addresses filled in. Raises `NetworkError`."""
     for kind in KINDS:
-        if len(wanted.of(kind)) > MOST_OF_A_KIND:
-            raise InvalidNetwork(f"more than {MOST_OF_A_KIND} resources of kind {kind!r}")
+        if len(wanted.of(kind)) > MAX_PER_KIND:
+            raise InvalidNetwork(f"more than {MAX_PER_KIND} resources of kind {kind!r}")
         for name, described in wanted.of(kind).items():
             check_one(kind, name, described)
     wanted = _with_backends(state, wanted)

@@ -43,9 +43,9 @@ from plasmacloud.console.server.browser_sessions import (
     wall_cookie,
     with_identity,
 )
-from plasmacloud.console.server.commands import Reply, understand
+from plasmacloud.console.server.commands import Reply, parse_command
 from plasmacloud.console.server.live import Live
-from plasmacloud.console.server.screen import Stroke, send_strokes, take_picture
+from plasmacloud.console.server.screen import Stroke, send_strokes, take_screenshot
 from plasmacloud.console.server.serial import MAX_TYPED_BYTES, Consoles
 from plasmacloud.console.server.sign_in import IdentityService, own_path, sign_in_page
 from plasmacloud.console.web.identity_page import IDENTITY, identity_page
@@ -111,7 +111,7 @@ def follow_page(request: AnyRequest, page: str, live: Live, waits: Waits, verifi
         return None
 
     return ServerSentEvent(
-        _news(
+        _page_updates(
             draw,
             lambda: (live.version, verifier and verifier.directory),
             live,
@@ -120,7 +120,7 @@ def follow_page(request: AnyRequest, page: str, live: Live, waits: Waits, verifi
     )
 
 
-async def _news(
+async def _page_updates(
     draw: Callable[[], Page | None], state: Callable[[], object], live: Live, goes_on: Callable[[], bool]
 ) -> AsyncIterator[ServerSentEventMessage]:
     told: dict[str, str] = {}
@@ -155,7 +155,7 @@ def send_asset(name: str) -> Response[str]:
 @get("/command", opt=needs("vm.read"), sync_to_thread=False)
 def read_command(line: str) -> Reply:
     """Parse a line from the command bar, without executing it."""
-    return understand(line[:1000])
+    return parse_command(line[:1000])
 
 
 # -- VM consoles --
@@ -186,7 +186,7 @@ async def type_serial(request: AnyRequest, name: str, consoles: Consoles) -> Non
 async def show_screen(name: str, consoles: Consoles) -> Response[bytes]:
     """Return a PNG screenshot of the VM."""
     headers = {**_HEADERS, "Cross-Origin-Resource-Policy": "same-origin"}
-    return Response(await take_picture(consoles, name), media_type="image/png", headers=headers)
+    return Response(await take_screenshot(consoles, name), media_type="image/png", headers=headers)
 
 
 @post("/vms/{name:str}/screen", status_code=204, opt=needs("vm.console"))

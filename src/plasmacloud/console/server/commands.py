@@ -37,11 +37,11 @@ class _Words(msgspec.Struct, frozen=True):
     options: Mapping[str, str]
 
 
-class _Misread(Exception):
+class _ParseError(Exception):
     pass
 
 
-def understand(line: str) -> Reply:
+def parse_command(line: str) -> Reply:
     """Parse a command line, with or without the leading ``plasma``."""
     try:
         words = shlex.split(line)
@@ -53,7 +53,7 @@ def understand(line: str) -> Reply:
     make = _COMMANDS.get(tuple(words[:2]))
     try:
         return make(words[1], _read(words[2:])) if make is not None else Reply(says=_elsewhere(words))
-    except _Misread as misread:
+    except _ParseError as misread:
         return Reply(says=f"{misread}. See `plasma {' '.join(words[:2])} --help`.")
 
 
@@ -79,13 +79,13 @@ def _read(words: list[str]) -> _Words:
 def _one(words: _Words, *options: str) -> str:
     """Return the single name argument, URL-encoded. Reject any option not in ``options``."""
     if len(words.names) != 1 or not words.names[0]:
-        raise _Misread("Expected exactly one name")
+        raise _ParseError("Expected exactly one name")
     if unknown := set(words.options) - set(options):
-        raise _Misread(f"The console does not support --{min(unknown)}")
+        raise _ParseError(f"The console does not support --{min(unknown)}")
     return quote(words.names[0], safe="")
 
 
-def _vm_order(verb: str, words: _Words) -> Reply:
+def _vm_action(verb: str, words: _Words) -> Reply:
     allowed = {"stop": ("force",), "migrate": ("to",)}.get(verb, ())
     name = _one(words, *allowed)
     query = urlencode({**words.options, "wait": _WAIT})
@@ -98,7 +98,7 @@ def _delete_vm(_verb: str, words: _Words) -> Reply:
 
 def _launch_vm(_verb: str, words: _Words) -> Reply:
     if len(words.names) != 2:
-        raise _Misread("Expected an image and a name")
+        raise _ParseError("Expected an image and a name")
     image, name = words.names
     wanted: dict[str, Any] = {"image": image}
     try:
@@ -107,12 +107,12 @@ def _launch_vm(_verb: str, words: _Words) -> Reply:
         if "cpus" in words.options:
             wanted["cpus"] = int(words.options["cpus"])
     except (ConfigError, ValueError) as error:
-        raise _Misread(str(error)) from None
+        raise _ParseError(str(error)) from None
     path = _one(_Words((name,), words.options), "memory", "cpus")
     return Reply(method="PUT", path=f"/v1/vms/{path}?wait={_WAIT}", body=msgspec.json.encode(wanted).decode())
 
 
-def _host_order(verb: str, words: _Words) -> Reply:
+def _host_action(verb: str, words: _Words) -> Reply:
     fields = {"drain": ("reason",), "undrain": (), "confirm-dead": ("reason", "operator")}[verb]
     name = _one(words, *fields)
     said = {"operator": _NOBODY, **words.options} if "operator" in fields else words.options
@@ -130,10 +130,10 @@ def _page_of(kind: str) -> Callable[[str, _Words], Reply]:
 
 
 _COMMANDS: Final[Mapping[tuple[str, ...], Callable[[str, _Words], Reply]]] = {
-    **{("vm", verb): _vm_order for verb in _VERBS},
+    **{("vm", verb): _vm_action for verb in _VERBS},
     ("vm", "delete"): _delete_vm,
     ("vm", "launch"): _launch_vm,
     **{("vm", verb): _page_of("vms") for verb in ("list", "show", "console")},
-    **{("host", verb): _host_order for verb in ("drain", "undrain", "confirm-dead")},
+    **{("host", verb): _host_action for verb in ("drain", "undrain", "confirm-dead")},
     **{("host", verb): _page_of("hosts") for verb in ("list", "what-if")},
 }

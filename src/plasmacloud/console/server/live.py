@@ -9,14 +9,14 @@ from collections.abc import Iterable
 from typing import Final
 
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.page_context import Happening, Scene
+from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import look
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.operations.health.snapshot_watcher import Follower
+from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.vmc.model.inventory import Inventory
-from plasmacloud.vmc.service.events import news
+from plasmacloud.vmc.service.events import events_between
 
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0
@@ -29,15 +29,15 @@ _PAGES: Final = 100
 class Live:
     """The current page context and its rendered pages. ``version`` increases with each refresh."""
 
-    def __init__(self, follower: Follower) -> None:
+    def __init__(self, follower: SnapshotWatcher) -> None:
         self._follower = follower
-        self._happenings: deque[Happening] = deque(maxlen=_KEPT)
+        self._events: deque[TimedEvent] = deque(maxlen=_KEPT)
         self._news = asyncio.Event()
         self._pages: dict[str, Page | None] = {}
         snapshot = follower.look()
         self._before: Inventory = snapshot.inventory
-        self._happenings.extendleft(_remembered(snapshot))
-        self._troubles: tuple[Advice, ...] = ()
+        self._events.extendleft(_remembered(snapshot))
+        self._warnings: tuple[Advice, ...] = ()
         self.version = 0
         self.scene = self._scene(snapshot)
 
@@ -72,32 +72,30 @@ class Live:
             self._pages[path] = draw(path, self.scene)
         return self._pages[path]
 
-    def tell(self, troubles: Iterable[Advice]) -> None:
+    def set_warnings(self, warnings: Iterable[Advice]) -> None:
         """Set the warnings from the doctor checks. They appear with the next refresh."""
-        self._troubles = tuple(troubles)
+        self._warnings = tuple(warnings)
 
     def _look(self) -> None:
         snapshot = self._follower.look()
-        for each in news(self._before, snapshot.inventory):
-            self._happenings.appendleft(
-                Happening(at_ns=snapshot.now_ns, kind=each.kind, name=each.name, what=each.what)
-            )
+        for each in events_between(self._before, snapshot.inventory):
+            self._events.appendleft(TimedEvent(at_ns=snapshot.now_ns, kind=each.kind, name=each.name, what=each.what))
         self._before = snapshot.inventory
         self.scene, self._pages = self._scene(snapshot), {}
         self.version += 1
         told, self._news = self._news, asyncio.Event()
         told.set()
 
-    def _scene(self, snapshot: Snapshot) -> Scene:
-        return Scene(
-            snapshot=snapshot, overview=look(snapshot), happenings=tuple(self._happenings), troubles=self._troubles
+    def _scene(self, snapshot: Snapshot) -> PageContext:
+        return PageContext(
+            snapshot=snapshot, overview=look(snapshot), events=tuple(self._events), warnings=self._warnings
         )
 
 
-def _remembered(snapshot: Snapshot) -> Iterable[Happening]:
+def _remembered(snapshot: Snapshot) -> Iterable[TimedEvent]:
     """Reconstruct the events from before the console started out of the VMs' move history, oldest first."""
     moves = [(move.detected_ns, vm, move) for vm, known in snapshot.moves.items() for move in known if move.detected_ns]
     for at_ns, vm, move in sorted(moves, key=lambda each: each[:2])[-_KEPT:]:
-        yield Happening(
+        yield TimedEvent(
             at_ns=at_ns, kind="vm", name=vm, what=f"{move.cause}: generation {move.generation} on {move.to_host}"
         )

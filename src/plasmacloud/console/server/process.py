@@ -39,7 +39,7 @@ async def _examine(client: Client, live: Live, tls: TlsFiles | None) -> None:
     """Run the doctor checks periodically, until cancelled."""
     while True:
         with contextlib.suppress(ClientError):
-            live.tell(find_troubles(await examine(client, tls)))
+            live.set_warnings(find_troubles(await examine(client, tls)))
         await asyncio.sleep(_EXAMINED_EVERY_S)
 
 

@@ -26,7 +26,7 @@ class Stroke(msgspec.Struct, frozen=True):
     y: _Pixel = 0
 
 
-async def take_picture(consoles: Consoles, vm: str) -> bytes:
+async def take_screenshot(consoles: Consoles, vm: str) -> bytes:
     """Return a PNG screenshot of a VM. Raises `Problem`."""
     async with _reached(consoles, vm, "screenshot") as host:
         return await host.recv(decode=False)

@@ -5,7 +5,7 @@ from shlex import quote
 from plasmacloud.base.markup import Child, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level, clock
 from plasmacloud.vmc.service.tasks import find_tasks
 
@@ -13,7 +13,7 @@ _EVENTS = 100
 _DRILLS = 20
 
 
-def activity_page(scene: Scene) -> Page:
+def activity_page(scene: PageContext) -> Page:
     """Render the activity page, newest entries first."""
     now = scene.snapshot
     tasks: list[list[Child]] = [
@@ -40,11 +40,11 @@ def activity_page(scene: Scene) -> Page:
         at="/activity",
         said=said,
         top={
-            "verdict": components.sentence(Level.PASS, said, None),
+            "verdict": components.banner(Level.PASS, said, None),
             "tasks": components.listing("Tasks", ["task", "progress", "to cancel"], tasks, no_task),
         },
         columns=(
-            {"events": components.panel("Events", components.happening_list(scene.happenings[:_EVENTS], now.now_ns))},
+            {"events": components.panel("Events", components.event_list(scene.events[:_EVENTS], now.now_ns))},
             {"drills": components.listing("Drills", ["when", "machine", "result"], drills, no_drill)},
         ),
     )

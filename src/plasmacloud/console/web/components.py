@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.console.web.page_context import Happening
+from plasmacloud.console.web.page_context import TimedEvent
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, steps
 from plasmacloud.operations.health.overview import Block, HostLine
@@ -50,7 +50,7 @@ def moment(at_ns: int, now_ns: int) -> Markup:
     return el("time", text, datetime=at.isoformat(timespec="seconds"), title=f"{at:%Y-%m-%d %H:%M:%S} UTC")
 
 
-def sentence(level: Level, headline: Child, count: Child, *below: Child) -> Markup:
+def banner(level: Level, headline: Child, count: Child, *below: Child) -> Markup:
     """Render the status banner at the top of a page."""
     sign = el("span", level.sign, aria_hidden="true")
     counted = el("p", count, class_="count") if count else None
@@ -64,10 +64,10 @@ def verdict(found: Verdict, advice: tuple[Advice, ...], running: Incident | None
     count = [f"{found.up} of {found.wanted} ", el("small", "VMs up")]
     if running is not None:
         more = el("p", link("incidents", running.id, "Per-VM details"), class_="more") if running.detected_ns else None
-        return sentence(found.level, headline, count, step_list(running, now_ns), more, figures(found.figures))
+        return banner(found.level, headline, count, step_list(running, now_ns), more, figures(found.figures))
     cure = command(advice[0].command) if advice and advice[0].cures and found.level is not Level.PASS else None
     why = el("p", el("span", f"{_sentence_case(found.why)}."), cure, class_="why") if found.why else None
-    return sentence(found.level, headline, count, why, figures(found.figures))
+    return banner(found.level, headline, count, why, figures(found.figures))
 
 
 def _sentence_case(text: str) -> str:
@@ -155,13 +155,13 @@ def _advice(advice: Advice) -> Markup:
     )
 
 
-def happening_list(found: Iterable[Happening], now_ns: int) -> Markup:
+def event_list(found: Iterable[TimedEvent], now_ns: int) -> Markup:
     """Render a list of events, in the given order."""
     items = [el("li", moment(each.at_ns, now_ns), el("span", _named(each), f" {each.what}")) for each in found]
     return el("ol", items, class_="log") if items else el("p", "No events yet.", class_="soft")
 
 
-def _named(happening: Happening) -> Child:
+def _named(happening: TimedEvent) -> Child:
     kind = {"vm": "vms", "host": "hosts"}.get(happening.kind)
     return link(kind, happening.name) if kind is not None else happening.name
 

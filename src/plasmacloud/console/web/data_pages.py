@@ -3,13 +3,13 @@
 from plasmacloud.base.markup import el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.flaredb.health import MetricsHealth, judge_metrics, region_rows
 from plasmacloud.lightningstor.health import ObjectHealth, describe_healing, disk_rows, judge_objects
 from plasmacloud.operations.health.verdict import Level
 
 
-def objects_page(scene: Scene) -> Page:
+def objects_page(scene: PageContext) -> Page:
     """Render LightningStor's disks and servers."""
     layout = scene.snapshot.objects
     health, servers = judge_objects(layout), [[each.name, each.url] for each in layout.servers.values()]
@@ -20,7 +20,7 @@ def objects_page(scene: Scene) -> Page:
         at="/objects",
         said=health.sentence,
         top={
-            "verdict": components.sentence(_level(health, used=bool(layout.disks)), health.sentence, None, healing),
+            "verdict": components.banner(_level(health, used=bool(layout.disks)), health.sentence, None, healing),
             "disks": components.listing(
                 "Disks", ["disk", "machine", "path", "state", "size", "free"], disk_rows(layout), nothing
             ),
@@ -29,7 +29,7 @@ def objects_page(scene: Scene) -> Page:
     )
 
 
-def series_page(scene: Scene) -> Page:
+def series_page(scene: PageContext) -> Page:
     """Render FlareDB's regions and stores."""
     now = scene.snapshot.metrics
     health = judge_metrics(now)
@@ -41,7 +41,7 @@ def series_page(scene: Scene) -> Page:
         at="/series",
         said=health.sentence,
         top={
-            "verdict": components.sentence(_level(health, used=bool(now.tenants)), health.sentence, None),
+            "verdict": components.banner(_level(health, used=bool(now.tenants)), health.sentence, None),
             "regions": components.listing("Regions", heads, region_rows(now), nothing),
             "stores": components.listing(
                 "Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is running."

@@ -6,15 +6,15 @@ from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.overview import HostLine
 from plasmacloud.operations.health.verdict import Figure, Level
-from plasmacloud.vmc.controller.drain import elsewhere
+from plasmacloud.vmc.controller.drain import plan_failover
 
 _SHOWN = 20
 
 
-def hosts_page(scene: Scene) -> Page:
+def hosts_page(scene: PageContext) -> Page:
     """Render the host list, starting with the hosts that the cluster cannot afford to lose."""
     now = scene.overview
     lines = tuple(sorted(now.hosts, key=lambda line: (line.may_die is not False, line.may_die is None)))
@@ -38,14 +38,14 @@ def hosts_page(scene: Scene) -> Page:
         said=f"{safe} of {len(alive)} hosts may die",
         hint="host drain h1 --reason 'new memory'",
         top={
-            "verdict": components.sentence(level, f"{safe} of {len(alive)} hosts may die", count),
+            "verdict": components.banner(level, f"{safe} of {len(alive)} hosts may die", count),
             "hosts": components.host_map(lines),
             "table": components.table(["host", "state", "acceleration", "QEMU", "drain reason"], rows, label="Hosts"),
         },
     )
 
 
-def host_page(scene: Scene, name: str) -> Page | None:
+def host_page(scene: PageContext, name: str) -> Page | None:
     """Render a host's page, or return None if there is no such host."""
     line = next((line for line in scene.overview.hosts if line.status.name == name), None)
     if line is None:
@@ -56,7 +56,7 @@ def host_page(scene: Scene, name: str) -> Page | None:
         f"{name} {'is ' + status.state if line.may_die is None else 'may die' if line.may_die else 'must not die'}"
     )
     count = [f"{len(status.vms)} ", el("small", "VM" if len(status.vms) == 1 else "VMs")]
-    happened = [each for each in scene.happenings if each.kind == "host" and each.name == name]
+    happened = [each for each in scene.events if each.kind == "host" and each.name == name]
     lost = tuple(each for each in scene.overview.incidents if each.host == name)
     return Page(
         title=f"{level.sign} {headline}",
@@ -64,7 +64,7 @@ def host_page(scene: Scene, name: str) -> Page | None:
         said=headline,
         hint=f"host drain {quote(name)}",
         top={
-            "verdict": components.sentence(
+            "verdict": components.banner(
                 level, headline, count, el("p", el("span", line.says), class_="why"), _figures(line)
             ),
             "actions": _actions(line),
@@ -73,7 +73,7 @@ def host_page(scene: Scene, name: str) -> Page | None:
         },
         columns=(
             {"incidents": components.panel("Failovers", incident_table(lost[:_SHOWN], now_ns))},
-            {"events": components.panel("Events", components.happening_list(happened[:_SHOWN], now_ns))},
+            {"events": components.panel("Events", components.event_list(happened[:_SHOWN], now_ns))},
         ),
     )
 
@@ -100,8 +100,8 @@ def _actions(line: HostLine) -> Markup:
     return el("div", map(components.command, commands), class_="acts", role="group", aria_label="Actions")
 
 
-def _what_if(scene: Scene, name: str) -> Markup:
-    choices = elsewhere(scene.snapshot.inventory, name)
+def _what_if(scene: PageContext, name: str) -> Markup:
+    choices = plan_failover(scene.snapshot.inventory, name)
     if not choices:
         return el("p", "No VMs would be affected: this host has none.", class_="soft")
     rows: list[list[Child]] = [

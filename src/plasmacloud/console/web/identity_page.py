@@ -23,7 +23,7 @@ def identity_page(directory: Directory | None) -> Page:
             title="Identity",
             at=IDENTITY,
             said=said,
-            top={"verdict": components.sentence(Level.WARN, said, None, el("p", how))},
+            top={"verdict": components.banner(Level.WARN, said, None, el("p", how))},
         )
     administrators = directory.administrators()
     said = f"{len(administrators)} of {len(directory.users)} users are administrators"
@@ -42,7 +42,7 @@ def identity_page(directory: Directory | None) -> Page:
         at=IDENTITY,
         said=said,
         top={
-            "verdict": components.sentence(Level.PASS if administrators else Level.WARN, said, None),
+            "verdict": components.banner(Level.PASS if administrators else Level.WARN, said, None),
             "users": components.listing("Users", ["user", "type", "roles", "groups"], users, "No users."),
         },
         columns=(

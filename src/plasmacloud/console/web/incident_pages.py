@@ -6,15 +6,15 @@ from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
-from plasmacloud.console.web.page_context import Scene
-from plasmacloud.operations.health.incidents import Incident, Return, Way
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.operations.health.incidents import Incident, Recovery, RecoveryState
 from plasmacloud.operations.health.verdict import Figure, Level, clock
 
 _SAME_NS: Final = 60 * 10**9
 """Tolerance for the time in an incident URL, which may predate the controller's record of when it saw the loss."""
 
 
-def incidents_page(scene: Scene) -> Page:
+def incidents_page(scene: PageContext) -> Page:
     """Render all incidents that are still in the VMs' move history."""
     now = scene.overview
     running = next((each for each in now.incidents if each.under_way), None)
@@ -26,19 +26,19 @@ def incidents_page(scene: Scene) -> Page:
         at="/incidents",
         said=headline,
         top={
-            "verdict": components.sentence(level, headline, count),
+            "verdict": components.banner(level, headline, count),
             "incidents": incident_table(now.incidents, now.now_ns),
         },
     )
 
 
-def incident_page(scene: Scene, name: str) -> Page | None:
+def incident_page(scene: PageContext, name: str) -> Page | None:
     """Render an incident. Its clock runs while VMs are recovering, and then shows the total time."""
     incident = _find(scene.overview.incidents, name)
     if incident is None:
         return None
     now_ns = scene.overview.now_ns
-    waiting = [each for each in incident.returns if each.way is Way.WAITS]
+    waiting = [each for each in incident.returns if each.way is RecoveryState.WAITS]
     moving = len(incident.returns) - len(waiting)
     if incident.under_way:
         level, headline = (
@@ -56,7 +56,7 @@ def incident_page(scene: Scene, name: str) -> Page | None:
         said=f"{incident.back} of {len(incident.returns)} VMs back",
         hint=f"host what-if {incident.host}",
         top={
-            "verdict": components.sentence(
+            "verdict": components.banner(
                 level,
                 headline,
                 count,
@@ -86,13 +86,13 @@ def _find(incidents: tuple[Incident, ...], name: str) -> Incident | None:
     return min(near, key=lambda each: abs(each.detected_ns - at_ns), default=None)
 
 
-def _figures(scene: Scene, incident: Incident) -> list[Figure]:
+def _figures(scene: PageContext, incident: Incident) -> list[Figure]:
     earlier = [
         each.took_ns
         for each in scene.overview.incidents
         if each.took_ns and each is not incident and each.detected_ns < incident.detected_ns and not each.restarted
     ]
-    waiting = [each.vm for each in incident.returns if each.way is Way.WAITS]
+    waiting = [each.vm for each in incident.returns if each.way is RecoveryState.WAITS]
     found = [Figure("No action", "is needed: VMs restart elsewhere once the old host is fenced from their disks")]
     if waiting:
         found = [
@@ -111,11 +111,11 @@ def _race(incident: Incident, now_ns: int) -> Markup:
     return components.table(["VM", "", "back after", "now on"], rows, label="Recovery per VM")
 
 
-def _lane(each: Return, incident: Incident, end_ns: int, span_ns: int) -> list[Child]:
+def _lane(each: Recovery, incident: Incident, end_ns: int, span_ns: int) -> list[Child]:
     placed_ns = each.fenced_ns or each.placed_ns or end_ns
     until_ns = each.back_ns or end_ns
     shares = [100 * max(0, at_ns) / span_ns for at_ns in (placed_ns - incident.began_ns, until_ns - placed_ns)]
-    done = each.way is Way.BACK
+    done = each.way is RecoveryState.BACK
     lane = el(
         "div",
         el("i", class_="before", style=f"--s:{min(shares[0], 100):.2f}%"),
@@ -123,7 +123,7 @@ def _lane(each: Return, incident: Incident, end_ns: int, span_ns: int) -> list[C
         class_="track",
         aria_hidden="true",
     )
-    if each.way is Way.WAITS:
+    if each.way is RecoveryState.WAITS:
         return [components.link("vms", each.vm), "", el("b", "! waiting", class_="warn"), each.why]
     took: Child = ["✓ ", clock(each.back_ns - incident.began_ns)] if each.back_ns else "starting"
     return [components.link("vms", each.vm), lane, took, components.link("hosts", each.to) if each.to else ""]

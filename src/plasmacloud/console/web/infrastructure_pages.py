@@ -5,11 +5,11 @@ from plasmacloud.base.units import format_size
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
 
 
-def storage_page(scene: Scene) -> Page:
+def storage_page(scene: PageContext) -> Page:
     """Render disks, pools and images, unreplicated disks first."""
     disks = scene.snapshot.disks
     found = sorted(disks.copies.values(), key=lambda copies: (disks.is_safe(copies), copies.vm))
@@ -25,7 +25,7 @@ def storage_page(scene: Scene) -> Page:
         at="/storage",
         said=said,
         top={
-            "verdict": components.sentence(Level.PASS if safe == len(found) else Level.WARN, said, None),
+            "verdict": components.banner(Level.PASS if safe == len(found) else Level.WARN, said, None),
             "disks": components.listing(
                 "Disks",
                 ["VM", "pool", "size", "copies"],
@@ -40,7 +40,7 @@ def storage_page(scene: Scene) -> Page:
     )
 
 
-def store_page(scene: Scene) -> Page:
+def store_page(scene: PageContext) -> Page:
     """Render the store's members and backups."""
     store, now_ns = scene.snapshot.store, scene.snapshot.now_ns
     level, said = Level.WARN, "The store does not report the health of its members"
@@ -66,7 +66,7 @@ def store_page(scene: Scene) -> Page:
         at="/store",
         said=said,
         top={
-            "verdict": components.sentence(level, said, None),
+            "verdict": components.banner(level, said, None),
             "backups": components.listing("Backups", ["machine", "target", "verified", "problem"], backups, nothing),
         },
         columns=(

@@ -8,17 +8,17 @@ from plasmacloud.common.network_model.health import HOST_COLUMNS, host_rows, jud
 from plasmacloud.common.network_model.tables import topology_tables
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
 from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
 from plasmacloud.vmc.service.vm_state import state_of
 
 
-def networks_page(scene: Scene) -> Page:
+def networks_page(scene: PageContext) -> Page:
     """Render the networks page, omitting empty tables."""
     inventory, state = scene.snapshot.inventory, scene.snapshot.networks
-    cards = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
-    cards = sorted((card for card in cards if card[0] != "none"), key=lambda card: (card[0], card[1].name))
+    nics = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
+    nics = sorted((card for card in nics if card[0] != "none"), key=lambda card: (card[0], card[1].name))
     rows: list[list[Child]] = [
         [
             network,
@@ -27,7 +27,7 @@ def networks_page(scene: Scene) -> Page:
             mac_address(spec.uuid),
             state_of(vm, inventory),
         ]
-        for network, vm, spec in cards
+        for network, vm, spec in nics
     ]
     health = judge_networks(state)
     said = (
@@ -46,7 +46,7 @@ def networks_page(scene: Scene) -> Page:
         at="/networks",
         said=said,
         top={
-            "verdict": components.sentence(level, said, None, [el("p", each, class_="why") for each in remarks]),
+            "verdict": components.banner(level, said, None, [el("p", each, class_="why") for each in remarks]),
             "described": el("div", [el("div", panel) for panel in panels], class_="stack"),
             "cards": components.listing("NICs", ["network", "VM", "address", "MAC", "state"], rows, nothing),
         },

@@ -3,7 +3,7 @@
 from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import clock
@@ -12,7 +12,7 @@ _SHOWN = 8
 _EVENTS = 12
 
 
-def overview_page(scene: Scene) -> Page:
+def overview_page(scene: PageContext) -> Page:
     """Render the overview page."""
     now, snapshot = scene.overview, scene.snapshot
     verdict = now.verdict
@@ -30,8 +30,8 @@ def overview_page(scene: Scene) -> Page:
         columns=(
             {
                 "advice": components.panel("Advice", components.advice_list(now.advice, "Nothing to do.")),
-                "troubles": components.panel("Warnings", components.advice_list(scene.troubles, ""))
-                if scene.troubles
+                "troubles": components.panel("Warnings", components.advice_list(scene.warnings, ""))
+                if scene.warnings
                 else join(None),
                 "incidents": components.panel("Recent failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
             },
@@ -40,7 +40,7 @@ def overview_page(scene: Scene) -> Page:
                 "pools": components.panel("Pools", pool_table(snapshot)),
                 "tried": components.panel("Recovery tests", components.table([], tried, label="Recovery tests")),
             },
-            {"events": components.panel("Events", components.happening_list(scene.happenings[:_EVENTS], now.now_ns))},
+            {"events": components.panel("Events", components.event_list(scene.events[:_EVENTS], now.now_ns))},
         ),
     )
 

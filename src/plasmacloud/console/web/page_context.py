@@ -7,7 +7,7 @@ from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot
 
 
-class Happening(msgspec.Struct, frozen=True, kw_only=True):
+class TimedEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A timestamped event of a host, pool or VM (``kind``)."""
 
     at_ns: int
@@ -16,10 +16,10 @@ class Happening(msgspec.Struct, frozen=True, kw_only=True):
     what: str
 
 
-class Scene(msgspec.Struct, frozen=True, kw_only=True):
-    """The state shown by the pages. ``happenings`` are events, newest first; ``troubles`` are doctor warnings."""
+class PageContext(msgspec.Struct, frozen=True, kw_only=True):
+    """The state shown by the pages. ``events`` are events, newest first; ``warnings`` are doctor warnings."""
 
     snapshot: Snapshot
     overview: Overview
-    happenings: tuple[Happening, ...] = ()
-    troubles: tuple[Advice, ...] = ()
+    events: tuple[TimedEvent, ...] = ()
+    warnings: tuple[Advice, ...] = ()

@@ -12,10 +12,10 @@ from plasmacloud.console.web.infrastructure_pages import storage_page, store_pag
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.networks_page import networks_page
 from plasmacloud.console.web.overview_page import overview_page
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.vm_pages import vm_page, vms_page
 
-_LISTS: Final[Mapping[str, Callable[[Scene], Page]]] = {
+_LISTS: Final[Mapping[str, Callable[[PageContext], Page]]] = {
     "/": overview_page,
     "/hosts": hosts_page,
     "/vms": vms_page,
@@ -27,7 +27,7 @@ _LISTS: Final[Mapping[str, Callable[[Scene], Page]]] = {
     "/activity": activity_page,
     "/incidents": incidents_page,
 }
-_ONES: Final[Mapping[str, Callable[[Scene, str], Page | None]]] = {
+_ONES: Final[Mapping[str, Callable[[PageContext, str], Page | None]]] = {
     "hosts": host_page,
     "vms": vm_page,
     "incidents": incident_page,
@@ -35,7 +35,7 @@ _ONES: Final[Mapping[str, Callable[[Scene, str], Page | None]]] = {
 ROUTES: Final = (*_LISTS, *(f"/{kind}/{{name:str}}" for kind in _ONES))
 
 
-def draw(path: str, scene: Scene) -> Page | None:
+def draw(path: str, scene: PageContext) -> Page | None:
     """Render the page at ``path``, or return None if there is none."""
     if path in _LISTS:
         return _LISTS[path](scene)

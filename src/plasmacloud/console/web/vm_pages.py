@@ -3,7 +3,7 @@
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.page_context import Scene
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Figure, Level, clock, is_down
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Move, disk_name
@@ -14,7 +14,7 @@ from plasmacloud.vmc.service.vm_state import reason_of, state_of
 _SHOWN = 20
 
 
-def vms_page(scene: Scene) -> Page:
+def vms_page(scene: PageContext) -> Page:
     """Render the VM list, starting with the VMs that need attention."""
     inventory, verdict = scene.snapshot.inventory, scene.overview.verdict
     protections = scene.overview.protections
@@ -46,7 +46,7 @@ def vms_page(scene: Scene) -> Page:
         said=f"{verdict.up} of {verdict.wanted} VMs up",
         hint="vm launch ticker clock",
         top={
-            "verdict": components.sentence(level, f"{safe} of {len(protections)} VMs are protected", count),
+            "verdict": components.banner(level, f"{safe} of {len(protections)} VMs are protected", count),
             "vms": components.table(head, (cells for *_, cells in sorted(rows, key=lambda row: row[:2])), label="VMs"),
         },
     )
@@ -58,7 +58,7 @@ def _protected(protection: Protection | None) -> Child:
     return el("b", "✓ yes", class_="pass") if protection.protected else el("b", "! no", class_="warn")
 
 
-def vm_page(scene: Scene, name: str) -> Page | None:
+def vm_page(scene: PageContext, name: str) -> Page | None:
     """Render a VM's page, or return None if there is no such VM."""
     inventory = scene.snapshot.inventory
     vm = inventory.vms.get(name)
@@ -72,7 +72,7 @@ def vm_page(scene: Scene, name: str) -> Page | None:
     why = reason_of(vm, inventory) or (protection.why if protection is not None else "")
     advice = tuple(each for each in scene.overview.advice if each.subject in (name, host))
     cure = components.command(advice[0].command) if advice and advice[0].cures and level is not Level.PASS else None
-    happened = [each for each in scene.happenings if each.kind == "vm" and each.name == name]
+    happened = [each for each in scene.events if each.kind == "vm" and each.name == name]
     runs = vm.owner is not None and vm.owner.phase in HAS_GUEST
     return Page(
         title=f"{level.sign} {headline}",
@@ -80,7 +80,7 @@ def vm_page(scene: Scene, name: str) -> Page | None:
         said=f"{name} is {state}",
         hint=f"vm migrate {name}",
         top={
-            "verdict": components.sentence(
+            "verdict": components.banner(
                 level,
                 headline,
                 count,
@@ -94,7 +94,7 @@ def vm_page(scene: Scene, name: str) -> Page | None:
         },
         columns=(
             {"needs": components.panel("Protection requirements", _needs(scene, vm, protection))},
-            {"events": components.panel("Events", components.happening_list(happened[:_SHOWN], now_ns))},
+            {"events": components.panel("Events", components.event_list(happened[:_SHOWN], now_ns))},
             {"moves": components.panel("Moves", _moves(scene.snapshot.moves.get(name, ()), now_ns))},
         ),
     )
@@ -110,7 +110,7 @@ def _headline(vm: Vm, protection: Protection | None, state: str, *, down: bool) 
     )
 
 
-def _figures(scene: Scene, vm: Vm) -> list[Figure]:
+def _figures(scene: PageContext, vm: Vm) -> list[Figure]:
     copies = _copies(scene, vm)
     found = []
     if copies is not None:
@@ -127,7 +127,7 @@ def _figures(scene: Scene, vm: Vm) -> list[Figure]:
     return found
 
 
-def _copies(scene: Scene, vm: Vm) -> Copies | None:
+def _copies(scene: PageContext, vm: Vm) -> Copies | None:
     return scene.snapshot.disks.copies.get(disk_name(vm.name, vm.spec.uuid)) if vm.spec is not None else None
 
 
@@ -166,7 +166,7 @@ def _console(name: str) -> Markup:
     return el("section", el("h2", "Console ", el("small", keys)), log)
 
 
-def _needs(scene: Scene, vm: Vm, protection: Protection | None) -> Markup:
+def _needs(scene: PageContext, vm: Vm, protection: Protection | None) -> Markup:
     """Render each requirement for protection, and whether it is met."""
     if protection is None:
         return el("p", "This VM is not meant to be running, so it needs no protection.", class_="soft")

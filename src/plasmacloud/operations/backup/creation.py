@@ -20,7 +20,7 @@ from plasmacloud.operations.backup.destinations import BackupPlace
 from plasmacloud.operations.backup.encryption import seal, unseal
 from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.backup.records import Backup, Trial
-from plasmacloud.operations.backup.retention import find_superfluous
+from plasmacloud.operations.backup.retention import find_expired
 from plasmacloud.operations.backup.sources import BackupSubject
 
 _READ_BYTES: Final = 1 << 20
@@ -28,7 +28,7 @@ _READ_BYTES: Final = 1 << 20
 log = get_logger("backup")
 
 
-async def take(
+async def take_backup(
     client: Client,
     place: BackupPlace,
     subject: BackupSubject,
@@ -66,7 +66,7 @@ async def take(
         await place.finish(backup, draft)
         if trial:
             backup = await prove(place, subject, backup, key)
-        for old in find_superfluous(await place.backups(), keep):
+        for old in find_expired(await place.backups(), keep):
             await place.remove(old)
             log.info("removed old backup", backup=old.name)
     return backup

@@ -48,7 +48,7 @@ class BackupPlace(Protocol):
 
 def open_place(text: str, credentials: Path | None = None) -> BackupPlace:
     """Open a destination given as a path or as ``s3://BUCKET/PREFIX``. Raises `ConfigError`."""
-    return BucketPlace(find_account(credentials), parse_path(text)) if is_s3(text) else FolderPlace(Path(text))
+    return BucketDestination(find_account(credentials), parse_path(text)) if is_s3(text) else FolderPlace(Path(text))
 
 
 class FolderPlace:
@@ -85,7 +85,7 @@ class FolderPlace:
         yield self._folder.data(backup)
 
 
-class BucketPlace:
+class BucketDestination:
     """A backup destination in S3. Its lock is kept in the store, because not every S3 has conditional writes."""
 
     def __init__(self, account: S3Account, path: S3Path) -> None:
@@ -96,7 +96,7 @@ class BucketPlace:
         return str(self._path).rstrip("/")
 
     def below(self, name: str) -> BackupPlace:
-        return BucketPlace(self._account, self._path.below(name))
+        return BucketDestination(self._account, self._path.below(name))
 
     async def backups(self) -> list[Backup]:
         async with S3Client(self._account) as s3:

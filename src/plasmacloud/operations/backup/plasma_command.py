@@ -22,7 +22,7 @@ def environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith("PLASMA_")}
 
 
-async def ask_plasma(arguments: Sequence[str], timeout_s: float) -> dict[str, Any]:
+async def run_plasma_json(arguments: Sequence[str], timeout_s: float) -> dict[str, Any]:
     """Run a `plasma` command and return its JSON output. Raises `CommandFailed`."""
     what = f"plasma {' '.join(arguments[:3])}"
     process = await asyncio.create_subprocess_exec(

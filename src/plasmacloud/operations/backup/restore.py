@@ -7,10 +7,10 @@ from typing import Any, Final
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.operations.backup.creation import fetched
 from plasmacloud.operations.backup.destinations import BackupPlace
-from plasmacloud.operations.backup.plasma_command import ask_plasma
+from plasmacloud.operations.backup.plasma_command import run_plasma_json
 from plasmacloud.operations.backup.records import Backup
 
-ABOVE: Final = 1_000_000_000
+REVISION_BUMP: Final = 1_000_000_000
 """The revision bump of a restored store, because clients may have seen revisions newer than the backup."""
 _LONGEST_S: Final = 3600.0
 
@@ -43,5 +43,5 @@ async def restore(
     """
     async with fetched(place, backup, key) as snapshot:
         arguments = ["--name", member, "--data-dir", str(data_dir), "--listen-peer", listen_peer]
-        arguments += ["--cluster-token", f"restored-{secrets.token_hex(4)}", "--bump-revision", str(ABOVE)]
-        return await ask_plasma(["chainfire", "snapshot", "restore", str(snapshot), *arguments], _LONGEST_S)
+        arguments += ["--cluster-token", f"restored-{secrets.token_hex(4)}", "--bump-revision", str(REVISION_BUMP)]
+        return await run_plasma_json(["chainfire", "snapshot", "restore", str(snapshot), *arguments], _LONGEST_S)

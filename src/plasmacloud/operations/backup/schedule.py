@@ -10,7 +10,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
-from plasmacloud.operations.backup.creation import take
+from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import BackupPlace
 from plasmacloud.operations.backup.folder import Busy
 from plasmacloud.operations.backup.records import REPORTS, Backup, Report
@@ -77,7 +77,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 if not self.every_s or not due_in_s(known, self.every_s, time.time()):
                     known.insert(
                         0,
-                        await take(
+                        await take_backup(
                             client, place, subject, machine=self.machine, key=self.key, trial=self.trial, keep=self.keep
                         ),
                     )

@@ -6,7 +6,7 @@ from typing import Any, BinaryIO, Final, Protocol
 from plasmacloud.base.errors import StorageError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.transfer.snapshot_file import receive_snapshot
-from plasmacloud.operations.backup.plasma_command import ask_plasma
+from plasmacloud.operations.backup.plasma_command import run_plasma_json
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.operations.backup.verification import try_restore
 
@@ -44,7 +44,7 @@ class StoreSubject:
                 problem = error
                 continue
             file.flush()
-            found = await ask_plasma(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
+            found = await run_plasma_json(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
             return {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
         assert problem is not None, "a client has at least one endpoint"
         raise problem

@@ -13,7 +13,7 @@ from plasmacloud.base import pki
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
-from plasmacloud.operations.backup.plasma_command import PLASMA, CommandFailed, ask_plasma, environment
+from plasmacloud.operations.backup.plasma_command import PLASMA, CommandFailed, environment, run_plasma_json
 
 _START_S: Final = 60.0
 _BYTES_PER_S: Final = 10_000_000
@@ -29,7 +29,7 @@ async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: P
     data, token = scratch / "data", f"trial-{secrets.token_hex(8)}"
     peer = f"127.0.0.1:{peer_port}"
     place = ["--name", _MEMBER, "--data-dir", str(data), "--listen-peer", peer, "--cluster-token", token]
-    await ask_plasma(["chainfire", "snapshot", "restore", str(snapshot), *place], timeout_s)
+    await run_plasma_json(["chainfire", "snapshot", "restore", str(snapshot), *place], timeout_s)
     certificates = scratch / "pki"
     pki.init_authority(certificates, days=2)
     pki.issue(certificates, _MEMBER, ["127.0.0.1"], days=1)

@@ -19,7 +19,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.network.names import wanted_network
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.service import vms as catalogue
+from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.images import image_servers, import_everywhere, receive_disk, until_known
 from plasmacloud.vmc.storage.images.protocol import PART_BYTES, ImportImage
 from plasmacloud.vmc.storage.images.provisioning import make_disk
@@ -38,14 +38,14 @@ class VmSubject:
     kind = "vm"
 
     def __init__(self, name: str, tls: TlsFiles | None) -> None:
-        self.below = f"vms/{catalogue.check_name(name)}"
+        self.below = f"vms/{vm_service.check_name(name)}"
         self._name = name
         self._tls = tls
 
     async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
         found, seed = [(await client.get(prefix + self._name)).first for prefix in (records.VMS, records.SEEDS)]
         if found is None:
-            raise catalogue.no_such_vm(self._name, await names_with_disks(client))
+            raise vm_service.no_such_vm(self._name, await names_with_disks(client))
         spec = decode_record(found.value, VmSpec)
         places = (await image_servers(client, spec.pool, self._tls))[spec.pool]
         await receive_disk(places, records.disk_name(spec.name, spec.uuid), file)
@@ -71,7 +71,7 @@ class VmSubject:
 
 async def names_with_disks(client: Client) -> list[str]:
     """Return the VMs that have a disk, that is, those that have been started at least once."""
-    vms = (await catalogue.read_inventory(client)).vms.values()
+    vms = (await vm_service.read_inventory(client)).vms.values()
     return [vm.name for vm in vms if vm.spec is not None and not vm.spec.deleted and vm.highest_generation]
 
 
@@ -89,8 +89,8 @@ async def restore_vm(client: Client, file: Path, name: str, image: str, tls: Tls
     await import_everywhere(places, ImportImage(name=image, replace=True, must_boot=False), parts(), lambda _: None)
     await until_known(client, spec.pool, image)
     same = {field: getattr(spec, field) for field in ("cpus", "memory_mib", "pool", "priority", "spread", "screen")}
-    after = (await catalogue.read_inventory(client)).vms.keys() & spec.after
-    await catalogue.launch(
+    after = (await vm_service.read_inventory(client)).vms.keys() & spec.after
+    await vm_service.launch(
         client,
         image,
         name,

@@ -11,16 +11,16 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.operations.health.incidents import Incident, Way
-from plasmacloud.operations.health.risks import Danger, Kind, named
+from plasmacloud.operations.health.incidents import Incident, RecoveryState
+from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
-from plasmacloud.vmc.controller.capacity import rooms
-from plasmacloud.vmc.controller.migration import can_go
-from plasmacloud.vmc.controller.placement import Room
+from plasmacloud.vmc.controller.capacity import host_capacities
+from plasmacloud.vmc.controller.migration import can_migrate
+from plasmacloud.vmc.controller.placement import HostCapacity
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase
-from plasmacloud.vmc.service.protection import homeless
+from plasmacloud.vmc.service.protection import join_names, vms_without_failover
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
 _WORK: Final = 5_000
@@ -44,7 +44,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     cures: bool = False
 
 
-def advise(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident]) -> list[Advice]:
+def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -> list[Advice]:
     """Return all advice, most urgent first."""
     hosts = list(_of_hosts(snapshot, incidents))
     return [
@@ -65,27 +65,30 @@ def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
         yield Advice(subject=_SERVICES[name], says=says, command=f"plasma {name} status", down=not serving)
 
 
-def cure(inventory: Inventory) -> tuple[str, str]:
+def find_remedy(inventory: Inventory) -> tuple[str, str]:
     """Find one step that gives every VM failover capacity. Return its description and command, or empty strings."""
     for host in inventory.hosts.values():
         if host.drain is not None and host.lease is not None:
             taken_back = {**inventory.hosts, host.name: msgspec.structs.replace(host, drain=None)}
-            if not homeless(msgspec.structs.replace(inventory, hosts=taken_back)):
+            if not vms_without_failover(msgspec.structs.replace(inventory, hosts=taken_back)):
                 return f"undrain {host.name}", f"plasma host undrain {quote(host.name)}"
     running = [vm for vm in inventory.vms.values() if vm.owner is not None and vm.owner.phase is Phase.RUNNING]
     running.sort(key=lambda vm: (vm.spec.memory_mib if vm.spec is not None else 0, vm.name))
-    hosts = [room for room in rooms(inventory) if not room.closed]
+    hosts = [room for room in host_capacities(inventory) if not room.closed]
     moves = (
-        (vm, room.host) for vm in running for room in hosts if _has_room(vm, room) and can_go(vm, inventory, room.host)
+        (vm, room.host)
+        for vm in running
+        for room in hosts
+        if _has_room(vm, room) and can_migrate(vm, inventory, room.host)
     )
     for vm, to in itertools.islice(moves, max(1, _WORK // len(inventory.vms)) if running else 0):
-        if not homeless(_moved(inventory, vm, to)):
+        if not vms_without_failover(_moved(inventory, vm, to)):
             assert vm.owner is not None
             return f"move {vm.name} from {vm.owner.host} to {to}", f"plasma vm migrate {vm.name} --to {quote(to)}"
     return "", ""
 
 
-def _has_room(vm: Vm, room: Room) -> bool:
+def _has_room(vm: Vm, room: HostCapacity) -> bool:
     assert vm.owner is not None
     needs = vm.spec.memory_mib if vm.spec is not None else 0
     return room.host != vm.owner.host and room.memory_mib - room.memory_taken_mib >= needs
@@ -109,19 +112,19 @@ def _to_begin(inventory: Inventory) -> Iterator[Advice]:
         yield Advice(subject="VMs", says="are missing: launch a demo VM", command="plasma vm launch ticker clock")
 
 
-def _of_room(inventory: Inventory, dangers: list[Danger]) -> Iterator[Advice]:
+def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
     if not dangers:
         return
-    step, command = cure(inventory)
+    step, command = find_remedy(inventory)
     lost = [host.name for host in inventory.hosts.values() if host.lease is None]
-    step = step or (f"bring back {named(lost)}, or add a host" if lost else "add a host, or free up capacity")
+    step = step or (f"bring back {join_names(lost)}, or add a host" if lost else "add a host, or free up capacity")
     for danger in dangers[:_SAID]:
         says = f"must not die, {danger.why}: {step}"
         look = command or f"plasma host what-if {quote(danger.machine)}"
         yield Advice(subject=danger.machine, says=says, command=look, cures=bool(command))
 
 
-def _of_disks(snapshot: Snapshot, dangers: list[Danger]) -> Iterator[Advice]:
+def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
     servers = snapshot.disks.servers
     for danger in dangers[:_SAID]:
         pool = servers[danger.machine].pool
@@ -162,9 +165,11 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
         if host.lease is not None:
             continue
         incident = next((each for each in incidents if each.host == host.name), None)
-        waiting = [each.vm for each in incident.returns if each.way is Way.WAITS] if incident is not None else []
+        waiting = (
+            [each.vm for each in incident.returns if each.way is RecoveryState.WAITS] if incident is not None else []
+        )
         if waiting:
-            says = f"is lost, and {named(waiting)} cannot run elsewhere: bring it back, or free up capacity"
+            says = f"is lost, and {join_names(waiting)} cannot run elsewhere: bring it back, or free up capacity"
             yield Advice(subject=host.name, says=says, command=f"plasma vm show {waiting[0]}", down=True)
         elif host.name not in silent and (incident is None or not incident.under_way):
             says = "is lost, but no VM depends on it. If it will not return, remove it"

@@ -12,8 +12,8 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.operations.backup.records import Report
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.risks import named
 from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.service.protection import join_names
 
 DAY_S: Final = 86_400.0
 CLOCK_S: Final = 3.0
@@ -33,7 +33,7 @@ class Space(msgspec.Struct, frozen=True):
     quota_bytes: int
 
 
-class Examination(msgspec.Struct, frozen=True, kw_only=True):
+class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The inputs of the doctor checks. A field is empty if its source could not be queried.
 
     ``clocks_s``: how far each machine's clock is ahead of the local one. ``programs``: the release that each store
@@ -50,7 +50,7 @@ class Examination(msgspec.Struct, frozen=True, kw_only=True):
     backups: tuple[Report, ...] = ()
 
 
-def find_troubles(facts: Examination) -> list[Advice]:
+def find_troubles(facts: DoctorInputs) -> list[Advice]:
     """Run all checks, and return their warnings, most urgent first."""
     return [
         *_of_backups(facts),
@@ -62,7 +62,7 @@ def find_troubles(facts: Examination) -> list[Advice]:
     ]
 
 
-def _of_backups(facts: Examination) -> Iterator[Advice]:
+def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
     run = "plasma backup run FOLDER"
     proven_s = max((report.proven_ns for report in facts.backups), default=0) / 1e9
     every_s = min((report.every_s for report in facts.backups if report.every_s), default=0.0)
@@ -80,7 +80,7 @@ def _of_backups(facts: Examination) -> Iterator[Advice]:
             yield Advice(subject=report.machine, says=says, command=f"plasma backup run {report.folder}")
 
 
-def _of_space(facts: Examination) -> Iterator[Advice]:
+def _of_space(facts: DoctorInputs) -> Iterator[Advice]:
     for name, space in facts.space.items():
         if space.quota_bytes and space.used_bytes > FULL * space.quota_bytes:
             taken = f"{format_size(space.used_bytes)} of {format_size(space.quota_bytes)}"
@@ -93,7 +93,7 @@ def _of_space(facts: Examination) -> Iterator[Advice]:
             yield Advice(subject=server.name, says=says, command="plasma pool list")
 
 
-def _of_machines(facts: Examination) -> Iterator[Advice]:
+def _of_machines(facts: DoctorInputs) -> Iterator[Advice]:
     for name in facts.silent:
         says = "belongs to this cluster but is not reporting: start it, or remove it"
         yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}")
@@ -104,7 +104,7 @@ def _of_machines(facts: Examination) -> Iterator[Advice]:
                 yield Advice(subject=machine.name, says=says, command="plasma cluster members")
 
 
-def _of_clocks(facts: Examination) -> Iterator[Advice]:
+def _of_clocks(facts: DoctorInputs) -> Iterator[Advice]:
     for name, ahead_s in facts.clocks_s.items():
         if abs(ahead_s) >= CLOCK_S:
             off = f"{format_duration(abs(ahead_s))} {'ahead' if ahead_s > 0 else 'behind'}"
@@ -112,7 +112,7 @@ def _of_clocks(facts: Examination) -> Iterator[Advice]:
             yield Advice(subject=name, says=says, command="timedatectl set-ntp true", cures=True)
 
 
-def _of_certificates(facts: Examination) -> Iterator[Advice]:
+def _of_certificates(facts: DoctorInputs) -> Iterator[Advice]:
     for machine in facts.machines:
         if not machine.certificate_until_ns:
             continue
@@ -123,7 +123,7 @@ def _of_certificates(facts: Examination) -> Iterator[Advice]:
             yield Advice(subject=machine.name, says=says, command="plasma cluster members")
 
 
-def _of_releases(facts: Examination) -> Iterator[Advice]:
+def _of_releases(facts: DoctorInputs) -> Iterator[Advice]:
     programs = {(name, program) for name, program in facts.programs.items() if program}
     programs |= {(machine.name, machine.program) for machine in facts.machines}
     newest = max((program for _, program in programs), key=_order, default="")
@@ -131,7 +131,7 @@ def _of_releases(facts: Examination) -> Iterator[Advice]:
     if behind:
         verb = "runs" if len(behind) == 1 else "run"
         says = f"{verb} an older release than {newest}, which others run: finish the upgrade"
-        yield Advice(subject=named(behind), says=says, command="plasma chainfire members")
+        yield Advice(subject=join_names(behind), says=says, command="plasma chainfire members")
 
 
 def _order(program: str) -> tuple[int, ...]:

@@ -13,7 +13,7 @@ from plasmacloud.cluster import records as cluster_records
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.supervisor.readiness import ask
 from plasmacloud.operations.backup.records import REPORTS, Report
-from plasmacloud.operations.health.doctor_checks import Examination, Space
+from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.records import SERVERS, DiskServer
 
 if TYPE_CHECKING:
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 Record = TypeVar("Record", bound=msgspec.Struct)
 
 
-async def examine(client: Client, tls: "TlsFiles | None") -> Examination:
+async def examine(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
     """Gather the inputs, omitting machines that do not answer. Raises `ClientError` if the store is unreachable."""
     listed = await list_machines(client)
     machines = tuple(machine.status for machine in listed if machine.status is not None)
     members = await _members(client)
     clocks = await asyncio.gather(*(_ahead_s(machine, tls) for machine in machines))
-    return Examination(
+    return DoctorInputs(
         now_s=time.time(),
         machines=machines,
         silent=tuple(machine.name for machine in listed if machine.status is None),

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.vmc.controller.capacity import demands, rooms
+from plasmacloud.vmc.controller.capacity import demands, host_capacities
 from plasmacloud.vmc.controller.placement import place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -24,7 +24,7 @@ _SAME_LOSS_NS: Final = 60_000_000_000
 _NEVER_NS: Final = 1 << 63
 
 
-class Way(Enum):
+class RecoveryState(Enum):
     """The recovery state of a VM from a lost host."""
 
     MOVING = "moving"  # being placed, fenced or started
@@ -33,21 +33,21 @@ class Way(Enum):
     OVER = "over"  # no longer meant to run, or has exited
 
 
-_WAYS: Final = {
-    Phase.FENCING: Way.MOVING,
-    Phase.STARTING: Way.MOVING,
-    Phase.WAITING: Way.WAITS,
-    Phase.RUNNING: Way.BACK,
-    Phase.MIGRATING: Way.BACK,
+_STATE_BY_PHASE: Final = {
+    Phase.FENCING: RecoveryState.MOVING,
+    Phase.STARTING: RecoveryState.MOVING,
+    Phase.WAITING: RecoveryState.WAITS,
+    Phase.RUNNING: RecoveryState.BACK,
+    Phase.MIGRATING: RecoveryState.BACK,
 }
 """The recovery state of a VM by its current phase."""
 
 
-class Return(msgspec.Struct, frozen=True, kw_only=True):
+class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     """The recovery of one VM. Timestamps are 0 until reached. ``why`` is the reason if the VM is waiting."""
 
     vm: str
-    way: Way
+    way: RecoveryState
     to: str = ""
     placed_ns: int = 0
     fenced_ns: int = 0
@@ -70,7 +70,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     began_ns: int
     detected_ns: int
-    returns: tuple[Return, ...]
+    returns: tuple[Recovery, ...]
     restarted: bool = False
     confirmed: str = ""
 
@@ -89,12 +89,12 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def under_way(self) -> bool:
         """Whether any VM is still recovering."""
-        return any(each.way is Way.MOVING for each in self.returns)
+        return any(each.way is RecoveryState.MOVING for each in self.returns)
 
     @property
     def back(self) -> int:
         """The number of VMs that are running again."""
-        return sum(each.way is Way.BACK for each in self.returns)
+        return sum(each.way is RecoveryState.BACK for each in self.returns)
 
     @property
     def took_ns(self) -> int:
@@ -126,7 +126,7 @@ def find_incidents(snapshot: Snapshot) -> list[Incident]:
 
 def steps(incident: Incident, now_ns: int) -> tuple[Step, ...]:
     """Return the detect, place, fence and boot steps for all VMs together, each timed from the end of the last."""
-    moving = [each for each in incident.returns if each.way in (Way.MOVING, Way.BACK)]
+    moving = [each for each in incident.returns if each.way in (RecoveryState.MOVING, RecoveryState.BACK)]
     hosts = sorted({each.to for each in moving if each.to})
     fenced = bool(moving) and all(each.fenced_ns for each in moving)
     says = {
@@ -196,7 +196,7 @@ def _apart(moves: _Loss) -> list[_Loss]:
     return parts
 
 
-def _incident(snapshot: Snapshot, host: str, moves: _Loss, still: Mapping[str, Return]) -> Incident:
+def _incident(snapshot: Snapshot, host: str, moves: _Loss, still: Mapping[str, Recovery]) -> Incident:
     first = moves[0][1]
     restarted = first.cause == Cause.HOST_RESTARTED.value
     returns = {vm: _return(vm, snapshot.inventory.vms.get(vm), move, snapshot.moves[vm]) for vm, move in moves}
@@ -210,31 +210,37 @@ def _incident(snapshot: Snapshot, host: str, moves: _Loss, still: Mapping[str, R
     )
 
 
-def _return(name: str, vm: Vm | None, move: Move, moves: Iterable[Move]) -> Return:
+def _return(name: str, vm: Vm | None, move: Move, moves: Iterable[Move]) -> Recovery:
     """Describe a VM's recovery by the first generation that ran after the loss; ``move`` may have been superseded."""
     ran = next((each for each in moves if each.generation >= move.generation and each.running_ns), None)
     owner = vm.owner if vm is not None and vm.owner is not None and vm.owner.uuid == move.uuid else None
-    way = Way.BACK if ran is not None else Way.OVER if owner is None else _WAYS.get(owner.phase, Way.OVER)
+    way = (
+        RecoveryState.BACK
+        if ran is not None
+        else RecoveryState.OVER
+        if owner is None
+        else _STATE_BY_PHASE.get(owner.phase, RecoveryState.OVER)
+    )
     last = ran or move
-    return Return(
+    return Recovery(
         vm=name,
         way=way,
         to=last.to_host,
         placed_ns=last.committed_ns,
         fenced_ns=last.fenced_ns,
         back_ns=last.running_ns,
-        why=owner.reason if way is Way.WAITS and owner is not None else "",
+        why=owner.reason if way is RecoveryState.WAITS and owner is not None else "",
     )
 
 
-def _unplaced(inventory: Inventory) -> dict[str, dict[str, Return]]:
+def _unplaced(inventory: Inventory) -> dict[str, dict[str, Recovery]]:
     """Return, by host, the VMs still assigned to a host without a lease. They are about to move, or do not fit."""
     there = {
         vm.name: vm.owner.host
         for vm in inventory.vms.values()
         if vm.owner is not None
         and vm.owner.host
-        and vm.owner.phase in _WAYS
+        and vm.owner.phase in _STATE_BY_PHASE
         and vm.spec is not None
         and vm.spec.running
         and not vm.spec.deleted
@@ -243,11 +249,13 @@ def _unplaced(inventory: Inventory) -> dict[str, dict[str, Return]]:
     }
     if not there:
         return {}
-    choices = place(demands(inventory, dict.fromkeys(there, "")), rooms(inventory, without=there))
-    found: dict[str, dict[str, Return]] = {}
+    choices = place(demands(inventory, dict.fromkeys(there, "")), host_capacities(inventory, without=there))
+    found: dict[str, dict[str, Recovery]] = {}
     for name, host in there.items():
         choice = choices.get(name)
         goes = choice is not None and bool(choice.host)
         why = "" if goes else choice.why if choice is not None else "its pool is offline"
-        found.setdefault(host, {})[name] = Return(vm=name, way=Way.MOVING if goes else Way.WAITS, why=why)
+        found.setdefault(host, {})[name] = Recovery(
+            vm=name, way=RecoveryState.MOVING if goes else RecoveryState.WAITS, why=why
+        )
     return found

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 import msgspec
 
 from plasmacloud.operations.health.advice import Advice, advise
-from plasmacloud.operations.health.incidents import Incident, Way, find_incidents
-from plasmacloud.operations.health.risks import Danger, find_dangers
+from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
+from plasmacloud.operations.health.risks import Risk, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import Verdict, clock, is_down, judge
-from plasmacloud.vmc.controller.drain import elsewhere
+from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
 from plasmacloud.vmc.service.protection import Protection, Protections
@@ -44,7 +44,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict
     hosts: tuple[HostLine, ...]
     advice: tuple[Advice, ...]
-    dangers: tuple[Danger, ...]
+    dangers: tuple[Risk, ...]
     incidents: tuple[Incident, ...]
     store: StoreHealth | None
     protections: Mapping[str, Protection]
@@ -55,7 +55,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
 def look(snapshot: Snapshot) -> Overview:
     """Assess a snapshot."""
-    dangers, incidents, protections = find_dangers(snapshot), find_incidents(snapshot), _protections(snapshot)
+    dangers, incidents, protections = find_risks(snapshot), find_incidents(snapshot), _protections(snapshot)
     return Overview(
         verdict=judge(snapshot, dangers, incidents, protections),
         hosts=_host_lines(snapshot, dangers, incidents),
@@ -89,7 +89,7 @@ def _protections(snapshot: Snapshot) -> dict[str, Protection]:
     return {name: protection for name, protection in found.items() if protection is not None}
 
 
-def _host_lines(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident]) -> tuple[HostLine, ...]:
+def _host_lines(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -> tuple[HostLine, ...]:
     """Build the row of each host for the host map."""
     endangered = {danger.machine for danger in dangers}
     stands = snapshot.store is not None and snapshot.store.spare < 0
@@ -113,14 +113,14 @@ def _role(store: StoreHealth | None, host: str) -> str:
 
 def _where_to(snapshot: Snapshot, status: HostStatus) -> str:
     """Describe where the host's VMs would go if it died now."""
-    targets = Counter(choice.host for choice in elsewhere(snapshot.inventory, status.name).values() if choice.host)
+    targets = Counter(choice.host for choice in plan_failover(snapshot.inventory, status.name).values() if choice.host)
     if not targets:
         return "it has no VMs"
     count = sum(targets.values())
     return f"{count} VM{'s' if count > 1 else ''} to {', '.join(sorted(targets))}"
 
 
-def _why_not(status: HostStatus, dangers: list[Danger]) -> str:
+def _why_not(status: HostStatus, dangers: list[Risk]) -> str:
     why = next((danger.why for danger in dangers if danger.machine == status.name), "")
     return why or "no VM can move while the store has no quorum"
 
@@ -136,7 +136,7 @@ def _blocks(snapshot: Snapshot, host: str, now: Incident | None) -> tuple[Block,
     for vm in here:
         state, came = state_of(vm, inventory), returned.get(vm.name)
         if lost:
-            waits = came is not None and came.way is Way.WAITS
+            waits = came is not None and came.way is RecoveryState.WAITS
             mark, note = "left", f"waits for {host}" if waits or came is None else "being placed"
         elif came is not None:
             mark, note = ("back", "✓ back") if state == "running" else ("starts", "starting")

@@ -6,7 +6,7 @@ from enum import Enum
 import msgspec
 
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
-from plasmacloud.vmc.service.protection import homeless
+from plasmacloud.vmc.service.protection import join_names, vms_without_failover
 
 
 class Kind(Enum):
@@ -17,7 +17,7 @@ class Kind(Enum):
     STORE = "store"
 
 
-class Danger(msgspec.Struct, frozen=True, kw_only=True):
+class Risk(msgspec.Struct, frozen=True, kw_only=True):
     """A ``machine`` that the cluster cannot lose, and ``why``. ``vms`` lists the affected VMs; empty means all."""
 
     kind: Kind
@@ -26,21 +26,21 @@ class Danger(msgspec.Struct, frozen=True, kw_only=True):
     vms: tuple[str, ...] = ()
 
 
-def find_dangers(snapshot: Snapshot) -> list[Danger]:
+def find_risks(snapshot: Snapshot) -> list[Risk]:
     """Return all risks: first those that would stop every VM, then the rest by the number of affected VMs."""
     found = [*_of_disks(snapshot), *_of_hosts(snapshot)]
     found.sort(key=lambda danger: (-len(danger.vms), danger.kind.value, danger.machine))
     return [*_of_store(snapshot.store), *found]
 
 
-def _of_hosts(snapshot: Snapshot) -> list[Danger]:
+def _of_hosts(snapshot: Snapshot) -> list[Risk]:
     return [
-        Danger(kind=Kind.HOST, machine=host, vms=tuple(vms), why=f"{named(vms)} would not fit on another host")
-        for host, vms in homeless(snapshot.inventory).items()
+        Risk(kind=Kind.HOST, machine=host, vms=tuple(vms), why=f"{join_names(vms)} would not fit on another host")
+        for host, vms in vms_without_failover(snapshot.inventory).items()
     ]
 
 
-def _of_disks(snapshot: Snapshot) -> list[Danger]:
+def _of_disks(snapshot: Snapshot) -> list[Risk]:
     """Return the live storage servers that hold the only complete copy of a disk."""
     alone: dict[str, list[str]] = defaultdict(list)
     for copies in snapshot.disks.copies.values():
@@ -52,26 +52,19 @@ def _of_disks(snapshot: Snapshot) -> list[Danger]:
             if holds in snapshot.disks.servers:
                 alone[holds].append(copies.vm)
     return [
-        Danger(kind=Kind.DISKS, machine=server, vms=tuple(sorted(vms)), why=_only_copy(sorted(vms)))
+        Risk(kind=Kind.DISKS, machine=server, vms=tuple(sorted(vms)), why=_only_copy(sorted(vms)))
         for server, vms in alone.items()
     ]
 
 
 def _only_copy(vms: list[str]) -> str:
-    return f"it has the only copy of the {'disk' if len(vms) == 1 else 'disks'} of {named(vms)}"
+    return f"it has the only copy of the {'disk' if len(vms) == 1 else 'disks'} of {join_names(vms)}"
 
 
-def _of_store(store: StoreHealth | None) -> list[Danger]:
+def _of_store(store: StoreHealth | None) -> list[Risk]:
     """Return the members that the store needs for quorum. Without quorum no VM moves, and eventually all pause."""
     if store is None or store.spare != 0:
         return []
     left = [member.name for member in store.members if member.answers]
     why = f"the store has {len(left)} of {len(store.members)} votes, and needs {'it' if len(left) == 1 else 'them all'}"
-    return [Danger(kind=Kind.STORE, machine=name, why=why) for name in left]
-
-
-def named(names: list[str] | tuple[str, ...], most: int = 3) -> str:
-    """Join names as ``a, b, c and 4 more``."""
-    if len(names) > most:
-        return f"{', '.join(names[:most])} and {len(names) - most} more"
-    return " and ".join(part for part in (", ".join(names[:-1]), *names[-1:]) if part)
+    return [Risk(kind=Kind.STORE, machine=name, why=why) for name in left]

@@ -24,7 +24,7 @@ _ASK_EVERY_S: Final = 1.0
 _LOOK_S: Final = 0.2
 
 
-class Follower:
+class SnapshotWatcher:
     """A live copy of the store's records. Create it with `follow`."""
 
     def __init__(self, client: "Client", mirror: "Mirror", now_ns: Callable[[], int] = time.time_ns) -> None:
@@ -81,10 +81,10 @@ class Follower:
 
 
 @contextlib.asynccontextmanager
-async def follow(client: "Client") -> AsyncIterator[Follower]:
+async def follow(client: "Client") -> AsyncIterator[SnapshotWatcher]:
     """Watch the store for the duration of the block. Raises `ClientError` if it is unreachable at the start."""
     async with client.mirror(PREFIXES) as mirror:
-        follower = await Follower(client, mirror).ask()
+        follower = await SnapshotWatcher(client, mirror).ask()
         asking = asyncio.create_task(follower.keep_asking())
         try:
             yield follower

@@ -10,10 +10,10 @@ from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.health import judge_objects
 from plasmacloud.operations.health.incidents import Incident
-from plasmacloud.operations.health.risks import Danger, Kind, named
+from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.protection import Protection, join_names
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
 _RECENT: Final = 3
@@ -65,7 +65,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def judge(
-    snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident], protections: Mapping[str, Protection]
+    snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident], protections: Mapping[str, Protection]
 ) -> Verdict:
     """Compute the verdict. Lost quorum takes precedence over outages, and outages over single points of failure."""
     wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm)]
@@ -84,7 +84,7 @@ def judge(
 
 
 def _say(
-    snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident], wanted: list[Vm]
+    snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident], wanted: list[Vm]
 ) -> tuple[Level, str, str, int]:
     """Return the level, headline, reason and start time."""
     store, hosts = snapshot.store, snapshot.inventory.hosts.values()
@@ -96,7 +96,7 @@ def _say(
         return Level.FAIL if wanted else Level.WARN, "No host is alive", "" if wanted else "no VM can run", 0
     if down := [vm for vm in wanted if is_down(vm, snapshot.inventory)]:
         names = [vm.name for vm in down]
-        return Level.FAIL, f"{named(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
+        return Level.FAIL, f"{join_names(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
     unsafe = unsafe_data(snapshot)
     if dangers and all(serving for serving, _ in unsafe):
         return Level.WARN, *_endangered(snapshot, dangers), 0
@@ -132,21 +132,21 @@ def _without_majority(store: StoreHealth) -> tuple[str, str]:
     which = "" if needed == len(store.silent) else "one of " if needed == 1 else f"{needed} of "
     return (
         f"{answering} of {len(store.members)} votes left",
-        f"VMs are paused. Bring back {which}{named(store.silent)}",
+        f"VMs are paused. Bring back {which}{join_names(store.silent)}",
     )
 
 
-def _endangered(snapshot: Snapshot, dangers: list[Danger]) -> tuple[str, str]:
+def _endangered(snapshot: Snapshot, dangers: list[Risk]) -> tuple[str, str]:
     """Return a headline that names the machines that must not die, and the reason for the first of them."""
     machines = list(dict.fromkeys(danger.machine for danger in dangers))
     hosts = {host.name for host in snapshot.inventory.hosts.values() if host.lease is not None}
     if dangers[0].kind is Kind.STORE:
         lost = bool(snapshot.store and snapshot.store.silent)
         return f"No {'other ' if lost else ''}host may die", dangers[0].why
-    who = "No host may die" if len(hosts) > 1 and hosts <= set(machines) else f"{named(machines)} must not die"
+    who = "No host may die" if len(hosts) > 1 and hosts <= set(machines) else f"{join_names(machines)} must not die"
     if len(machines) == 1 or any(danger.kind is not Kind.HOST for danger in dangers):
         return who, dangers[0].why if len(machines) == 1 else f"{dangers[0].machine}: {dangers[0].why}"
-    return who, f"{named([vm for danger in dangers for vm in danger.vms])} would not fit on another host"
+    return who, f"{join_names([vm for danger in dangers for vm in danger.vms])} would not fit on another host"
 
 
 def _is_wanted(vm: Vm) -> bool:
@@ -198,7 +198,7 @@ def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
 
 def _of_protection(protections: Mapping[str, Protection]) -> Figure:
     without = [name for name, protection in protections.items() if not protection.protected]
-    but = f"; not {named(without)}" if without else ""
+    but = f"; not {join_names(without)}" if without else ""
     return Figure(
         f"{len(protections) - len(without)} of {len(protections)}",
         f"VMs would restart elsewhere if their host died{but}",

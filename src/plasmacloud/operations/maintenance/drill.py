@@ -10,10 +10,10 @@ from plasmacloud.cluster import records
 from plasmacloud.cluster.records import DrilledVm, DrillRecord
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, hold
 from plasmacloud.lab.targets.service.processes import family, relations, send
-from plasmacloud.operations.health.risks import named
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.vmc.model.records import Phase
+from plasmacloud.vmc.service.protection import join_names
 
 _GONE_S: Final = 10.0
 
@@ -27,7 +27,7 @@ def check_drill(site: Site, max_vms: int) -> list[str]:
         hint = f"plasma vm launch ticker probe; plasma vm migrate probe --to {site.name}"
         raise NotNow(f"no VM runs on {site.name}, so a drill would show nothing", hint=hint)
     if len(vms) > max_vms:
-        raise NotNow(f"{len(vms)} VMs run on {site.name}, and --max-vms allows {max_vms}: {named(vms)}")
+        raise NotNow(f"{len(vms)} VMs run on {site.name}, and --max-vms allows {max_vms}: {join_names(vms)}")
     return vms
 
 
@@ -42,9 +42,9 @@ async def run_drill(site: Site, vms: list[str], within_s: float, rejoin_s: float
         with hold(site.run_dir, DOWN):
             drill = await _fail_over(site, drill, vms, within_s)
         site.say(f"restarting {site.name}")
-        unwell = await site.wait(site.why_unwell, rejoin_s)
-        if unwell and not drill.problem:
-            drill = replace(drill, problem=f"{site.name} is still unhealthy after {rejoin_s:g} s: {unwell}")
+        unhealthy = await site.wait(site.why_unhealthy, rejoin_s)
+        if unhealthy and not drill.problem:
+            drill = replace(drill, problem=f"{site.name} is still unhealthy after {rejoin_s:g} s: {unhealthy}")
         await site.client.put(key, records.encode(drill))
     return drill
 
@@ -62,7 +62,7 @@ async def _fail_over(site: Site, drill: DrillRecord, vms: list[str], within_s: f
                 back[name] = vm
                 site.say(f"{name} runs on {vm.host} after {vm.took_ns / 1e9:.1f} s")
         late = [name for name in vms if name not in back]
-        return f"{named(late)} did not run elsewhere within {within_s:g} s" if late else ""
+        return f"{join_names(late)} did not run elsewhere within {within_s:g} s" if late else ""
 
     def survivors() -> str:
         left = sorted(relations().keys() & {*killed})

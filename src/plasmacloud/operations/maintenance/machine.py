@@ -14,9 +14,9 @@ from plasmacloud.cluster.records import MAINTENANCE
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.releases import release_in_force
 from plasmacloud.operations.health.overview import look
-from plasmacloud.operations.health.risks import Kind, find_dangers
+from plasmacloud.operations.health.risks import Kind, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.operations.health.snapshot_watcher import Follower
+from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.operations.health.verdict import unsafe_data
 from plasmacloud.vmc.model.records import HAS_GUEST
 
@@ -34,7 +34,9 @@ class NotNow(PlasmaError):
 class Site:
     """The local machine and its view of the cluster. ``say`` receives progress messages."""
 
-    def __init__(self, machine: MachineConfig, client: Client, cloud: Follower, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, machine: MachineConfig, client: Client, cloud: SnapshotWatcher, say: Callable[[str], None]
+    ) -> None:
         self.name = machine.name
         self.run_dir = machine.run_dir
         self.client = client
@@ -50,7 +52,7 @@ class Site:
         vms = self.cloud.look().inventory.vms.values()
         return sorted(vm.name for vm in vms if vm.owner and vm.owner.host == self.name and vm.owner.phase in HAS_GUEST)
 
-    def why_unwell(self) -> str:
+    def why_unhealthy(self) -> str:
         """Return why the machine is unhealthy, or "".
 
         It is healthy if its roles are ready on the active release, and the store and all disks have all their replicas.
@@ -74,7 +76,7 @@ class Site:
         now = look(self.cloud.look())
         host = self.cloud.look().inventory.hosts.get(self.name)
         emptied = host is not None and host.closed and not self.guests()  # its capacity is already excluded
-        return self.why_unwell() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
+        return self.why_unhealthy() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
 
     async def wait(self, why_not: Callable[[], str], within_s: float, steady_s: float = 0.0) -> str:
         """Wait until ``why_not`` has reported no problem for ``steady_s``. After ``within_s``, return its problem."""
@@ -106,4 +108,4 @@ class Site:
 def _missing_copy(now: Snapshot) -> str:
     if now.store is not None and now.store.silent:
         return f"store members are unreachable: {', '.join(now.store.silent)}"
-    return next((f"{each.machine}: {each.why}" for each in find_dangers(now) if each.kind is not Kind.HOST), "")
+    return next((f"{each.machine}: {each.why}" for each in find_risks(now) if each.kind is not Kind.HOST), "")

@@ -14,13 +14,13 @@ from plasmacloud.cluster import records
 from plasmacloud.cluster.records import RejectedRelease
 from plasmacloud.cluster.supervisor.releases import Release, accept, accepted_release
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
-from plasmacloud.operations.health.risks import named
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.service import hosts
-from plasmacloud.vmc.service import vms as catalogue
-from plasmacloud.vmc.service.convergence import NeverArrives, has_moved, has_stayed
+from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
 from plasmacloud.vmc.service.evacuated_vms import read_drained_away
+from plasmacloud.vmc.service.protection import join_names
 
 REASON: Final = "plasma upgrade"
 """The reason recorded for an upgrade's drain. A drain with any other reason is the operator's, and is kept."""
@@ -77,9 +77,9 @@ class Upgrade:
             if not self.done:
                 await self.check()
                 problem = await self._drain() or await self._try(turn)
-            if unwell := await site.wait(site.why_unwell, max(self._within_s, _RESTART_S), _SETTLE_S):
+            if unhealthy := await site.wait(site.why_unhealthy, max(self._within_s, _RESTART_S), _SETTLE_S):
                 hint = f"check its log; once it is healthy, run: plasma host undrain {site.name} --bring-back"
-                raise Unfinished(f"{site.name} is unhealthy: {unwell}", hint=hint)
+                raise Unfinished(f"{site.name} is unhealthy: {unhealthy}", hint=hint)
             if not problem:
                 await site.client.delete(records.REJECTED + self.name)
             await self._undrain()
@@ -94,7 +94,7 @@ class Upgrade:
             return ""
         if not host.closed:
             await hosts.drain(site.client, site.name, reason=REASON, disks=False)
-        site.say(f"draining: {named(vms) or 'no VMs'}")
+        site.say(f"draining: {join_names(vms) or 'no VMs'}")
 
         def leaving() -> str:
             now = site.cloud.look().inventory
@@ -104,7 +104,7 @@ class Upgrade:
         late = await site.wait(leaving, _MOVES_S)
         end = progress(site.cloud.look().inventory, site.name, vms)
         stuck = "; ".join(f"{vm}: {why}" for vm, why in (end.staying | end.down).items())
-        return late or stuck or await site.wait(site.why_unwell, self._within_s)
+        return late or stuck or await site.wait(site.why_unhealthy, self._within_s)
 
     async def _try(self, turn: Turn) -> str:
         """Run the release on trial. Return why it was rolled back, or "" if it was accepted."""
@@ -112,7 +112,7 @@ class Upgrade:
         await self._reject(turn, "its trial has not finished")
         site.say(f"starting {self.name} on trial")
         with hold(site.run_dir, TRIAL, self._release.environment):
-            problem = await site.wait(site.why_unwell, self._within_s, self._steady_s)
+            problem = await site.wait(site.why_unhealthy, self._within_s, self._steady_s)
             if not problem:
                 accept(site.run_dir, self._release)
         site.say(f"rolling back: {problem}" if problem else f"{self.name} is healthy and was accepted")
@@ -136,12 +136,12 @@ class Upgrade:
         for vm in away:
             try:
                 await self._bring_back(vm)
-            except (catalogue.VmError, NeverArrives) as error:  # it was stopped or deleted meanwhile
+            except (vm_service.VmError, NotConverging) as error:  # it was stopped or deleted meanwhile
                 site.say(str(error))
             site.say(f"{vm} is back" if vm in site.guests() else f"{vm} stays where it is")
 
     async def _bring_back(self, name: str) -> None:
-        ordered = await catalogue.migrate(self._site.client, name, self._site.name)
+        ordered = await vm_service.migrate(self._site.client, name, self._site.name)
 
         def moving() -> str:
             vm = self._site.cloud.look().inventory.vms.get(name)

@@ -22,15 +22,15 @@ from plasmacloud.common.http_api.http_client import Url, client_tls, fetch
 from plasmacloud.operations.health.doctor_checks import find_troubles
 from plasmacloud.operations.health.doctor_inputs import examine
 from plasmacloud.operations.health.overview import look
-from plasmacloud.operations.health.snapshot_watcher import Follower, follow
-from plasmacloud.operations.notifications.rules import Notice, Teller, Told
+from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher, follow
+from plasmacloud.operations.notifications.rules import Notice, NotificationRules, NotifierState
 
 TOLD: Final = "/plasmacloud/notices/v1/told"
 _ELECTION: Final = "plasma-notices"
 _EVERY_S: Final = 2.0
 _EXAMINE_S: Final = 300.0
 _SEND_S: Final = 10.0
-_NEWS_S: Final = 3600.0
+_RETRY_FOR_S: Final = 3600.0
 _MOST_WAITING: Final = 200
 
 log = get_logger("notices")
@@ -101,7 +101,7 @@ class _Outbox:
     async def run(self) -> None:
         while True:
             notice, at = await self._waiting.get()
-            pause_s, until_s = 1.0, time.monotonic() + _NEWS_S
+            pause_s, until_s = 1.0, time.monotonic() + _RETRY_FOR_S
             while True:
                 try:
                     await self._sink.send(notice, at)
@@ -125,30 +125,30 @@ async def tell(client: Client, tls: TlsFiles | None, sinks: Sequence[Sink], iden
             try:
                 async with client.election(_ELECTION).lead(identity) as leadership, follow(client) as follower:
                     log.info("became the active notifier", identity=identity)
-                    await leadership.during(_tell(client, tls, leadership, follower, outboxes))
+                    await leadership.during(_notify(client, tls, leadership, follower, outboxes))
             except ClientError as error:
                 log.warning("waiting for the store", reason=str(error))
                 await asyncio.sleep(1.0)
 
 
-async def _tell(
-    client: Client, tls: TlsFiles | None, leadership: Leadership, follower: Follower, outboxes: Sequence[_Outbox]
+async def _notify(
+    client: Client, tls: TlsFiles | None, leadership: Leadership, follower: SnapshotWatcher, outboxes: Sequence[_Outbox]
 ) -> None:
     found = (await client.get(TOLD)).first
     told = None
     if found is not None:
         with contextlib.suppress(msgspec.MsgspecError):
-            told = msgspec.json.decode(found.value, type=Told)
-    teller = Teller(told, time.time_ns())
+            told = msgspec.json.decode(found.value, type=NotifierState)
+    rules = NotificationRules(told, time.time_ns())
     troubles, examined_s = [], float("-inf")
     while not leadership.lost.is_set():
         now_s = time.monotonic()
         if now_s - examined_s >= _EXAMINE_S:
             troubles, examined_s = find_troubles(await examine(client, tls)), now_s
-        before = teller.told
-        notices = teller.look(look(follower.look()), troubles, now_s)
-        if teller.told != before:
-            kept = Txn().when(leadership.fence).then(put(TOLD, msgspec.json.encode(teller.told)))
+        before = rules.told
+        notices = rules.look(look(follower.look()), troubles, now_s)
+        if rules.told != before:
+            kept = Txn().when(leadership.fence).then(put(TOLD, msgspec.json.encode(rules.told)))
             if not (await client.txn(kept)).succeeded:
                 return  # another instance has taken over
         for notice in notices:

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.incidents import Incident, Way
+from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.verdict import clock
 
@@ -28,7 +28,7 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     command: str = ""
 
 
-class Told(msgspec.Struct, frozen=True, kw_only=True):
+class NotifierState(msgspec.Struct, frozen=True, kw_only=True):
     """What has already been reported, stored so that the next notifier can continue.
 
     ``matters``: the text of each unresolved problem, by key. ``losses_ns``: host losses up to this time have been
@@ -41,11 +41,11 @@ class Told(msgspec.Struct, frozen=True, kw_only=True):
     leader: str = ""
 
 
-class Teller:
+class NotificationRules:
     """Turns successive overviews into notifications. ``told`` is the state left by the previous notifier."""
 
-    def __init__(self, told: Told | None, now_ns: int) -> None:
-        self.told = told or Told(losses_ns=now_ns)
+    def __init__(self, told: NotifierState | None, now_ns: int) -> None:
+        self.told = told or NotifierState(losses_ns=now_ns)
         self._since: dict[str, float] = {}  # problems not yet reported, and when they appeared
         self._away: dict[str, float] = {}  # reported problems that have disappeared, and when
 
@@ -102,13 +102,13 @@ class Teller:
 
 
 def _during(incident: Incident, now_ns: int) -> Notice:
-    moving = sum(each.way in (Way.MOVING, Way.BACK) for each in incident.returns)
+    moving = sum(each.way in (RecoveryState.MOVING, RecoveryState.BACK) for each in incident.returns)
     text = f"{incident.what} {clock(now_ns - incident.began_ns)} ago: {_vms(moving)} restarting elsewhere"
     return Notice(kind="down", subject=incident.host, text=text, command="plasma status --watch")
 
 
 def _after(incident: Incident) -> Notice:
-    waiting = sum(each.way is Way.WAITS for each in incident.returns)
+    waiting = sum(each.way is RecoveryState.WAITS for each in incident.returns)
     text = f"{incident.what}: {_vms(incident.back)} ran elsewhere after {clock(incident.took_ns)}"
     if waiting:
         text += f"; {waiting} could not be placed"

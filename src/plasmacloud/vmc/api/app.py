@@ -23,7 +23,7 @@ from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
 from plasmacloud.vmc.api.problems import answer_refusal
-from plasmacloud.vmc.api.vm_actions import Orders
+from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
@@ -84,7 +84,7 @@ def make_app(
         title="PlasmaVMC",
         description="Virtual machines, hosts, networks and storage pools.",
         routes=[VmRoutes, HostRoutes, *NETWORK_ROUTES, list_pools, list_tasks, list_events, livez, readyz, get_metrics],
-        values={"client": client, "waits": waits, "metrics": metrics, "orders": Orders(client, waits)},
+        values={"client": client, "waits": waits, "metrics": metrics, "orders": VmActions(client, waits)},
         max_body_bytes=MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],
         refusals={

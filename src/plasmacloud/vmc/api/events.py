@@ -16,7 +16,7 @@ from plasmacloud.common.authorization.guard import needs, still_admitted
 from plasmacloud.common.http_api.problems import STORE, refusals
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.service.events import news
+from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.vms import PREFIXES
 
 _ALIVE_S: Final = 10.0
@@ -36,7 +36,7 @@ async def _events(client: Client, waits: Waits, admitted: Callable[[], bool]) ->
         yield ServerSentEventMessage(event="live", data="{}")
         while not waits.over and admitted():
             revision, now = mirror.revision, reader.read(mirror.view)
-            for each in news(before, now):
+            for each in events_between(before, now):
                 said = {"time": datetime.now(UTC).isoformat(), **msgspec.structs.asdict(each)}
                 yield ServerSentEventMessage(event=each.kind, data=msgspec.json.encode(said))
             before = now

@@ -25,9 +25,9 @@ from plasmacloud.vmc.service.host_details import HostDetails, read_host
 from plasmacloud.vmc.service.host_status import DeathNote, HostStatus, host_statuses
 from plasmacloud.vmc.service.tasks import Task, read_tasks
 from plasmacloud.vmc.service.vms import read_inventory
-from plasmacloud.vmc.service.what_if import Outlook, look_ahead
+from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
 
-_ORDERS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+_ACTION_RESPONSES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 
 
 class HostRoutes(Controller):
@@ -54,9 +54,15 @@ class HostRoutes(Controller):
     )
     async def what_if_host_dies(self, name: str, client: Client) -> Outlook:
         """Return where each of the host's VMs would restart if it died now."""
-        return await look_ahead(client, name)
+        return await simulate_host_loss(client, name)
 
-    @post("/{name:str}/drain", status_code=200, summary="Drain a host", responses=_ORDERS, opt=needs("host.drain"))
+    @post(
+        "/{name:str}/drain",
+        status_code=200,
+        summary="Drain a host",
+        responses=_ACTION_RESPONSES,
+        opt=needs("host.drain"),
+    )
     async def drain_host(self, name: str, client: Client, data: DrainRequest | None = None) -> DrainAnswer:
         """Start moving all VMs off the host, and place no new ones on it. The host's state shows the progress."""
         was_drained = await hosts.drain(client, name, reason=data.reason if data is not None else "")
@@ -66,7 +72,7 @@ class HostRoutes(Controller):
         "/{name:str}/undrain",
         status_code=200,
         summary="Undrain a host",
-        responses=_ORDERS,
+        responses=_ACTION_RESPONSES,
         opt=needs("host.drain"),
     )
     async def undrain_host(self, name: str, client: Client) -> DrainAnswer:
@@ -77,7 +83,7 @@ class HostRoutes(Controller):
         "/{name:str}/confirm-dead",
         status_code=200,
         summary="Declare a lost host dead",
-        responses=_ORDERS,
+        responses=_ACTION_RESPONSES,
         opt=needs("host.confirm-dead"),
     )
     async def confirm_host_dead(

@@ -17,7 +17,7 @@ from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.service.convergence import NeverArrives, has_arrived
+from plasmacloud.vmc.service.convergence import NotConverging, has_converged
 from plasmacloud.vmc.service.protection import read_protections
 from plasmacloud.vmc.service.vms import PREFIXES, NoSuchVm
 
@@ -33,11 +33,11 @@ UNDER_WAY = {
 }
 GONE = {204: ResponseSpec(None, description="The VM has been deleted.")}
 
-Order = Callable[[], Awaitable[VmSpec]]
+VmAction = Callable[[], Awaitable[VmSpec]]
 HasEnded = Callable[[Vm | None, VmSpec], bool]
 
 
-class Orders:
+class VmActions:
     """Submits VM requests and waits for them to complete."""
 
     def __init__(self, client: Client, waits: Waits) -> None:
@@ -46,7 +46,7 @@ class Orders:
         self._replies = Replies()
 
     async def once(
-        self, key: str, what: str, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
+        self, key: str, what: str, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
     ) -> Response[VmAnswer]:
         """Like `carry_out`, but a repeated idempotency ``key`` replays the first response.
 
@@ -55,7 +55,7 @@ class Orders:
         return await self._replies.once(key, (what, name, wait), lambda: self.carry_out(name, order, wait, has_ended))
 
     async def carry_out(
-        self, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
+        self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
     ) -> Response[VmAnswer]:
         """Submit a request, and answer 200 if it is complete or 202 if not. Raises `Problem` or the request's error."""
         answer = await self._answer(name, order, wait, has_ended)
@@ -64,14 +64,14 @@ class Orders:
         return answer
 
     async def delete(
-        self, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
+        self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
     ) -> Response[VmAnswer | None]:
         """Submit a deletion, and answer 204 if the VM is gone or 202 if not. Raises as `carry_out` does."""
         answer = await self._answer(name, order, wait)
         return Response(None, status_code=204) if answer is None else Response(answer.content, status_code=202)
 
     async def _answer(
-        self, name: str, order: Order, wait: str, has_ended: HasEnded = has_arrived
+        self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
     ) -> Response[VmAnswer] | None:
         """Submit a request and build the response. Return None if the VM no longer exists."""
         within_s = _seconds(wait)
@@ -82,16 +82,16 @@ class Orders:
             return None
         try:
             arrived = has_ended(vm, ordered)
-        except NeverArrives:
+        except NotConverging:
             arrived = False
         return Response(vm_answer(vm, protections), status_code=200 if arrived else 202)
 
-    async def _follow(self, name: str, order: Order, within_s: float, has_ended: HasEnded) -> VmSpec:
+    async def _follow(self, name: str, order: VmAction, within_s: float, has_ended: HasEnded) -> VmSpec:
         """Submit a request, and wait until it completes, can no longer complete, or times out."""
         reader = InventoryReader()
         async with self._client.mirror(PREFIXES) as mirror:
             ordered = await order()
-            with contextlib.suppress(NeverArrives):
+            with contextlib.suppress(NotConverging):
                 async with self._waits.within(within_s):
                     while not has_ended(reader.read(mirror.view).vms.get(name), ordered):
                         await mirror.changed(mirror.revision)

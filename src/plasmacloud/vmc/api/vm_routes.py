@@ -20,13 +20,13 @@ from plasmacloud.common.http_api.problems import (
 )
 from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
 from plasmacloud.vmc.api.callers import SECRET
-from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, Orders, Wait
+from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, VmActions, Wait
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply
-from plasmacloud.vmc.service import vms as catalogue
+from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import has_moved
 from plasmacloud.vmc.service.protection import Protections, read_protections
 
@@ -38,7 +38,7 @@ WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Also mo
 Target = Annotated[str, QueryParameter(name="to", description="Target host. Default: the least loaded one.")]
 
 _REFUSALS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, KEY_REUSED, OUTCOME_UNKNOWN, STORE)
-_ORDERS = UNDER_WAY | _REFUSALS
+_ACTION_RESPONSES = UNDER_WAY | _REFUSALS
 
 
 class VmRoutes(Controller):
@@ -54,13 +54,13 @@ class VmRoutes(Controller):
         return [vm_answer(vm, protections) for vm in protections.inventory.vms.values()]
 
     @get("/{name:str}", summary="Get a VM", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
-    async def get_vm(self, name: str, client: Client, orders: Orders, wait: Wait = "") -> VmAnswer:
+    async def get_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> VmAnswer:
         """Return a VM's specification and status. With ``wait``, first wait for it to reach its desired state."""
 
         async def no_order() -> VmSpec:
             spec = (await _find(client, name))[0].spec
             if spec is None:
-                raise catalogue.NoSuchVm(f"{name} is being deleted, or its record cannot be read")
+                raise vm_service.NoSuchVm(f"{name} is being deleted, or its record cannot be read")
             return spec
 
         if wait:
@@ -85,11 +85,11 @@ class VmRoutes(Controller):
         "/{name:str}",
         status_code=200,
         summary="Create or update a VM",
-        responses=_ORDERS,
+        responses=_ACTION_RESPONSES,
         opt=needs("vm.put"),
     )
     async def put_vm(
-        self, name: str, data: WantedVm, client: Client, orders: Orders, wait: Wait = ""
+        self, name: str, data: WantedVm, client: Client, orders: VmActions, wait: Wait = ""
     ) -> Response[VmAnswer]:
         """Set the VM's complete specification. Omitted fields get their defaults.
 
@@ -97,7 +97,7 @@ class VmRoutes(Controller):
         """
 
         async def order() -> VmSpec:
-            inventory = await catalogue.read_inventory(client)
+            inventory = await vm_service.read_inventory(client)
             (step,) = apply.plan({name: data}, inventory)
             written = await apply.carry_out(client, step)
             there = inventory.vms[name].spec if written is None else written
@@ -114,72 +114,76 @@ class VmRoutes(Controller):
         opt=needs("vm.delete"),
     )
     async def delete_vm(
-        self, name: str, client: Client, orders: Orders, force: Force = False, wait: Wait = ""
+        self, name: str, client: Client, orders: VmActions, force: Force = False, wait: Wait = ""
     ) -> Response[VmAnswer | None]:
         """Delete a VM that is not running. With ``force``, a running VM is powered off first."""
-        return await orders.delete(name, lambda: catalogue.delete(client, name, force=force), wait)
+        return await orders.delete(name, lambda: vm_service.delete(client, name, force=force), wait)
 
-    @post("/{name:str}/start", status_code=200, summary="Start a VM", responses=_ORDERS, opt=needs("vm.start"))
+    @post(
+        "/{name:str}/start", status_code=200, summary="Start a VM", responses=_ACTION_RESPONSES, opt=needs("vm.start")
+    )
     async def start_vm(
-        self, name: str, client: Client, orders: Orders, key: IdempotencyKey = "", wait: Wait = ""
+        self, name: str, client: Client, orders: VmActions, key: IdempotencyKey = "", wait: Wait = ""
     ) -> Response[VmAnswer]:
         """Start a VM, including one that is paused or has failed too often."""
-        return await orders.once(key, "start", name, lambda: catalogue.start(client, name), wait)
+        return await orders.once(key, "start", name, lambda: vm_service.start(client, name), wait)
 
     @post(
         "/{name:str}/stop",
         status_code=200,
         summary="Stop a VM",
-        responses=_ORDERS,
+        responses=_ACTION_RESPONSES,
         opt=needs("vm.stop"),
     )
     async def stop_vm(
-        self, name: str, client: Client, orders: Orders, force: Force = False, wait: Wait = ""
+        self, name: str, client: Client, orders: VmActions, force: Force = False, wait: Wait = ""
     ) -> Response[VmAnswer]:
         """Ask the guest to shut down. With ``force``, power it off."""
-        return await orders.carry_out(name, lambda: catalogue.stop(client, name, force=force), wait)
+        return await orders.carry_out(name, lambda: vm_service.stop(client, name, force=force), wait)
 
     @post(
         "/{name:str}/restart",
         status_code=200,
         summary="Restart a VM",
-        responses=_ORDERS,
+        responses=_ACTION_RESPONSES,
         opt=needs("vm.restart"),
     )
     async def restart_vm(
-        self, name: str, client: Client, orders: Orders, key: IdempotencyKey = "", wait: Wait = ""
+        self, name: str, client: Client, orders: VmActions, key: IdempotencyKey = "", wait: Wait = ""
     ) -> Response[VmAnswer]:
         """Shut the guest down and start it again, on the same host if it still fits."""
-        return await orders.once(key, "restart", name, lambda: catalogue.restart(client, name), wait)
+        return await orders.once(key, "restart", name, lambda: vm_service.restart(client, name), wait)
 
-    @post("/{name:str}/pause", status_code=200, summary="Pause a VM", responses=_ORDERS, opt=needs("vm.pause"))
-    async def pause_vm(self, name: str, client: Client, orders: Orders, wait: Wait = "") -> Response[VmAnswer]:
+    @post(
+        "/{name:str}/pause", status_code=200, summary="Pause a VM", responses=_ACTION_RESPONSES, opt=needs("vm.pause")
+    )
+    async def pause_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> Response[VmAnswer]:
         """Pause the VM's CPUs. It keeps its memory and its host."""
-        return await orders.carry_out(name, lambda: catalogue.pause(client, name), wait)
+        return await orders.carry_out(name, lambda: vm_service.pause(client, name), wait)
 
     @post(
         "/{name:str}/resume",
         status_code=200,
         summary="Resume a VM",
-        responses=_ORDERS,
+        responses=_ACTION_RESPONSES,
         opt=needs("vm.resume"),
     )
-    async def resume_vm(self, name: str, client: Client, orders: Orders, wait: Wait = "") -> Response[VmAnswer]:
+    async def resume_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> Response[VmAnswer]:
         """Resume a paused VM."""
-        return await orders.carry_out(name, lambda: catalogue.pause(client, name, paused=False), wait)
+        return await orders.carry_out(name, lambda: vm_service.pause(client, name, paused=False), wait)
 
     @post(
         "/{name:str}/migrate",
         status_code=200,
         summary="Live-migrate a VM",
-        responses=_ORDERS,
+        responses=_ACTION_RESPONSES,
         opt=needs("vm.migrate"),
     )
     async def migrate_vm(
         self,
         name: str,
         client: Client,
-        orders: Orders,
+        orders: VmActions,
         to: Target = "",
         with_disk: WithDisk = False,
         key: IdempotencyKey = "",
@@ -188,7 +192,7 @@ class VmRoutes(Controller):
         """Move a running VM to another host. If that fails, it keeps running in place and its status says why."""
         what = f"migrate to {to} {with_disk}"
         return await orders.once(
-            key, what, name, lambda: catalogue.migrate(client, name, to, with_disk=with_disk), wait, has_moved
+            key, what, name, lambda: vm_service.migrate(client, name, to, with_disk=with_disk), wait, has_moved
         )
 
 
@@ -197,5 +201,5 @@ async def _find(client: Client, name: str) -> tuple[Vm, Protections]:
     protections = await read_protections(client)
     vms = protections.inventory.vms
     if name not in vms:
-        raise catalogue.no_such_vm(name, vms)
+        raise vm_service.no_such_vm(name, vms)
     return vms[name], protections

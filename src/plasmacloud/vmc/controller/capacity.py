@@ -3,12 +3,12 @@
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from plasmacloud.vmc.controller.placement import Choice, Demand, Room, place
+from plasmacloud.vmc.controller.placement import Choice, Demand, HostCapacity, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, VmSpec
 
 
-def rooms(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[Room, ...]:
+def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[HostCapacity, ...]:
     """Return the capacity of the ready hosts, counting assigned and incoming VMs except those in ``without``."""
     taken: dict[tuple[str, str], list[Demand]] = {}
     for vm in inventory.vms.values():
@@ -24,7 +24,7 @@ def rooms(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[Room,
     for host in inventory.hosts.values():
         if host.ready and host.record is not None:
             there = taken.get((host.name, host.record.incarnation), [])
-            room = Room(
+            room = HostCapacity(
                 host=host.name,
                 cpus=host.record.cpus,
                 memory_mib=host.record.memory_mib,
@@ -87,16 +87,16 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
     )
 
 
-def kept_room(inventory: Inventory, vm: str) -> Choice | None:
+def reserved_host(inventory: Inventory, vm: str) -> Choice | None:
     """Return the host that reserved capacity for a moving VM, or None if the VM needs regular placement."""
     owner = inventory.vms[vm].owner
     if owner is None or not owner.next_host:
         return None
-    kept = [room for room in rooms(inventory, without=(vm,)) if room.host == owner.next_host]
+    kept = [room for room in host_capacities(inventory, without=(vm,)) if room.host == owner.next_host]
     choice = place(demands(inventory, {vm: ""}), kept).get(vm)
     return choice if choice is not None and choice.host else None
 
 
 def where_now(inventory: Inventory, vm: str) -> Choice | None:
     """Return where a VM would be placed now and why, or None if its pool is offline."""
-    return place(demands(inventory, {vm: ""}), rooms(inventory, without=(vm,))).get(vm)
+    return place(demands(inventory, {vm: ""}), host_capacities(inventory, without=(vm,))).get(vm)

@@ -10,22 +10,22 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.capacity import demands, rooms
+from plasmacloud.vmc.controller.capacity import demands, host_capacities
 from plasmacloud.vmc.controller.placement import Choice, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Phase, RunState
 
-_ON_THE_WAY: Final = (Phase.FENCING, Phase.STARTING)
+_STARTING: Final = (Phase.FENCING, Phase.STARTING)
 
 
-def elsewhere(inventory: Inventory, host: str) -> Mapping[str, Choice]:
+def plan_failover(inventory: Inventory, host: str) -> Mapping[str, Choice]:
     """Return where each VM of a host would go without that host, by VM name and in placement order."""
     return _place_elsewhere(inventory, host, stuck={})
 
 
 def departures(inventory: Inventory, host: str) -> Mapping[str, Choice]:
-    """Like `elsewhere`, but for a drain: a VM that cannot shut down also stays."""
+    """Like `plan_failover`, but for a drain: a VM that cannot shut down also stays."""
     blocked = [vm.name for vm in inventory.vms.values() if _state(vm) is RunState.BLOCKED]
     stuck = dict.fromkeys(blocked, "its disk is unreachable, so the guest cannot shut down")
     return _place_elsewhere(inventory, host, stuck)
@@ -84,7 +84,7 @@ def _place_elsewhere(inventory: Inventory, host: str, stuck: Mapping[str, str]) 
     """Place a host's VMs on the other hosts. ``stuck`` maps the VMs that cannot leave to the reason."""
     there = [vm for vm in inventory.vms.values() if _should_run_on(vm, host)]
     going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck}
-    others = [room for room in rooms(inventory, without=going) if room.host != host]
+    others = [room for room in host_capacities(inventory, without=going) if room.host != host]
     choices = dict(place(demands(inventory, going), others)) if others else {}
     for vm in there:
         if vm.name not in choices:
@@ -115,4 +115,4 @@ def _leaves(vm: Vm) -> bool:
     if owner is None:
         return False
     moved = (Cause.HOST_DRAINED.value, Cause.MIGRATED.value)
-    return bool(owner.next_host) or (owner.phase in _ON_THE_WAY and owner.cause in moved)
+    return bool(owner.next_host) or (owner.phase in _STARTING and owner.cause in moved)

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.capacity import demand_of_running, rooms
+from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
 from plasmacloud.vmc.controller.placement import Choice, place
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import Arrival, Departure, Owner, Phase
@@ -17,7 +17,7 @@ ATTEMPTS: Final = 3
 """How often a drain tries to live-migrate a VM before it shuts the VM down and restarts it elsewhere."""
 
 
-def hindrance(source: Host, target: Host) -> str:
+def incompatibility(source: Host, target: Host) -> str:
     """Return why a VM cannot be live-migrated from ``source`` to ``target``, or "" if it can.
 
     Emulated CPUs differ between QEMU versions, and real ones between models. A newer QEMU accepts the migration stream
@@ -44,13 +44,13 @@ def _version(text: str) -> tuple[int, ...]:
     return tuple(int(part) for part in text.split(".") if part.isdecimal())
 
 
-def can_go(vm: Vm, inventory: Inventory, target: str) -> bool:
+def can_migrate(vm: Vm, inventory: Inventory, target: str) -> bool:
     """Return whether a drain should try live migration: the VM runs, the hosts are compatible, attempts remain."""
     owner = vm.owner
     if owner is None or owner.phase is not Phase.RUNNING or not vm.runs_as_wanted:
         return False
     source, there = inventory.hosts.get(owner.host), inventory.hosts.get(target)
-    if source is None or there is None or there.record is None or hindrance(source, there):
+    if source is None or there is None or there.record is None or incompatibility(source, there):
         return False
     return owner.drain_attempts < ATTEMPTS and (vm.running_hardware or 0) <= there.record.hardware
 
@@ -62,7 +62,7 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     assert owner is not None
     if not vm.runs_as_wanted:
         return Choice(vm=vm.name, why="its guest is stalled")
-    others = {room.host: room for room in rooms(inventory, without=(vm.name,)) if room.host != owner.host}
+    others = {room.host: room for room in host_capacities(inventory, without=(vm.name,)) if room.host != owner.host}
     if spec.migrate_to == owner.host:
         return Choice(vm=vm.name, why=f"it already runs on {owner.host}")
     if spec.migrate_to and spec.migrate_to not in others:
@@ -70,7 +70,7 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     candidates = [others[spec.migrate_to]] if spec.migrate_to else list(others.values())
     fitting, reasons = [], []
     for room in candidates:
-        reason = hindrance(inventory.hosts[owner.host], inventory.hosts[room.host])
+        reason = incompatibility(inventory.hosts[owner.host], inventory.hosts[room.host])
         if reason:
             reasons.append(f"{room.host} {reason}")
         else:

@@ -21,7 +21,7 @@ CPUS_SHARED: Final = 4
 _NAMED: Final = 5  # maximum number of hosts named in an explanation
 
 
-class Room(msgspec.Struct, frozen=True, kw_only=True):
+class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     """A live host's capabilities and resources, and how much of them its assigned and incoming VMs use."""
 
     host: str
@@ -68,7 +68,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     why: str
 
 
-def place(demands: Iterable[Demand], rooms: Iterable[Room]) -> Mapping[str, Choice]:
+def place(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) -> Mapping[str, Choice]:
     """Return a `Choice` for each VM by name. Each choice reserves its capacity before the next is made."""
     free = {room.host: room for room in sorted(rooms, key=lambda room: room.host)}
     choices: dict[str, Choice] = {}
@@ -85,7 +85,7 @@ def _turn(demand: Demand) -> tuple[int, int, int, str]:
     return -demand.priority, -demand.memory_mib, -demand.cpus, demand.vm
 
 
-def _choose(demand: Demand, rooms: Sequence[Room]) -> Choice:
+def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
     fitting = [room for room in rooms if fits(demand, room)]
     if not fitting:
         return Choice(vm=demand.vm, why=_why_nowhere(demand, rooms))
@@ -100,12 +100,12 @@ def _choose(demand: Demand, rooms: Sequence[Room]) -> Choice:
     return Choice(vm=demand.vm, host=fitting[0].host, why=_why_there(demand, fitting, rooms))
 
 
-def _of_its_kind(demand: Demand, room: Room) -> int:
+def _of_its_kind(demand: Demand, room: HostCapacity) -> int:
     """Return how many VMs of the demand's anti-affinity group are on the host."""
     return room.spread.get(demand.spread, 0) if demand.spread else 0
 
 
-def fits(demand: Demand, room: Room) -> bool:
+def fits(demand: Demand, room: HostCapacity) -> bool:
     """Return whether the host meets all requirements of the VM."""
     return (
         not room.closed
@@ -118,7 +118,7 @@ def fits(demand: Demand, room: Room) -> bool:
     )
 
 
-def _lacks_network(demand: Demand, room: Room) -> str:
+def _lacks_network(demand: Demand, room: HostCapacity) -> str:
     """Return why the host cannot connect the VM to its network or disk, or "" if it can."""
     if demand.among is not None and room.host not in demand.among:
         return "cannot reach its disk"
@@ -133,7 +133,7 @@ def _lacks_network(demand: Demand, room: Room) -> str:
     )
 
 
-def _lack(demand: Demand, room: Room) -> str:
+def _lack(demand: Demand, room: HostCapacity) -> str:
     """Describe why a VM does not fit on a host."""
     if room.closed:
         return "is drained"
@@ -156,7 +156,7 @@ def cpus_in_words(cpus: int) -> str:
     return "1 CPU" if cpus == 1 else f"{cpus} CPUs"
 
 
-def with_demand(room: Room, demand: Demand) -> Room:
+def with_demand(room: HostCapacity, demand: Demand) -> HostCapacity:
     """Return the host's capacity after placing the VM on it."""
     return msgspec.structs.replace(
         room,
@@ -166,19 +166,19 @@ def with_demand(room: Room, demand: Demand) -> Room:
     )
 
 
-def fullness(room: Room) -> float:
+def fullness(room: HostCapacity) -> float:
     """Return a host's load from 0 to 1: the larger of its memory and vCPU utilization."""
     return max(room.memory_taken_mib / max(1, room.memory_mib), room.cpus_taken / max(1, room.cpus * CPUS_SHARED))
 
 
-def _why_nowhere(demand: Demand, rooms: Sequence[Room]) -> str:
+def _why_nowhere(demand: Demand, rooms: Sequence[HostCapacity]) -> str:
     parts = [f"{room.host} {_lack(demand, room)}" for room in rooms[:_NAMED]]
     if len(rooms) > _NAMED:
         parts.append(f"{len(rooms) - _NAMED} more hosts cannot take it either")
     return "; ".join(parts) or "no host is alive"
 
 
-def _why_there(demand: Demand, fitting: Sequence[Room], rooms: Sequence[Room]) -> str:
+def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[HostCapacity]) -> str:
     """Explain why the first host of ``fitting`` was chosen."""
     parts = [f"{room.host} would be {fullness(with_demand(room, demand)):.0%} full" for room in fitting[:_NAMED]]
     if len(fitting) > _NAMED:

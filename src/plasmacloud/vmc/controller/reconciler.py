@@ -16,9 +16,9 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.control.reconciler import Decision, View
 from plasmacloud.vmc.controller import returning_hosts
-from plasmacloud.vmc.controller.capacity import demands, kept_room, rooms
+from plasmacloud.vmc.controller.capacity import demands, host_capacities, reserved_host
 from plasmacloud.vmc.controller.drain import next_departure
-from plasmacloud.vmc.controller.migration import can_go, choose_target
+from plasmacloud.vmc.controller.migration import can_migrate, choose_target
 from plasmacloud.vmc.controller.next_step import (
     Change,
     HandOver,
@@ -33,7 +33,7 @@ from plasmacloud.vmc.controller.next_step import (
 )
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor
-from plasmacloud.vmc.controller.placement import Choice, Room, cpus_in_words, place
+from plasmacloud.vmc.controller.placement import Choice, HostCapacity, cpus_in_words, place
 from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.controller.storage_partition import cut_off_vms
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
@@ -142,7 +142,7 @@ class Controller:
         left_s = {phase[0]: seen.s + self._rules.cut_off_s - now.s for phase, seen in since.items()}
         due = {name: "" for name, wait_s in left_s.items() if wait_s <= 0 and name in settled}
         asked = [replace(demand, among=cut_off[demand.vm]) for demand in demands(inventory, due)]
-        choices = place(asked, rooms(inventory)) if due else {}
+        choices = place(asked, host_capacities(inventory)) if due else {}
         held = held_back(inventory, choices, self._rules.starts_at_once) if due else {}
         going = [name for name, choice in choices.items() if choice.host and name not in held]
         rescues = {name: NeedHost(cause=Cause.CUT_OFF, keep_host=True, among=cut_off[name]) for name in going[:1]}
@@ -218,9 +218,9 @@ def _place(
     """Begin the next generation of each VM that needs a host, or record why it has to wait."""
     if not needs:
         return
-    kept = {name: choice for name in needs if (choice := kept_room(inventory, name)) is not None}
+    kept = {name: choice for name in needs if (choice := reserved_host(inventory, name)) is not None}
     avoid = {name: need.avoid for name, need in needs.items() if name not in kept}
-    free = rooms(inventory, without=avoid)
+    free = host_capacities(inventory, without=avoid)
     asked = (replace(demand, among=needs[demand.vm].among) for demand in demands(inventory, avoid))
     choices = {**place(asked, free), **kept}
     held = held_back(inventory, {name: each for name, each in choices.items() if name not in kept}, starts_at_once)
@@ -242,7 +242,7 @@ def _drain(inventory: Inventory, settled: Collection[str], editor: OwnerEditor, 
     if choice is not None:
         vm = inventory.vms[choice.vm]
         assert vm.owner is not None
-        if can_go(vm, inventory, choice.host):
+        if can_migrate(vm, inventory, choice.host):
             yield editor.migrate(vm, choice, Cause.HOST_DRAINED)
             return
         reason = f"{vm.owner.host} is drained; moving to {choice.host}"
@@ -250,7 +250,7 @@ def _drain(inventory: Inventory, settled: Collection[str], editor: OwnerEditor, 
         yield editor.change(vm, change, since=now, host_lost=False)
 
 
-def _why_not(vm: Vm, free: Collection[Room], choice: Choice | None) -> str:
+def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> str:
     """Explain why a VM cannot be placed.
 
     The text is rewritten to the store whenever it changes, so it omits fluctuating numbers. `placement` can give those

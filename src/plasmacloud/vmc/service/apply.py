@@ -15,7 +15,7 @@ from plasmacloud.vmc.service.vms import VmError
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_FOR_GOOD: Final = ("image", "pool", "disk_bytes")
+_IMMUTABLE: Final = ("image", "pool", "disk_bytes")
 _FROM_NEXT_START: Final = ("cpus", "memory_mib", "network", "screen", "hardware")
 
 
@@ -62,7 +62,7 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
             f"{name}: cloud-init data cannot be changed, because the guest reads it only at its first boot",
             hint=f"delete {name} with its disk, and recreate it; or omit cloud-init",
         )
-    for field in _FOR_GOOD:
+    for field in _IMMUTABLE:
         if field in changes:
             before, after = changes[field]
             raise VmError(

@@ -12,16 +12,16 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.capacity import demand_of_running, rooms
-from plasmacloud.vmc.controller.migration import hindrance
-from plasmacloud.vmc.controller.placement import Demand, Room, fits, fullness, with_demand
+from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
+from plasmacloud.vmc.controller.migration import incompatibility
+from plasmacloud.vmc.controller.placement import Demand, HostCapacity, fits, fullness, with_demand
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
-from plasmacloud.vmc.service.protection import homeless
+from plasmacloud.vmc.service.protection import vms_without_failover
 
 TOLERANCE: Final = 0.1
 """Hosts whose loads differ by no more than this are considered balanced."""
-_ON_THE_WAY: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
+_TRANSITIONAL: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
 
 
 class BalanceMove(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,18 +55,18 @@ def next_move(inventory: Inventory, without: Collection[str] = ()) -> BalanceMov
     return None
 
 
-def on_the_way(inventory: Inventory) -> list[str]:
+def vms_in_transition(inventory: Inventory) -> list[str]:
     """Return the VMs that are starting, moving, stopping or on a lost host. Balancing has to wait for them."""
     alive = {host.name for host in inventory.hosts.values() if host.lease is not None}
     owners = {vm.name: vm.owner for vm in inventory.vms.values() if vm.owner is not None}
     return [
-        vm for vm, owner in owners.items() if owner.phase in _ON_THE_WAY or (owner.host and owner.host not in alive)
+        vm for vm, owner in owners.items() if owner.phase in _TRANSITIONAL or (owner.host and owner.host not in alive)
     ]
 
 
 def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[BalanceMove]:
     """Yield the moves that improve the balance: most loaded source, least loaded target and largest VM first."""
-    there = sorted(rooms(inventory), key=lambda room: (-fullness(room), room.host))
+    there = sorted(host_capacities(inventory), key=lambda room: (-fullness(room), room.host))
     movable: dict[str, list[Demand]] = {room.host: [] for room in there}
     for vm in inventory.vms.values():
         if vm.name not in without and _can_move(vm, inventory) and vm.owner is not None:
@@ -75,7 +75,7 @@ def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[Bala
         for target in reversed(there):
             if fullness(source) - fullness(target) <= TOLERANCE:
                 break
-            if target.closed or hindrance(inventory.hosts[source.host], inventory.hosts[target.host]):
+            if target.closed or incompatibility(inventory.hosts[source.host], inventory.hosts[target.host]):
                 continue
             for demand in sorted(movable[source.host], key=lambda each: (-each.memory_mib, -each.cpus, each.vm)):
                 if _makes_equal(demand, source, target):
@@ -98,7 +98,7 @@ def _can_move(vm: Vm, inventory: Inventory) -> bool:
     return here and spec.running and not spec.deleted and spec.pool in inventory.pools
 
 
-def _makes_equal(vm: Demand, source: Room, target: Room) -> bool:
+def _makes_equal(vm: Demand, source: HostCapacity, target: HostCapacity) -> bool:
     if not fits(vm, target):
         return False
     if vm.spread and target.spread.get(vm.spread, 0) >= source.spread.get(vm.spread, 0):
@@ -110,7 +110,7 @@ def _makes_equal(vm: Demand, source: Room, target: Room) -> bool:
 
 
 def _unprotected(inventory: Inventory) -> set[str]:
-    return {vm for vms in homeless(inventory).values() for vm in vms}
+    return {vm for vms in vms_without_failover(inventory).values() for vm in vms}
 
 
 def _moving(inventory: Inventory, move: BalanceMove) -> Inventory:

@@ -28,7 +28,7 @@ _SILENT_AFTER: Final = 1 / 2
 """The fraction of the TTL after which a host is unresponsive. Hosts renew after one sixth."""
 
 
-class HostAnswers(VmError):
+class HostAlive(VmError):
     """The host holds its lease and appears to be alive."""
 
 
@@ -54,7 +54,7 @@ def silent_in_s(granted_s: int, left_s: int) -> float:
 
 
 async def confirm_dead(client: "Client", host: str, *, operator: str, reason: str) -> ConfirmedDeath:
-    """Record that a host is dead. Raises `HostAnswers` if it is alive, or `NoSuchHost`."""
+    """Record that a host is dead. Raises `HostAlive` if it is alive, or `NoSuchHost`."""
     inventory = await read_inventory(client)
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
@@ -69,7 +69,7 @@ async def confirm_dead(client: "Client", host: str, *, operator: str, reason: st
 
 
 async def _take_lease(client: "Client", host: str, lease: int) -> None:
-    """Revoke the host's lease if the host is unresponsive. Raises `HostAnswers` otherwise."""
+    """Revoke the host's lease if the host is unresponsive. Raises `HostAlive` otherwise."""
     clock = asyncio.get_running_loop().time
     watch = None
     try:
@@ -84,7 +84,7 @@ async def _take_lease(client: "Client", host: str, lease: int) -> None:
             if watch.renewed(asked_s, seen.ttl_s):
                 raise _answers(host)
             if watch.age_s(asked_s) > _WATCHED_S:
-                raise HostAnswers(
+                raise HostAlive(
                     f"{host} may be alive: it has a lease of {seen.granted_ttl_s} s, and renewed it "
                     f"{seen.granted_ttl_s - seen.ttl_s} s ago",
                     hint=f"try again in {still_s:.0f} s, when it counts as unresponsive",
@@ -94,8 +94,8 @@ async def _take_lease(client: "Client", host: str, lease: int) -> None:
         pass  # it has just expired
 
 
-def _answers(host: str) -> HostAnswers:
-    return HostAnswers(
+def _answers(host: str) -> HostAlive:
+    return HostAlive(
         f"{host} is alive: it is still renewing its lease",
         hint=f"move its VMs with `plasma host drain {host}`, or power it off first",
     )

@@ -5,14 +5,14 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import Phase, RunState, VmSpec
 
 
-class NeverArrives(PlasmaError):
+class NotConverging(PlasmaError):
     """The VM has settled in another state, and will not reach the requested one by itself."""
 
     exit_code = ExitCode.FAILED
 
 
-def has_arrived(vm: Vm | None, ordered: VmSpec) -> bool:
-    """Return whether the VM matches ``ordered``, the spec that the request wrote. Raises `NeverArrives`."""
+def has_converged(vm: Vm | None, ordered: VmSpec) -> bool:
+    """Return whether the VM matches ``ordered``, the spec that the request wrote. Raises `NotConverging`."""
     there = vm is not None and vm.spec is not None and vm.spec.uuid == ordered.uuid
     if vm is None or vm.spec is None or not there or ordered.deleted:
         return not there and not ordered.running
@@ -22,12 +22,12 @@ def has_arrived(vm: Vm | None, ordered: VmSpec) -> bool:
 
 
 def has_moved(vm: Vm | None, ordered: VmSpec) -> bool:
-    """Return whether a requested migration has completed. Raises `NeverArrives` if it was refused or aborted."""
+    """Return whether a requested migration has completed. Raises `NotConverging` if it was refused or aborted."""
     owner = vm.owner if vm is not None else None
     if vm is None or owner is None or owner.uuid != ordered.uuid or owner.migrations < ordered.migrations:
         return False
     if owner.phase is Phase.RUNNING and owner.stayed:
-        raise NeverArrives(f"{ordered.name} stays on {owner.host}: {owner.stayed}")
+        raise NotConverging(f"{ordered.name} stays on {owner.host}: {owner.stayed}")
     return _runs(vm, ordered)
 
 
@@ -45,7 +45,7 @@ def _runs(vm: Vm, ordered: VmSpec) -> bool:
     if owner.starts < ordered.starts or owner.restarts < ordered.restarts:
         return False
     if owner.phase in (Phase.FAILED, Phase.STOPPED):
-        raise NeverArrives(f"{ordered.name} is {owner.phase.value}: {owner.reason}")
+        raise NotConverging(f"{ordered.name} is {owner.phase.value}: {owner.reason}")
     state = vm.current_report.state if vm.current_report is not None else None
     stands = state is RunState.PAUSED or (ordered.paused and state is RunState.BLOCKED)
     return owner.phase is Phase.RUNNING and stands == ordered.paused

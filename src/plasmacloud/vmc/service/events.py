@@ -9,7 +9,7 @@ from plasmacloud.vmc.model.records import Owner, Phase, RunState, VmSpec
 from plasmacloud.vmc.service.vm_state import last_failure
 
 
-class News(msgspec.Struct, frozen=True, kw_only=True):
+class InventoryEvent(msgspec.Struct, frozen=True, kw_only=True):
     """An event. ``kind`` is host, pool or vm."""
 
     kind: str
@@ -17,19 +17,19 @@ class News(msgspec.Struct, frozen=True, kw_only=True):
     what: str
 
 
-def news(before: Inventory, after: Inventory) -> Iterator[News]:
+def events_between(before: Inventory, after: Inventory) -> Iterator[InventoryEvent]:
     """Yield the events between two inventories, missing any state that came and went in between.
 
     Host and pool events come first, because they cause the VM events.
     """
     for name in sorted({*before.hosts, *after.hosts}):
         if what := _host(before.hosts.get(name), after.hosts.get(name)):
-            yield News(kind="host", name=name, what=what)
+            yield InventoryEvent(kind="host", name=name, what=what)
     for name in sorted(before.pools.keys() ^ after.pools.keys()):
-        yield News(kind="pool", name=name, what="is online" if name in after.pools else "is offline")
+        yield InventoryEvent(kind="pool", name=name, what="is online" if name in after.pools else "is offline")
     for name in sorted({*before.vms, *after.vms}):
         if what := _vm(before.vms.get(name), after.vms.get(name)):
-            yield News(kind="vm", name=name, what=what)
+            yield InventoryEvent(kind="vm", name=name, what=what)
 
 
 def _host(before: Host | None, after: Host | None) -> str:

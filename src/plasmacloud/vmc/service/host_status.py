@@ -4,8 +4,8 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.capacity import rooms
-from plasmacloud.vmc.controller.placement import Room
+from plasmacloud.vmc.controller.capacity import host_capacities
+from plasmacloud.vmc.controller.placement import HostCapacity
 from plasmacloud.vmc.model.inventory import Host, Inventory
 
 HOST_STATES: Final = ("ready", "starting", "draining", "drained", "lost", "dead", "unreadable")
@@ -51,11 +51,11 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 def host_statuses(inventory: Inventory) -> list[HostStatus]:
     """Return the status of all hosts, sorted by name."""
-    taken = {room.host: room for room in rooms(inventory)}
+    taken = {room.host: room for room in host_capacities(inventory)}
     return [_status(host, taken.get(host.name), inventory) for host in inventory.hosts.values()]
 
 
-def _status(host: Host, room: Room | None, inventory: Inventory) -> HostStatus:
+def _status(host: Host, room: HostCapacity | None, inventory: Inventory) -> HostStatus:
     record = host.record
     vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host.name]
     return HostStatus(

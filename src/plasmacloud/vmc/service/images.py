@@ -39,19 +39,21 @@ _ANSWER_S: Final = 120.0
 """The response timeout. It is long because an import is acknowledged only once the image is on stable storage."""
 
 
-class ImagePlace(NamedTuple):
+class ImageEndpoint(NamedTuple):
     """The image endpoint of a storage server. ``context`` is set if it uses TLS."""
 
     address: str
     context: ssl.SSLContext | None = None
 
 
-async def image_servers(client: "Client", pool: str = "", tls: "TlsFiles | None" = None) -> dict[str, list[ImagePlace]]:
+async def image_servers(
+    client: "Client", pool: str = "", tls: "TlsFiles | None" = None
+) -> dict[str, list[ImageEndpoint]]:
     """Return the image endpoints by pool, using the client certificates in ``tls``. Raises `ImageRefused` if none."""
-    found: dict[str, list[ImagePlace]] = {}
+    found: dict[str, list[ImageEndpoint]] = {}
     for kv in await client.get(IMAGE_SERVERS + (f"{pool}/" if pool else ""), prefix=True):
         server = decode_record(kv.value, ImageServer)
-        place = ImagePlace(server.address, _context(tls, server.address) if server.tls else None)
+        place = ImageEndpoint(server.address, _context(tls, server.address) if server.tls else None)
         found.setdefault(server.pool, []).append(place)
     if not found:
         raise ImageRefused(
@@ -68,19 +70,19 @@ def _context(tls: "TlsFiles | None", address: str) -> ssl.SSLContext:
     return ClientTls(tls, protocols=()).context
 
 
-async def ask(place: ImagePlace, request: Request) -> Answer:
+async def ask(place: ImageEndpoint, request: Request) -> Answer:
     """Send one request to one server. Raises `ImageRefused`."""
-    async with _Conversation(place) as server:
+    async with _Connection(place) as server:
         return await server.say(msgspec.json.encode(request) + b"\n")
 
 
-async def list_everywhere(places: list[ImagePlace]) -> Mapping[str, tuple[ImageInfo, ...]]:
+async def list_everywhere(places: list[ImageEndpoint]) -> Mapping[str, tuple[ImageInfo, ...]]:
     """Return the images on each server, by address."""
     answers = await asyncio.gather(*(ask(place, ListImages()) for place in places))
     return {place.address: answer.images for place, answer in zip(places, answers, strict=True)}
 
 
-async def delete_everywhere(places: list[ImagePlace], name: str) -> None:
+async def delete_everywhere(places: list[ImageEndpoint], name: str) -> None:
     """Delete an image from all servers that have it. Raises `ImageRefused` if none does."""
     there = await list_everywhere(places)
     having = [place for place in places if name in {image.name for image in there[place.address]}]
@@ -88,11 +90,11 @@ async def delete_everywhere(places: list[ImagePlace], name: str) -> None:
 
 
 async def import_everywhere(
-    places: list[ImagePlace], request: ImportImage, data: AsyncIterator[bytes], progress: Callable[[int], None]
+    places: list[ImageEndpoint], request: ImportImage, data: AsyncIterator[bytes], progress: Callable[[int], None]
 ) -> ImageInfo:
     """Upload an image to all servers, calling ``progress`` with the bytes sent so far. Raises `ImageRefused`."""
     async with contextlib.AsyncExitStack() as stack:
-        servers = [await stack.enter_async_context(_Conversation(place)) for place in places]
+        servers = [await stack.enter_async_context(_Connection(place)) for place in places]
 
         async def say(message: bytes) -> Answer:
             return (await asyncio.gather(*(server.say(message) for server in servers)))[0]
@@ -107,7 +109,7 @@ async def import_everywhere(
         return image
 
 
-async def receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> None:
+async def receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) -> None:
     """Download a disk as qcow2 from the server responsible for it. Raises `ImageRefused`, or `OSError` for the file.
 
     No server sends a disk while its replicas are changing roles, so the request is retried a few times.
@@ -123,11 +125,11 @@ async def receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> N
     return await _receive_disk(places, disk, file)
 
 
-async def _receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> None:
+async def _receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) -> None:
     refusal = ImageRefused(NOT_HERE)
     for place in places:
         try:
-            async with _Conversation(place) as server:
+            async with _Connection(place) as server:
                 answer = await server.say(msgspec.json.encode(SendDisk(disk=disk)) + b"\n")
                 while not answer.images:
                     answer = await server.say(b"")
@@ -164,10 +166,10 @@ async def _in_parts(data: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         yield bytes(waiting)
 
 
-class _Conversation:
+class _Connection:
     """A connection to one server's image endpoint."""
 
-    def __init__(self, place: ImagePlace) -> None:
+    def __init__(self, place: ImageEndpoint) -> None:
         self._address, self._context = place
 
     async def __aenter__(self) -> Self:

@@ -6,13 +6,13 @@ involved.
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.capacity import demands, rooms
-from plasmacloud.vmc.controller.drain import elsewhere
+from plasmacloud.vmc.controller.capacity import demands, host_capacities
+from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.controller.next_step import HostState, NeedHost, Rules, next_step
 from plasmacloud.vmc.controller.placement import Choice, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
@@ -56,7 +56,7 @@ class Protections:
         if vm.pool_says and vm.owner is not None and vm.owner.phase is Phase.FENCING:
             return Protection(False, f"its disk is not ready: {vm.pool_says}")
         if host not in self._elsewhere:
-            self._elsewhere[host] = elsewhere(self.inventory, host)
+            self._elsewhere[host] = plan_failover(self.inventory, host)
         choice = self._elsewhere[host].get(vm.name)
         if choice is None or not choice.host:
             return Protection(False, choice.why if choice is not None else "its records are inconsistent")
@@ -74,29 +74,29 @@ async def read_protections(client: "Client") -> Protections:
     return Protections(*await asyncio.gather(read_inventory(client), missing_members(client), read_places(client)))
 
 
-def homeless(inventory: Inventory) -> dict[str, list[str]]:
+def vms_without_failover(inventory: Inventory) -> dict[str, list[str]]:
     """Return, by live host, the VMs that would not fit elsewhere if that host died.
 
     Newly requested VMs are counted as if the controller had already placed them.
     """
     soon = _once_placed(inventory)
     alive = [host.name for host in soon.hosts.values() if host.lease is not None]
-    found = {host: [vm for vm, choice in elsewhere(soon, host).items() if not choice.host] for host in alive}
+    found = {host: [vm for vm, choice in plan_failover(soon, host).items() if not choice.host] for host in alive}
     return {host: vms for host, vms in found.items() if vms}
 
 
 def warning(inventory: Inventory) -> str:
     """Return a warning if the loss of some host would leave VMs without capacity, or else ""."""
-    found = homeless(inventory)
+    found = vms_without_failover(inventory)
     if not found:
         return ""
     host, vms = max(found.items(), key=lambda each: len(each[1]))
-    others = _listed([other for other in found if other != host])
-    said = f"{host} must not die now: {_listed(vms)} would not fit on another host"
+    others = join_names([other for other in found if other != host])
+    said = f"{host} must not die now: {join_names(vms)} would not fit on another host"
     return f"{said}. The same applies to {others}" if others else said
 
 
-def _listed(names: list[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """Join names as ``a, b, c and 4 more``."""
     if len(names) > _NAMED:
         return f"{', '.join(names[:_NAMED])} and {len(names) - _NAMED} more"
@@ -109,7 +109,7 @@ def _once_placed(inventory: Inventory) -> Inventory:
     if not needing:
         return inventory
     vms = dict(inventory.vms)
-    for name, choice in place(demands(inventory, needing), rooms(inventory, without=needing)).items():
+    for name, choice in place(demands(inventory, needing), host_capacities(inventory, without=needing)).items():
         vm = vms[name]
         lease = inventory.hosts[choice.host].lease if choice.host else None
         if lease is not None and vm.spec is not None:

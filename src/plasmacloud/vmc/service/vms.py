@@ -15,7 +15,7 @@ import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import OutcomeUnknown, RangeResult, Txn, get, missing, mod_revision, put, still_unknown
-from plasmacloud.common.network_model.addresses import ATTEMPTS, Allocation, allocate, give_way
+from plasmacloud.common.network_model.addresses import ATTEMPTS, Allocation, allocate, back_off
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import check_size, digest
@@ -178,7 +178,7 @@ async def launch(
     )
     key, owner = records.VMS + name, records.OWNERS + name
     for attempt in range(ATTEMPTS):
-        await give_way(attempt)
+        await back_off(attempt)
         segment, txn = await _allocate(client, name, card.segment)
         wanted = msgspec.structs.replace(wanted, segment=segment)
         txn = txn.when(missing(key), missing(owner)).then(put(key, records.encode_record(wanted)))

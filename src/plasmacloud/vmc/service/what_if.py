@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from plasmacloud.client import ClientError
-from plasmacloud.vmc.controller.drain import elsewhere
+from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.controller.placement import Choice
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.service.hosts import no_such_host
@@ -45,7 +45,7 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[HostOutlook]
 
 
-async def look_ahead(client: "Client", host: str | None = None) -> Outlook:
+async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlook:
     """Simulate the loss of ``host``, or by default of each host in turn. Raises `NoSuchHost`."""
     inventory = await read_inventory(client)
     if host is not None and host not in inventory.hosts:
@@ -59,7 +59,7 @@ async def look_ahead(client: "Client", host: str | None = None) -> Outlook:
 def outlook(inventory: Inventory, hosts: Iterable[str], silent: list[str]) -> Outlook:
     """Simulate the loss of each of ``hosts`` in turn. ``silent`` is the result of `missing_members`."""
     alive = {each.name for each in inventory.hosts.values() if each.lease is not None}
-    found = [_of_host(name, name in alive, elsewhere(inventory, name)) for name in hosts]
+    found = [_of_host(name, name in alive, plan_failover(inventory, name)) for name in hosts]
     may_die = bool(alive) and not silent and all(host.may_die for host in found)
     return Outlook(may_die=may_die, store_waits_for=silent, hosts=found)
 
