@@ -115,4 +115,4 @@ def test_what_lasts_arrives_once_although_the_hook_was_away(
             assert len(texts) == len(set(texts)), "told twice"
             return set(texts)
 
-    assert any("hosts run VMs, and there is none" in text for text in asyncio.run(life()))
+    assert any("hosts are missing" in text for text in asyncio.run(life()))

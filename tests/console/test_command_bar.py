@@ -32,7 +32,7 @@ from plasmacloud.console.server.commands import Reply, parse_command
             Reply(
                 method="POST",
                 path="/v1/hosts/h1/confirm-dead",
-                body='{"operator":"somebody at the console","reason":"fire"}',
+                body='{"operator":"anonymous console user","reason":"fire"}',
             ),
         ),
         ("host undrain h1", Reply(method="POST", path="/v1/hosts/h1/undrain")),
@@ -47,14 +47,14 @@ def test_what_a_browser_can_do(line: str, reply: Reply) -> None:
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("vm stop", "One name is expected. See `plasma vm stop --help`."),
-        ("vm stop a b", "One name is expected. See `plasma vm stop --help`."),
-        ("vm stop web1 --now", "The console does not know --now. See `plasma vm stop --help`."),
-        ("vm launch ticker", "An image and a name are expected. See `plasma vm launch --help`."),
+        ("vm stop", "Expected exactly one name. See `plasma vm stop --help`."),
+        ("vm stop a b", "Expected exactly one name. See `plasma vm stop --help`."),
+        ("vm stop web1 --now", "The console does not support --now. See `plasma vm stop --help`."),
+        ("vm launch ticker", "Expected an image and a name. See `plasma vm launch --help`."),
         ("vm launch ticker a --cpus many", "invalid literal for int"),
-        ("host run --name h1", "`plasma host run --name h1` needs a terminal: run it there."),
-        ("vm", "`plasma vm` needs a terminal: run it there."),
-        ("vm show 'web", "This cannot be read: No closing quotation."),
+        ("host run --name h1", "`plasma host run --name h1` is not available in the console: run it in a terminal."),
+        ("vm", "`plasma vm` is not available in the console: run it in a terminal."),
+        ("vm show 'web", "Cannot parse the command: No closing quotation."),
     ],
 )
 def test_what_it_cannot_do_is_said_and_calls_nothing(line: str, says: str) -> None:

@@ -82,7 +82,7 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
     assert run(browser, "vm stop b") == "b is stopped: powered off"
     assert json.loads(cloud.plasma("vm", "show", "b", "-o", "json"))["state"] == "stopped"
     assert run(browser, "vm stop nobody").startswith("there is no VM 'nobody'")
-    assert run(browser, "pool serve --data-dir x").endswith("needs a terminal: run it there.")
+    assert run(browser, "pool serve --data-dir x").endswith("is not available in the console: run it in a terminal.")
     browser.events.clear()
     browser.open(url + "/vms/b")
     paths = {address.removeprefix(url).partition("?")[0] for address in browser.requests()}
@@ -97,7 +97,7 @@ def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: Cloud, b
     server = cloud.processes[-1]
     server.signal(signal.SIGSTOP)
     wait(browser, "document.body.classList.contains('silent')")
-    assert browser.evaluate("document.getElementById('silence').innerText").startswith("? No news for ")
+    assert browser.evaluate("document.getElementById('silence').innerText").startswith("? No updates for ")
     server.signal(signal.SIGCONT)
     wait(browser, "!document.body.classList.contains('silent')")
 
@@ -126,7 +126,7 @@ def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser:
     browser.evaluate("{" + fill.format("a long password") + "document.getElementById('sign-in').submit() }")
     wait(browser, "location.pathname === '/vms/a' && !!document.getElementById('command')")
     assert browser.evaluate("document.cookie") == "", "no script can read who this is"
-    assert run(browser, "vm pause a") == "a is paused: its user has paused it"
+    assert run(browser, "vm pause a") == "a is paused: paused by the user"
 
     cookies = {each["name"]: each for each in browser.call("Network.getCookies", urls=[url + "/session"])["cookies"]}
     assert {name: (each["httpOnly"], each["sameSite"]) for name, each in cookies.items()} == {

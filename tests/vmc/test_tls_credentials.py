@@ -38,7 +38,7 @@ def test_a_server_with_a_certificate_for_its_address_speaks_tls_unless_the_netwo
     [
         ("", NETWORK, "this machine has no certificate"),
         ("operator", NETWORK, r"operator\.crt is for clients only"),
-        ("h1", Address("10.0.0.2", 1), r"h1\.crt is not for 10\.0\.0\.2"),
+        ("h1", Address("10.0.0.2", 1), r"h1\.crt is not valid for 10\.0\.0\.2"),
     ],
 )
 def test_without_one_nothing_crosses_the_network_that_nobody_has_called_safe(

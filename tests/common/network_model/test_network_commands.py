@@ -55,7 +55,7 @@ def store(served, tmp_path):
     with_client(served, lambda client: client.delete("/plasmacloud/", prefix=True))
     served.run("kv", "put", of_vms.POOLS + "default", '{"name": "default", "address": ""}')
     (tmp_path / "shop.toml").write_text(SHOP)
-    assert "there is no web1 yet" in served.run("network", "apply", tmp_path / "shop.toml").stderr
+    assert "web1 does not exist yet" in served.run("network", "apply", tmp_path / "shop.toml").stderr
     launch(served, "web1", "lan")
     return served
 
@@ -79,33 +79,33 @@ def test_networks_read_the_records_that_vms_write():
         ("create two --subnet 10.0.0.128/25", "overlaps 10.0.0.0/24 of the network lan"),
         ("create two --subnet 192.0.0.0/16", "192.0.2.0/24 of the uplink public overlaps"),
         ("create two --subnet 10.1.0.1/24", "has host bits set"),
-        ("create two --subnet fd00::/64", "addresses are IPv4"),
-        ("create two --subnet 10.1.0.0/30", "no subnet of /8 to /29"),
-        ("create two --subnet 127.1.0.0/24", "no machine can have"),
+        ("create two --subnet fd00::/64", "use IPv4"),
+        ("create two --subnet 10.1.0.0/30", "prefix length from /8 to /29"),
+        ("create two --subnet 127.1.0.0/24", "overlaps a reserved address range"),
         ("create two --subnet 10.1.0.0/24 --dns 192.0.2.53", "need OVN"),
         ("create two --subnet 10.1.0.0/24 --mtu 9", "--mtu: Expected `int` >= 576"),
-        ("create user --subnet 10.1.0.0/24", "means something else"),
-        ('create a"b --subnet 10.1.0.0/24', "cannot be a name"),
-        ("create lan --subnet 10.1.0.0/24", "there is a network lan already"),
+        ("create user --subnet 10.1.0.0/24", "this name is reserved"),
+        ('create a"b --subnet 10.1.0.0/24', "is not a valid name"),
+        ("create lan --subnet 10.1.0.0/24", "network lan already exists"),
         ("set lan --subnet 10.1.0.0/24", "the VM web1 is on the network lan"),
         ("delete lan", "router gw needs the network lan"),
         ("router delete gw", "floating www needs a router"),
         ("router create two --network lan", "would have two routers"),
-        ("router set gw --via 198.51.100.1", "an address in the same subnet"),
-        ("router set gw --address 192.0.2.10", "lacks the length of its prefix"),
-        ("router set gw --remove-network lan", "web1 is not behind the router"),
-        ("group set web --allow tcp/0", "ports go from 1 to 65535"),
-        ("group set web --allow tcp/1~||~1", "is no rule"),
-        ("group set web --allow tcp/1~to~lan", "is no rule"),
+        ("router set gw --via 198.51.100.1", "an external address in the same subnet"),
+        ("router set gw --address 192.0.2.10", "has no prefix length"),
+        ("router set gw --remove-network lan", "web1 would not be behind the router"),
+        ("group set web --allow tcp/0", "ports must be between 1 and 65535"),
+        ("group set web --allow tcp/1~||~1", "is not a valid rule"),
+        ("group set web --allow tcp/1~to~lan", "is not a valid rule"),
         ("group set web --allow tcp/1~from~x)||(1", "needs a group or network"),
-        ("group set web --remove-allow tcp/80", "it has: tcp/22, tcp/443"),
-        ("floating create two --address 192.0.2.10 --to x", "both for the router gw and"),
+        ("group set web --remove-allow tcp/80", "current values: tcp/22, tcp/443"),
+        ("floating create two --address 192.0.2.10 --to x", "for both the router gw and"),
         ("floating create two --address 192.0.2.21 --to web1", "two floating addresses"),
-        ("balancer create two --address 10.0.0.2 --port 80", "both for the VM web1 and"),
+        ("balancer create two --address 10.0.0.2 --port 80", "for both the VM web1 and"),
         ("port create web1 --network lan --host h1", "is the name of a VM"),
-        ("port create two --network lan --host h1,h2", "cannot be the name of a host"),
+        ("port create two --network lan --host h1,h2", "is not a valid host name"),
         ("port create two --network lan --host h1 --address 10.9.0.2", "is not in 10.0.0.0/24"),
-        ("confirm", "no change is on trial"),
+        ("confirm", "no change is awaiting confirmation"),
     ],
 )
 def test_a_refusal_names_its_cause_and_changes_nothing(store, line, words):
@@ -141,13 +141,15 @@ def test_vms_that_are_launched_at_once_get_each_address_once(store):
     assert store.ask("show", "small")["members"][got["10.1.0.5"]]["address"] == "10.1.0.5"
     store.run("vm", "set", got["10.1.0.5"], "--network", "lan")
     assert ip_address(launch(store, "late", "small")) == "10.1.0.5"
-    assert "late is on no network of OVN" in enter(store, "group set web --member late", code=3)
+    assert "late would not be on an OVN network" in enter(store, "group set web --member late", code=3)
     assert "small is a socket network" in enter(store, "router set gw --network small", code=3)
 
 
 def test_a_network_that_nobody_described_works_as_ever(store):
     assert launch(store, "old", "plain").segment == "plain"
-    assert "the VM old is on a network plain" in enter(store, "create plain --subnet 10.1.0.0/24", code=3)
+    assert "the VM old already uses an implicit network named plain" in enter(
+        store, "create plain --subnet 10.1.0.0/24", code=3
+    )
 
 
 def test_a_change_that_closes_ssh_is_taken_back_unless_it_is_confirmed(store):
@@ -157,16 +159,16 @@ def test_a_change_that_closes_ssh_is_taken_back_unless_it_is_confirmed(store):
     assert "lock" not in enter(store, "group set web --remove-allow tcp/443")
     narrow = "group set web --remove-allow tcp/22 --allow TCP/22~~from~198.51.100.0/24"
     assert "would be changed" in enter(store, f"{narrow} --dry-run")
-    assert "web1 takes SSH only from 198.51.100.0/24" in enter(store, f"{narrow} --trial 2s")
+    assert "web1 would accept SSH only from 198.51.100.0/24" in enter(store, f"{narrow} --trial 2s")
     eventually("it is taken back", lambda: rules() == ["tcp/22"])
     for ending, left in (("revert", "tcp/22"), ("confirm", "tcp/22 from 198.51.100.0/24")):
         enter(store, narrow)
         assert rules() != ["tcp/22"]
-        assert "on trial" in enter(store, "group create other", code=3)
+        assert "is unconfirmed" in enter(store, "group create other", code=3)
         enter(store, ending)
         assert rules() == [left]
     said = enter(store, "floating delete www --confirm")
-    assert ("no SSH at 192.0.2.20" in said, "taken back" in said) == (True, False)
+    assert ("no longer accept SSH at 192.0.2.20" in said, "rolling back" in said) == (True, False)
 
 
 def test_a_topology_of_a_newer_version_is_not_overwritten(store):
@@ -205,6 +207,6 @@ def test_the_same_over_http(store, tmp_path):
         assert call("GET", "topology/status")[1]["on_trial"]
         assert call("POST", "topology/revert")[0] == 200
         assert call("PUT", "topology", tomllib.loads(SHOP))[1]["differences"] == []
-        assert "does not run" in call("GET", "topology/trace?from=web1&to=192.0.2.1&service=icmp")[1][0]["text"]
+        assert "is not running" in call("GET", "topology/trace?from=web1&to=192.0.2.1&service=icmp")[1][0]["text"]
     finally:
         store.servers.pop("api").stop()

@@ -129,7 +129,7 @@ def test_packets_do_what_trace_says(cloud, source, address, port, answers):
     words = ["network", "trace", "192.0.2.1" if source == OUTSIDE else source, address, f"tcp/{port}"]
     said = cloud.on("h1", *PLASMA, *words, "--endpoints", "10.77.0.1:2379")
     assert said.returncode == (0 if answers else 1), said
-    assert ("OVN's flows say the same" in said.stdout) == (address in ("10.0.1.2", "10.0.1.3", "10.0.2.2")), said
+    assert ("OVN's flows agree" in said.stdout) == (address in ("10.0.1.2", "10.0.1.3", "10.0.2.2")), said
 
 
 def test_a_route_from_outside_does_not_lead_past_nat(cloud):
@@ -246,7 +246,7 @@ def test_a_new_supervisor_adopts_the_switch_and_mends_its_address(cloud):
     cloud.programs["h1", SUPERVISOR].kill()
     eventually("it is missed", lambda: "h1 is silent" in cloud.enter("status", None).stdout)
     cloud.carries()
-    assert "not known to be effective on h1" in cloud.enter("group create unseen", 9).stderr
+    assert "not yet acknowledged by h1" in cloud.enter("group create unseen", 9).stderr
     cloud.on("h1", "ip", "address", "flush", "dev", "br-tunnel")
     cloud.start_supervisor("h1")
     cloud.settle()
@@ -280,7 +280,7 @@ def test_hosts_lose_their_disks_and_are_replaced(cloud):
     assert cloud.settle(lambda state: state.central != before).central.cluster == before.cluster
     cloud.start_supervisor("h4")
     assert "h4" not in cloud.settle(lambda state: "h4" in state.hosts).central.voters
-    assert "is alive" in cloud.enter("remove-host h2", 3).stderr
+    assert "is still alive" in cloud.enter("remove-host h2", 3).stderr
     stop("h2")
     eventually("it is removed", lambda: cloud.enter("remove-host h2", None).exit_code == 0)
     eventually("h4 has taken its place", lambda: "10.77.0.8:6641" in cloud.enter("status", None).stdout)
@@ -299,15 +299,15 @@ def test_hosts_lose_their_disks_and_are_replaced(cloud):
 @pytest.mark.parametrize(
     ("before", "flags", "words"),
     [
-        ("", "", "on loopback a host can only be alone"),
+        ("", "", "a loopback --address supports only one host"),
         ("", "--name h1", "is called h1 already"),
-        ("", "--address 10.77.0.8", "without TLS"),
-        ("", "--address 10.77.0.8 --insecure", "tunnels need an interface of their own"),
-        ("", "--uplink eth0", "would lock out whoever uses that"),
+        ("", "--address 10.77.0.8", "TLS is not configured"),
+        ("", "--address 10.77.0.8 --insecure", "needs a dedicated interface for tunnels"),
+        ("", "--uplink eth0", "would make that address unreachable"),
         ("", "--uplink eth9", "has no interface 'eth9'"),
-        ("mount -t tmpfs none /dev/net;", "", "no TUN here"),
+        ("mount -t tmpfs none /dev/net;", "", "cannot open /dev/net/tun"),
         ("mount -t tmpfs none /usr/sbin;", "", "apt-get install openvswitch-switch"),
-        ("setpriv --bounding-set=-net_admin", "", "the right to administer the network"),
+        ("setpriv --bounding-set=-net_admin", "", "the CAP_NET_ADMIN capability"),
     ],
 )
 def test_a_host_that_cannot_take_part_says_why_and_starts_nothing(cloud, tmp_path, before, flags, words):

@@ -69,5 +69,5 @@ def test_key_files(tmp_path) -> None:
     with pytest.raises(ConfigError, match="exists"):
         make_key(path)
     path.write_text("not a key")
-    with pytest.raises(ConfigError, match="is no key file"):
+    with pytest.raises(ConfigError, match="is not a valid key file"):
         read_key(path)

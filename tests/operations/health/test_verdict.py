@@ -27,7 +27,7 @@ def test_any_one_host_may_die() -> None:
     now = story.look()
     assert story.sentence == "✓ Any one host may die"
     assert (now.verdict.may_die, now.verdict.up, now.verdict.wanted) == (True, 4, 4)
-    assert [figure.value for figure in now.verdict.figures] == ["never", "4 of 4", "4 of 4"]
+    assert [figure.value for figure in now.verdict.figures] == ["no", "4 of 4", "4 of 4"]
     assert [(line.status.name, line.may_die, line.role) for line in now.hosts] == [
         ("h1", True, "leader"),
         ("h2", True, "follower"),
@@ -38,7 +38,7 @@ def test_any_one_host_may_die() -> None:
 
 def test_one_that_is_too_large_for_the_others_must_not_lose_its_host_and_the_cure_cures() -> None:
     story = crowded()
-    assert story.sentence == "! h1 must not die: db1 would have no room elsewhere"
+    assert story.sentence == "! h1 must not die: db1 would not fit on another host"
     (advice,) = story.look().advice
     assert (advice.subject, advice.command) == ("h1", "plasma vm migrate mail --to h1")
     story.cluster.order("mail", migrations=1, migrate_to="h1")
@@ -50,7 +50,7 @@ def test_a_drained_host_may_be_all_that_is_missing() -> None:
     story = Story(2)
     story.run(a=4)
     story.cluster.drain("h2")
-    assert story.sentence == "! h1 must not die: a would have no room elsewhere"
+    assert story.sentence == "! h1 must not die: a would not fit on another host"
     assert story.look().advice[0].command == "plasma host undrain h2"
     story.cluster.boot("rack 2; reboot", memory_mib=30 * GIB)
     story.cluster.drain("rack 2; reboot")
@@ -66,7 +66,7 @@ def test_from_silence_to_the_last_vm() -> None:
     cluster.lose("h1")
     cluster.decide()
     now = story.look()
-    assert now.verdict.sentence(now.now_ns) == "h1 fell silent: 2 of 4 VMs up"
+    assert now.verdict.sentence(now.now_ns) == "h1 stopped responding: 2 of 4 VMs up"
     cluster.now_s += 0.5
     cluster.decide()
     now = story.look()
@@ -106,11 +106,11 @@ def test_a_vm_without_room_is_down() -> None:
     story.cluster.lose("h1")
     story.cluster.settle(after_s=1)
     now = story.look()
-    assert story.sentence == "✕ db1 is down: h1 is lost, and no host has room for 1 CPU and 14336 MiB"
+    assert story.sentence == "✕ db1 is down: h1 is lost, and no host has capacity for 1 CPU and 14336 MiB"
     (incident,) = now.incidents
     assert [each.way for each in incident.returns] == [RecoveryState.WAITS]
     assert now.hosts[0].blocks[0].note == "waits for h1"
-    assert now.advice[0].says == "is lost, and db1 cannot run elsewhere: bring it back, or make room"
+    assert now.advice[0].says == "is lost, and db1 cannot run elsewhere: bring it back, or free up capacity"
 
 
 @pytest.mark.parametrize(
@@ -121,11 +121,11 @@ def test_a_vm_without_room_is_down() -> None:
         (store(3, of=5), "! No other host may die: the store has 3 of 5 votes, and needs them all"),
         (store(1, of=1), "! No host may die: the store has 1 of 1 votes, and needs it"),
         (store(2, of=2), "! No host may die: the store has 2 of 2 votes, and needs them all"),
-        (store(1), "✕ 1 of 3 votes left: VMs stand still. Bring back one of h2 and h3"),
-        (store(2, of=5), "✕ 2 of 5 votes left: VMs stand still. Bring back one of h3, h4 and h5"),
-        (store(1, of=2), "✕ 1 of 2 votes left: VMs stand still. Bring back h2"),
-        (store(1, of=5), "✕ 1 of 5 votes left: VMs stand still. Bring back 2 of h2, h3, h4 and 1 more"),
-        (store(leader=""), "✕ The store has no leader: nothing can move until it has one, in a moment"),
+        (store(1), "✕ 1 of 3 votes left: VMs are paused. Bring back one of h2 and h3"),
+        (store(2, of=5), "✕ 2 of 5 votes left: VMs are paused. Bring back one of h3, h4 and h5"),
+        (store(1, of=2), "✕ 1 of 2 votes left: VMs are paused. Bring back h2"),
+        (store(1, of=5), "✕ 1 of 5 votes left: VMs are paused. Bring back 2 of h2, h3, h4 and 1 more"),
+        (store(leader=""), "✕ The store has no leader: no VM can move until the election finishes"),
     ],
 )
 def test_without_votes_to_spare(health: StoreHealth, sentence: str) -> None:
@@ -156,9 +156,9 @@ def test_the_only_copy_of_a_disk() -> None:
 def test_several_that_must_not_die_are_named_together() -> None:
     story = Story()
     story.run(a=20, b=20, c=6, d=6)
-    assert story.sentence == "! h1 and h2 must not die: a and b would have no room elsewhere"
+    assert story.sentence == "! h1 and h2 must not die: a and b would not fit on another host"
     story.run(e=8)
-    assert story.sentence == "! No host may die: a, b and d would have no room elsewhere"
+    assert story.sentence == "! No host may die: a, b and d would not fit on another host"
 
 
 def test_nothing_there_yet_and_nothing_alive() -> None:
@@ -168,7 +168,7 @@ def test_nothing_there_yet_and_nothing_alive() -> None:
     assert Story(3).look().advice[0].command == "plasma vm launch ticker clock"
     story = Story(1)
     story.run(a=1)
-    assert story.sentence == "! h1 must not die: a would have no room elsewhere"
+    assert story.sentence == "! h1 must not die: a would not fit on another host"
     story.cluster.lose("h1")
     story.cluster.settle(after_s=60)
     assert story.sentence == "✕ No host is alive: 0 of 1 VMs up"
@@ -181,7 +181,7 @@ def test_who_crashes_for_good_and_who_is_paused() -> None:
     for _ in range(6):
         story.cluster.guest_ends("erp", "exit 1: out of memory", ran=False)
         story.cluster.settle(after_s=11)
-    assert story.sentence.startswith("✕ erp is down: ended by itself 6 times in a row")
+    assert story.sentence.startswith("✕ erp is down: exited unexpectedly 6 times in a row")
     assert story.look().advice[0].command == "plasma vm start erp"
 
 

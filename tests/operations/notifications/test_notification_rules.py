@@ -46,7 +46,7 @@ def test_what_lasts_is_told_once_and_that_it_is_over() -> None:
     changed = msgspec.structs.replace(FULL, says="has only 0.9 GiB left")
     assert room.wait(AWAY_S - 1) == []
     assert room.wait(1, changed) == []
-    assert room.wait(AWAY_S + 1) == ["over: Over: s1 has only 1.0 GiB left"]
+    assert room.wait(AWAY_S + 1) == ["over: Resolved: s1 has only 1.0 GiB left"]
 
 
 def test_the_next_one_to_tell_does_not_repeat_it() -> None:
@@ -77,4 +77,4 @@ def test_another_leader_is_news() -> None:
     room = Room(story)
     assert room.wait(1) == []
     story.health = store(leader="h2")
-    assert room.wait(1) == ["news: h2 leads the store now, in place of h1"]
+    assert room.wait(1) == ["news: h2 replaced h1 as store leader"]

@@ -105,7 +105,7 @@ def test_a_vm_that_fits_nowhere_else_stays_with_its_host_which_goes_on_with_it()
     cluster.lose("h1")
     cluster.settle(after_s=5)
     assert cluster.state("big1") == "waiting"
-    assert cluster.owner("big1").reason == "h1 is lost, and no host has room for 1 CPU and 900 MiB"
+    assert cluster.owner("big1").reason == "h1 is lost, and no host has capacity for 1 CPU and 900 MiB"
     cluster.lease("h1")
     cluster.settle()
     assert cluster.where() == {"big1": "running h1", "big2": "running h2"}
@@ -127,14 +127,14 @@ def test_without_the_pool_a_vm_waits_and_a_dead_hosts_vm_stays_where_it_was() ->
     cluster = Cluster(pool=False)
     cluster.launch("web")
     cluster.settle()
-    assert cluster.owner("web").reason == "the pool 'default' is not there"
+    assert cluster.owner("web").reason == "the pool 'default' is offline"
     cluster.open_pool()
     cluster.settle()
     cluster.close_pool()
     cluster.lose("h1")
     cluster.settle(after_s=5)
     assert cluster.state("web") == "waiting"
-    assert cluster.owner("web").reason == "h1 is lost, and the pool 'default' is not there"
+    assert cluster.owner("web").reason == "h1 is lost, and the pool 'default' is offline"
     cluster.open_pool()
     cluster.settle()
     assert cluster.where() == {"web": "running h2"}
@@ -175,7 +175,7 @@ def test_a_guest_that_powers_off_stays_off_until_it_is_started() -> None:
     cluster.guest_ends("web", "powered off", clean=True)
     cluster.settle(after_s=3600)
     assert cluster.where() == {"web": "stopped"}
-    assert cluster.owner("web").reason == "the guest has ended: powered off"
+    assert cluster.owner("web").reason == "the guest exited: powered off"
     cluster.order("web", starts=1)
     cluster.settle()
     assert cluster.where() == {"web": "running h1"}
@@ -221,7 +221,7 @@ def test_a_crashed_vm_starts_again_at_once_then_later_and_later_and_then_no_more
     cluster.guest_ends("web", "signal 11")
     cluster.settle(after_s=3600)
     assert cluster.where() == {"web": "failed"}
-    assert cluster.owner("web").reason == "ended by itself 6 times in a row, the last time: signal 11"
+    assert cluster.owner("web").reason == "exited unexpectedly 6 times in a row, the last time: signal 11"
     cluster.order("web", starts=1)
     cluster.settle()
     assert (cluster.where(), cluster.owner("web").failures) == ({"web": "running h1"}, 0)
@@ -249,7 +249,7 @@ def test_a_host_that_cannot_start_a_vm_is_avoided() -> None:
     assert [each.what for each in events_between(before, now)] == [
         "ended by itself (exit 1: Cannot allocate memory): generation 2 goes to h2"
     ]
-    assert reason_of(now.vms["web"], now) == "it is tried again: exit 1: Cannot allocate memory"
+    assert reason_of(now.vms["web"], now) == "retrying after a failure: exit 1: Cannot allocate memory"
     cluster.settle()
     assert cluster.reason("web") == ""
     assert cluster.where() == {"web": "running h2"}

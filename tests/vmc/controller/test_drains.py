@@ -28,7 +28,7 @@ def test_a_vm_of_a_drained_host_shuts_down_and_starts_elsewhere() -> None:
     cluster = drained(100)
     cluster.decide()
     assert cluster.where() == {"a": "stopping h1"}
-    assert cluster.owner("a").reason == "h1 is drained; it goes to h2"
+    assert cluster.owner("a").reason == "h1 is drained; moving to h2"
     cluster.settle()
     assert cluster.where() == {"a": "running h2"}
     move = cluster.moves("a")[-1]
@@ -70,7 +70,7 @@ def test_a_vm_that_fits_nowhere_else_stays_and_runs_on_until_there_is_room() -> 
     cluster.settle(after_s=60)
     assert cluster.where() == {"a": "running h1", "b": "running h2"}
     assert cluster.owner("a").generation == 1
-    assert cluster.reason("a") == "h1 is drained; it leaves when another host has room"
+    assert cluster.reason("a") == "h1 is drained; the VM moves when another host has capacity"
     assert departures(inventory_of(cluster), "h1")["a"].why == "h2 has 100 of 1000 MiB free, 900 are needed"
     cluster.boot("h3")
     cluster.settle()
@@ -93,7 +93,7 @@ def test_when_all_hosts_are_drained_a_new_vm_says_so() -> None:
     cluster = drained(hosts=1)
     cluster.launch("a")
     cluster.settle()
-    assert cluster.owner("a").reason == "all hosts that are alive are drained"
+    assert cluster.owner("a").reason == "all live hosts are drained"
 
 
 def test_the_room_for_a_vm_that_shuts_down_is_kept() -> None:
@@ -167,7 +167,7 @@ def test_a_vm_whose_disk_cannot_be_reached_stays() -> None:
     cluster.close_pool()
     cluster.settle()
     assert cluster.where() == {"a": "running h1"}
-    assert departures(inventory_of(cluster), "h1")["a"].why == "the pool 'default' is not there"
+    assert departures(inventory_of(cluster), "h1")["a"].why == "the pool 'default' is offline"
 
 
 def test_a_vm_whose_disk_fails_stays_and_takes_no_room_from_others() -> None:
@@ -183,7 +183,7 @@ def test_a_vm_whose_disk_fails_stays_and_takes_no_room_from_others() -> None:
     cluster.settle()
     assert cluster.where() == {"large": "running h1", "small": "running h2"}
     why = departures(inventory_of(cluster), "h1")["large"].why
-    assert why == "its disk cannot be reached, so its guest cannot shut down"
+    assert why == "its disk is unreachable, so the guest cannot shut down"
 
 
 def test_a_drain_that_cannot_be_read_keeps_new_vms_away_and_moves_none() -> None:

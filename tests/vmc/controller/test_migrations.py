@@ -62,7 +62,7 @@ def test_its_user_may_name_the_host() -> None:
 
 @pytest.mark.parametrize(
     ("wanted", "why"),
-    [("h1", "it runs on h1 already"), ("h2", "h2 emulates with QEMU 8.0, h1 with 7.2"), ("h9", "h9 is not alive")],
+    [("h1", "it already runs on h1"), ("h2", "h2 emulates with QEMU 8.0, h1 with 7.2"), ("h9", "h9 is not alive")],
 )
 def test_where_it_cannot_go_it_does_not_go_and_says_why(wanted: str, why: str) -> None:
     cluster = running()
@@ -130,7 +130,7 @@ def test_its_user_may_change_his_mind_until_the_copy_is_complete() -> None:
     cluster.order("a", migrations=2, migrate_to="h1")
     cluster.decide()
     assert cluster.where() == {"a": "running h1"}
-    assert cluster.owner("a").stayed == "it runs on h1 already"
+    assert cluster.owner("a").stayed == "it already runs on h1"
     cluster.order("a", migrations=3, migrate_to="")
     cluster.decide()
     cluster.order("a", migrations=4, migrate_to="h3")
@@ -144,7 +144,7 @@ def test_a_copy_that_takes_too_long_is_given_up() -> None:
     cluster.now_s += time_limit_s(100)
     cluster.decide()
     assert cluster.where() == {"a": "running h1"}
-    assert "could not copy it in time" in cluster.owner("a").stayed
+    assert "could not copy its memory in time" in cluster.owner("a").stayed
 
 
 def test_a_drained_host_hands_its_vms_over_while_they_run_and_shuts_them_down_only_if_that_fails() -> None:
@@ -198,6 +198,6 @@ def test_between_which_hosts_a_guest_can_move() -> None:
     assert not incompatibility(host(), host())
     assert not incompatibility(host(), host(qemu="10.0"))
     assert "newer 8.2" in incompatibility(host(), host(qemu="7.2"))
-    assert "other processors" in incompatibility(host(), host(cpu="y"))
+    assert "different CPU model" in incompatibility(host(), host(cpu="y"))
     assert "with tcg" in incompatibility(host(), host(accelerator="tcg"))
     assert "emulates" in incompatibility(host(accelerator="tcg"), host(accelerator="tcg", qemu="10.0"))

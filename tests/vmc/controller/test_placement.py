@@ -42,7 +42,7 @@ def test_it_says_of_each_host_why_not() -> None:
     assert (choice.host, choice.why) == (
         "",
         "h1 has 1000 of 1000 MiB free, 2000 are needed; h2 has 1 CPU, 2 are needed; "
-        "h3 shares its 2 CPUs among 8 virtual ones already",
+        "h3 already has 8 vCPUs on its 2 CPUs",
     )
     assert place([demand("a")], [])["a"].why == "no host is alive"
 
@@ -97,7 +97,7 @@ def test_a_vm_goes_only_where_its_network_is() -> None:
         "bridge:br1": "h2",
         "bridge:br2": "",
     }
-    assert found["lan"].why == "h2 would be 60% full; h1 has no way to other hosts for the network lan"
+    assert found["lan"].why == "h2 would be 60% full; h1 has no tunnels to other hosts for the network lan"
     assert found["bridge:br2"].why == "h1 has no bridge br2; h2 has no bridge br2"
 
 
@@ -109,5 +109,5 @@ def test_a_vm_whose_disk_is_reached_over_tls_needs_a_host_with_a_certificate() -
     demand = Demand(vm="a", cpus=1, memory_mib=100, tls=True)
     choice = place([demand], rooms)["a"]
     assert choice.host == "h2"
-    assert "h1 has no certificate, and the disk is reached over TLS only" in choice.why
+    assert "h1 has no certificate, and the disk requires TLS" in choice.why
     assert place([Demand(vm="a", cpus=1, memory_mib=100)], rooms)["a"].host == "h1"

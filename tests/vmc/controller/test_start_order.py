@@ -41,7 +41,7 @@ def test_a_vm_says_for_whom_it_waits() -> None:
     cluster.launch("app", after=("db",))
     cluster.decide()
     assert cluster.where() == {"db": "fencing h2", "app": "waiting"}
-    assert cluster.reason("app") == "db is started first"
+    assert cluster.reason("app") == "db must start first"
 
 
 def test_nobody_waits_for_a_vm_that_does_not_come() -> None:
@@ -88,7 +88,7 @@ def test_the_highest_priority_gets_the_last_room() -> None:
     cluster.boot("h3")
     cluster.settle(after_s=40)
     assert cluster.where()["shop"] == "running h3"
-    assert "no host has room" in cluster.reason("batch")
+    assert "no host has capacity" in cluster.reason("batch")
 
 
 def test_a_host_starts_only_some_at_once_the_most_important_first() -> None:
@@ -99,7 +99,7 @@ def test_a_host_starts_only_some_at_once_the_most_important_first() -> None:
     cluster.decide()
     late = [name for name, where in cluster.where().items() if where == "waiting"]
     assert late == ["vm00", "vm01", "vm02"]
-    assert cluster.reason("vm00") == "it is its turn when h1 has started others"
+    assert cluster.reason("vm00") == "h1 is busy starting other VMs"
     cluster.settle()
     assert all(where == "running h1" for where in cluster.where().values())
 
@@ -129,7 +129,7 @@ def test_vms_of_one_kind_run_apart_as_far_as_there_is_room() -> None:
     cluster.settle(after_s=1)
     moved = next(name for name, host in hosts.items() if host == "h1")
     assert cluster.where()[moved].startswith("running")
-    assert "of 'web' already" in cluster.moves(moved)[-1].why
+    assert "of spread group 'web'" in cluster.moves(moved)[-1].why
 
 
 def test_a_restart_is_one_order_and_keeps_the_host() -> None:

@@ -38,16 +38,16 @@ def test_what_cannot_be_stored_is_refused_at_once(tmp_path: Path) -> None:
     file.write_bytes(b"#" * MAX_BYTES)
     assert len(read_seed(file).user_data) == MAX_BYTES
     file.write_bytes(b"#" * (MAX_BYTES + 1))
-    with pytest.raises(ConfigError, match=r"cloud-init may have 64 KiB, and .*/large is larger"):
+    with pytest.raises(ConfigError, match=r"cloud-init data is limited to 64 KiB, but .*/large is larger"):
         read_seed(file)
-    with pytest.raises(ConfigError, match="has no file user-data"):
+    with pytest.raises(ConfigError, match="has no user-data file"):
         read_seed(tmp_path)
     (tmp_path / "user-data").write_text(USER_DATA)
     (tmp_path / "network-config").write_bytes(b"#" * MAX_BYTES)
-    with pytest.raises(ConfigError, match="may have 64 KiB, and all of it together is larger"):
+    with pytest.raises(ConfigError, match="limited to 64 KiB, but the total of its files is larger"):
         read_seed(tmp_path)
     file.write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match="is not text in UTF-8"):
+    with pytest.raises(ConfigError, match="is not valid UTF-8 text"):
         read_seed(file)
 
 
@@ -74,7 +74,9 @@ def test_a_file_of_vms_names_it_from_where_it_lies(plane: RunningPlane, plasma: 
     (tmp_path / "web.yaml").write_text(USER_DATA + "# more\n")
     refused = plasma("vm", "apply", str(file))
     assert refused.exit_code == ExitCode.NOT_EXECUTED
-    assert "web1: its cloud-init cannot change: the guest has read it at its first boot" in refused.stderr
+    assert (
+        "web1: cloud-init data cannot be changed, because the guest reads it only at its first boot" in refused.stderr
+    )
     (tmp_path / "web.yaml").unlink()
     missing = plasma("vm", "apply", str(file))
     assert missing.exit_code == ExitCode.CONFIG

@@ -22,7 +22,9 @@ def test_only_a_fence_proof_leads_to_starting() -> None:
 
 
 def test_what_cannot_happen_raises() -> None:
-    with pytest.raises(IllegalEvent, match="a VM that is stopped cannot take the event 'older ways to the disk"):
+    with pytest.raises(
+        IllegalEvent, match="event 'older ways to the disk are closed' is not allowed for a VM that is stopped"
+    ):
         after(Phase.STOPPED, Event.FENCED)
 
 

@@ -83,15 +83,18 @@ def test_on_the_command_line(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1")
     refused = plasma("host", "confirm-dead", "h1", "--reason", "no power")
     assert refused.exit_code == ExitCode.NOT_EXECUTED
-    assert "error: h1 is alive: it holds its lease and renews it\nhint: `plasma host drain h1`" in refused.stderr
+    assert (
+        "error: h1 is alive: it is still renewing its lease\nhint: move its VMs with `plasma host drain h1`"
+        in refused.stderr
+    )
     assert plasma("host", "confirm-dead", "h1").exit_code == ExitCode.USAGE
     assert plasma("host", "confirm-dead", "h1", "--reason", " ").exit_code == ExitCode.USAGE
     assert "there is no host 'h11'" in plasma("host", "confirm-dead", "h11", "--reason", "x").stderr
 
     plane.do(lambda plane: plane.power_off("h1"))
     said = plasma("host", "confirm-dead", "h1", "--reason", "no power", "--operator", "ann")
-    assert (said.exit_code, said.stdout) == (ExitCode.OK, "h1 is dead, says ann; see `plasma vm list --watch`\n")
+    assert (said.exit_code, said.stdout) == (ExitCode.OK, "h1 confirmed dead by ann; see `plasma vm list --watch`\n")
     plane.do(lambda plane: plane.until(lambda now: (owner := now.vms["web1"].owner) is not None and owner.host == "h2"))
-    assert "host lost (h1 is dead, says ann: no power); h2 would be " in plasma("vm", "show", "web1").stdout
+    assert "host lost (h1 confirmed dead by ann: no power); h2 would be " in plasma("vm", "show", "web1").stdout
     listed = json.loads(plasma("host", "list", "-o", "json").stdout)[0]
     assert (listed["state"], listed["death"]) == ("dead", {"operator": "ann", "reason": "no power"})

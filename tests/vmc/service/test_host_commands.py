@@ -36,12 +36,12 @@ def test_a_host_is_emptied_and_taken_back(plane: RunningPlane, plasma: Plasma) -
     assert [line.split() for line in drained.stdout.splitlines()[1:3]] == [["a", "h2"], ["d", "h3"]]
     assert drained.stdout.splitlines()[-1].startswith("h1 is drained after ")
     said = [line.split(maxsplit=1)[1] for line in drained.stderr.splitlines()]
-    assert said[0] == "h1  gets no VMs any more; to leave: a, d"
-    assert said[1] == "a  h1 asks it to shut down, to start it on h2"
+    assert said[0] == "h1  draining; VMs to move: a, d"
+    assert said[1] == "a  is shutting down on h1 to restart on h2"
     assert said[-1] == "d  runs on h3"
     assert hosts(plasma) == {"h1": ("drained", []), "h2": ("ready", ["a", "b"]), "h3": ("ready", ["c", "d"])}
 
-    assert plasma("host", "undrain", "h1").stdout == "h1 takes VMs again\n"
+    assert plasma("host", "undrain", "h1").stdout == "h1 accepts VMs again\n"
     assert plasma("host", "undrain", "h1").stdout == "h1 was not drained\n"
     assert hosts(plasma)["h1"] == ("ready", [])
 
@@ -58,9 +58,9 @@ def test_a_host_gets_back_what_its_drain_has_taken_and_nothing_else(alike_plane:
     assert plasma("vm", "restart", "a").exit_code == ExitCode.OK
 
     back = plasma("host", "undrain", "h1", "--bring-back")
-    assert (back.exit_code, back.stdout) == (ExitCode.OK, "h1 takes VMs again\nVMs that are back: a\n"), back.stderr
+    assert (back.exit_code, back.stdout) == (ExitCode.OK, "h1 accepts VMs again\nVMs moved back: a\n"), back.stderr
     assert hosts(plasma)["h1"] == ("ready", ["a"])
-    assert plasma("host", "undrain", "h1", "--bring-back").stdout == "h1 was not drained\nVMs that are back: none\n"
+    assert plasma("host", "undrain", "h1", "--bring-back").stdout == "h1 was not drained\nVMs moved back: none\n"
 
 
 def test_vms_move_until_the_hosts_are_about_equally_full(alike_plane: RunningPlane, plasma: Plasma) -> None:
@@ -89,7 +89,7 @@ def test_vms_that_cannot_go_back_are_named(plane: RunningPlane, plasma: Plasma) 
     assert plasma("host", "drain", "h1").exit_code == ExitCode.OK
     stayed = plasma("host", "undrain", "h1", "--bring-back")
     assert stayed.exit_code == ExitCode.INCOMPLETE
-    assert stayed.stdout == "h1 takes VMs again\nVMs that are back: none\n"
+    assert stayed.stdout == "h1 accepts VMs again\nVMs moved back: none\n"
     for name in ("a", "d"):
         assert f"  {name} stays on h" in stayed.stderr
     assert hosts(plasma)["h1"] == ("ready", [])
@@ -138,9 +138,9 @@ def test_a_lost_host_whose_vms_have_no_room_is_part_of_the_answer(plane: Running
     plane.do(lambda plane: plane.power_off("h3"))
     plane.do(lambda plane: plane.until(lambda now: now.hosts["h3"].lease is None))
     lost = plasma("host", "what-if", "h3")
-    said = "h3 is lost, and its VMs can run elsewhere: no, 1 VM of h3 would have no room"
+    said = "h3 is lost, and its VMs can run elsewhere: no, 1 VM of h3 would not fit on another host"
     assert (lost.exit_code, lost.stdout.splitlines()[-1]) == (ExitCode.FAILED, said)
-    assert "1 VM of h3 would have no room" in plasma("host", "what-if").stdout
+    assert "1 VM of h3 would not fit on another host" in plasma("host", "what-if").stdout
 
 
 @pytest.mark.parametrize("command", [("drain",), ("drain", "--dry-run"), ("undrain",), ("what-if",)])
@@ -170,13 +170,13 @@ def test_a_drain_goes_on_when_its_command_does_not(plane: RunningPlane, plasma: 
     plane.plane.obstinate.add("a")
     late = plasma("host", "drain", "h1", "--wait", "300ms")
     assert late.exit_code == ExitCode.FAILED
-    assert "h1 is not empty after 300.0ms: a still to go" in late.stderr
+    assert "h1 is not empty after 300.0ms: a not moved yet" in late.stderr
 
     code, said = while_draining(tmp_path / "interrupted", lambda draining: draining.send_signal(signal.SIGINT))
     assert code == ExitCode.INTERRUPTED
-    assert said[-1].startswith("h1 stays drained, and its VMs go on leaving")
+    assert said[-1].startswith("the drain of h1 continues")
     code, said = while_draining(tmp_path / "undrained", lambda _: plasma("host", "undrain", "h1"))
-    assert (code, said[-1]) == (ExitCode.FAILED, "error: h1 takes VMs again: somebody has ended the drain")
+    assert (code, said[-1]) == (ExitCode.FAILED, "error: the drain of h1 was cancelled by another request")
 
     plane.plane.obstinate.clear()
     assert plasma("host", "drain", "h1", "--reason", "new disks", "--wait", "0").stdout == "h1: ordered\n"

@@ -1,4 +1,4 @@
-"""Which VMs would run elsewhere if their host died now, and what somebody is told who has just asked for more."""
+"""Which VMs would restart elsewhere if their host died now, and what somebody is told who has just asked for more."""
 
 import pytest
 from vm_cluster import Cluster
@@ -61,10 +61,10 @@ def test_who_does_not_run_is_not_protected_and_who_is_not_to_run_needs_no_protec
 
 def test_without_its_pool_or_a_majority_of_the_store_nothing_moves() -> None:
     cluster = running(100)
-    said = "the store has no member to spare while n3 is missing"
+    said = "the store cannot lose another member while n3 is missing"
     assert protection(cluster, "a", "n3") == Protection(False, said)
     cluster.close_pool()
-    assert protection(cluster, "a") == Protection(False, "the pool 'default' is not there")
+    assert protection(cluster, "a") == Protection(False, "the pool 'default' is offline")
 
 
 def test_drained_hosts_are_no_refuge() -> None:
@@ -79,7 +79,7 @@ def test_the_warning_names_the_host_and_the_vms_that_would_have_no_room() -> Non
     assert warning(inventory(cluster)) == ""
     cluster.order("c", memory_mib=700)
     assert vms_without_failover(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
-    said = "h1 must not die now: a would have no room elsewhere. The same holds for h2 and h3"
+    said = "h1 must not die now: a would not fit on another host. The same applies to h2 and h3"
     assert warning(inventory(cluster)) == said
 
 
@@ -107,10 +107,10 @@ def test_a_host_that_is_dead_already_is_no_news() -> None:
     cluster.lose("h1")
     cluster.settle(after_s=1)
     assert cluster.state("a") == "waiting"
-    said = "h2 must not die now: b would have no room elsewhere. The same holds for h3"
+    said = "h2 must not die now: b would not fit on another host. The same applies to h3"
     assert warning(inventory(cluster)) == said
 
 
 def test_a_single_host_cannot_be_spared() -> None:
     cluster = running(100, 100, 100, 100, 100, hosts=1)
-    assert warning(inventory(cluster)) == "h1 must not die now: a, b, c and 2 more would have no room elsewhere"
+    assert warning(inventory(cluster)) == "h1 must not die now: a, b, c and 2 more would not fit on another host"

@@ -49,13 +49,13 @@ vm:
         ("[vm.a]\ncpus = 2\n", "f.toml:1: a: 'image' is missing", None),
         ('[vm.a]\nimage = "x"\nmemory = "much"\n', "f.toml:3: a: 'much' is not a size", "write a number"),
         ('[vm.a]\nimage = "x"\nmemory = "3kB"\n', "f.toml:3: a: memory is at least 1MiB", None),
-        ('[vm.A]\nimage = "x"\n', "f.toml:1: 'A' cannot be the name of a VM", "use up to 40 small letters"),
-        ("[vms.a]\n", "f.toml:1: there is no 'vms'", "a VM is a table with its name, such as [vm.web1]"),
-        ("", "f.toml: it describes no VMs", "a VM is a table"),
+        ('[vm.A]\nimage = "x"\n', "f.toml:1: 'A' is not a valid VM name", "use up to 40 lower-case letters"),
+        ("[vms.a]\n", "f.toml:1: unknown key 'vms'", "describe each VM in a table such as [vm.web1]"),
+        ("", "f.toml: the file describes no VMs", "describe each VM in a table"),
         ('[vm.a]\nimage = "x"\nafter = ["a"]\n', "f.toml:3: a cannot be started after itself", None),
         (
             '[vm.a]\nimage = "x"\nafter = ["b"]\n[vm.b]\nimage = "x"\nafter = ["a"]\n',
-            "f.toml:3: a after b after a: none of them can be the first",
+            "f.toml:3: circular start order: a after b after a",
             None,
         ),
         ("[vm.a\n", "f.toml: Expected ']'", None),
@@ -80,7 +80,7 @@ def test_what_is_there_is_changed_and_what_is_not_described_is_left_alone() -> N
 
 def test_a_disk_cannot_be_exchanged() -> None:
     described = read_descriptions('[vm.db1]\nimage = "other"\n', "f.toml")
-    with pytest.raises(VmError, match="db1: its image is 'debian' and cannot become 'other'"):
+    with pytest.raises(VmError, match="db1: image cannot be changed from 'debian' to 'other'"):
         list(plan(described, inventory(VmSpec(name="db1", uuid="u", image="debian"))))
 
 

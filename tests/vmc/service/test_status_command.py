@@ -47,7 +47,7 @@ def test_the_exit_code_is_0_only_while_any_one_host_may_die(three_members: tuple
     full = plasma("status", "-o", "json")
     said = json.loads(full.stdout)
     assert (full.exit_code, said["may_die"]) == (ExitCode.FAILED, False)
-    assert said["sentence"] == "No host may die: a, b and c would have no room elsewhere"
+    assert said["sentence"] == "No host may die: a, b and c would not fit on another host"
     assert [danger["machine"] for danger in said["must_not_die"]] == ["h1", "h2", "h3"]
     assert plasma("host", "what-if").exit_code == ExitCode.FAILED, "the older question has the same answer"
 

@@ -37,8 +37,8 @@ def test_a_start_that_finds_no_room_is_listed_watched_and_cancelled(plane, vm_st
 
     plasma("vm", "launch", "ticker", "huge", "--memory", "100GiB", "--no-wait")
     assert [task["id"] for task in json.loads(plasma("task", "list", "-o", "json").stdout)] == ["start/huge"]
-    assert "is not over after" in plasma("task", "watch", "start/huge", "--wait", "300ms").stderr
+    assert "is still running after" in plasma("task", "watch", "start/huge", "--wait", "300ms").stderr
     assert plasma("task", "cancel", "start/huge").stdout == "start/huge is cancelled\n"
     plasma("task", "watch", "start/huge", "--wait", "60s")
-    assert plasma("task", "list").stdout == "nothing is under way\n"
+    assert plasma("task", "list").stdout == "no tasks are running\n"
     assert plasma("task", "cancel", "start/huge").exit_code == ExitCode.FAILED

@@ -195,7 +195,7 @@ def test_what_is_not_so_yet_is_202_and_says_why(plane: RunningPlane, api: Api) -
         said = api.curl("PUT", f"/v1/vms/big{wait}", big)
         assert said.status == 202
     assert said.body["status"]["state"] == "waiting"
-    assert said.body["status"]["reason"] == "no host has room for 1 CPU and 5000 MiB"
+    assert said.body["status"]["reason"] == "no host has capacity for 1 CPU and 5000 MiB"
 
 
 def test_who_waits_when_the_server_ends_is_answered_first(plane: RunningPlane, vm_store: Store, tmp_path: Path) -> None:
@@ -233,7 +233,7 @@ def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
 
     word = {"operator": "ann", "reason": "no power"}
     refused = api.curl("POST", "/v1/hosts/h2/confirm-dead", word)
-    assert (refused.status, refused.body["detail"]) == (409, "h2 is alive: it holds its lease and renews it")
+    assert (refused.status, refused.body["detail"]) == (409, "h2 is alive: it is still renewing its lease")
     plane.do(lambda plane: plane.power_off("h2"))
     assert api.curl("POST", "/v1/hosts/h2/confirm-dead", word) == Said(200, word)
     assert api.curl("GET", "/v1/hosts").body[1]["death"] == word
@@ -302,7 +302,7 @@ def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[s
         ("GET", "/v1/hosts/h9", None, 404, "not-found", "there is no host 'h9'"),
         ("GET", "/v1/hosts/h9/what-if", None, 404, "not-found", "there is no host 'h9'"),
         ("PATCH", "/v1/vms/web1", None, 405, "method-not-allowed", "PATCH is not possible at /v1/vms/web1"),
-        ("PUT", "/v1/vms/We%20b", {"image": "ticker"}, 400, "invalid-request", "'We b' cannot be the name of a VM"),
+        ("PUT", "/v1/vms/We%20b", {"image": "ticker"}, 400, "invalid-request", "'We b' is not a valid VM name"),
         ("PUT", "/v1/vms/a", {"image": "tiker"}, 409, "conflict", "the pool 'default' has no image 'tiker'"),
         ("PUT", "/v1/vms/a", {"image": "ticker", "cpu": 2}, 400, "invalid-request", "unknown field `cpu`"),
         ("PUT", "/v1/vms/a", {"image": "ticker", "cpus": "two"}, 400, "invalid-request", "cpus Expected `int`"),
@@ -314,7 +314,7 @@ def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[s
             "invalid-request",
             "network Expected `str` mat",
         ),
-        ("PUT", "/v1/vms/a", LARGE, 400, "invalid-request", "cloud-init may have 64 KiB"),
+        ("PUT", "/v1/vms/a", LARGE, 400, "invalid-request", "cloud-init data is limited to 64 KiB"),
         ("GET", "/v1/vms/web1/cloud-init", None, 404, "not-found", "web1 has no cloud-init"),
         ("PUT", "/v1/vms/a", "{", 400, "invalid-request", ""),
         ("PUT", "/v1/vms/a", None, 400, "invalid-request", "a JSON object is expected in the body"),

@@ -72,9 +72,9 @@ def test_a_vm_that_cannot_move_while_it_runs_stays_and_says_why(plane: RunningPl
     shown = vm(plasma, "web1")
     assert (shown["state"], shown["generation"]) == ("running", 1)
     assert "did you mean 'h3'?" in plasma("vm", "migrate", "web1", "--to", "h33").stderr
-    assert "web1 is not on its way" in plasma("vm", "migrate", "web1", "--cancel").stderr
+    assert "web1 is not migrating" in plasma("vm", "migrate", "web1", "--cancel").stderr
     plasma("vm", "stop", "web1")
-    assert "only a VM that runs can move" in plasma("vm", "migrate", "web1").stderr
+    assert "only a running VM can migrate" in plasma("vm", "migrate", "web1").stderr
 
 
 def test_who_is_not_protected_is_named_as_soon_as_it_is_so(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
@@ -83,9 +83,7 @@ def test_who_is_not_protected_is_named_as_soon_as_it_is_so(plane: RunningPlane, 
     assert vm(plasma, "a")["protected"] is True
     assert "protected   yes" in plasma("vm", "show", "a").stdout
 
-    said = (
-        "h1 must not die now: a would have no room elsewhere. The same holds for h2 and h3 (see `plasma host what-if`)"
-    )
+    said = "h1 must not die now: a would not fit on another host. The same applies to h2 and h3 (see `plasma host what-if`)"
     for arguments in (("--no-wait",), ()):
         launched = plasma("vm", "launch", "ticker", "c", "--memory", "600MiB", *arguments)
         assert (launched.exit_code, launched.stderr.splitlines()[-1]) == (ExitCode.OK, said)
@@ -153,7 +151,7 @@ def test_a_vm_that_fits_nowhere_says_what_each_host_lacks_and_runs_when_there_is
 ) -> None:
     late = plasma("vm", "launch", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
     assert late.exit_code == ExitCode.FAILED
-    assert "error: big is still waiting (no host has room for 1 CPU and 5120 MiB) after 300.0ms" in late.stderr
+    assert "error: big is still waiting (no host has capacity for 1 CPU and 5120 MiB) after 300.0ms" in late.stderr
     assert "why nowhere h1 has 1024 of 1024 MiB free, 5120 are needed; h2 has" in plasma("vm", "show", "big").stdout
     assert plasma("vm", "delete", "big").exit_code == ExitCode.OK
 
@@ -165,12 +163,12 @@ def test_who_interrupts_a_command_hears_that_the_order_stands(
     argv = [sys.executable, "-m", "plasmacloud", "vm", "launch", "ticker", "big", "--memory", "5GiB"]
     with said.open("wb") as file, subprocess.Popen(argv, stderr=file, start_new_session=True) as launching:
         try:
-            _until(said, "waits: no host has room")
+            _until(said, "is waiting: no host has capacity")
         finally:
             launching.send_signal(signal.SIGINT)
             launching.wait(10)
     assert launching.returncode == ExitCode.INTERRUPTED
-    assert "what you have ordered for big goes on; see `plasma vm show big`" in said.read_text()
+    assert "the request for big continues in the background; see `plasma vm show big`" in said.read_text()
 
 
 def test_vms_of_one_host(plane: RunningPlane, plasma: Plasma) -> None:
@@ -191,7 +189,7 @@ def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane
     plasma("vm", "launch", "ticker", "web1")
     assert plasma("vm", "pause", "web1").stdout.startswith("web1 is paused on h1 after ")
     shown = vm(plasma, "web1")
-    assert (shown["state"], shown["wanted"], shown["reason"]) == ("paused", "paused", "its user has paused it")
+    assert (shown["state"], shown["wanted"], shown["reason"]) == ("paused", "paused", "paused by the user")
 
     assert plasma("host", "drain", "h1").exit_code == ExitCode.OK, "it leaves its host, as any other"
     plane.do(lambda plane: plane.until(lambda now: state_of(now.vms["web1"], now) == "paused"))
@@ -213,14 +211,18 @@ def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane
     ("arguments", "code", "says"),
     [
         (("launch", "tiker", "new"), ExitCode.NOT_EXECUTED, "the pool 'default' has no image 'tiker'\nhint: it has: t"),
-        (("launch", "ticker", "new", "--pool", "x"), ExitCode.NOT_EXECUTED, "'x' is not there\nhint: there are: def"),
-        (("launch", "ticker", "web1"), ExitCode.NOT_EXECUTED, "there is a VM 'web1' already"),
-        (("launch", "ticker", "We b"), ExitCode.USAGE, "'We b' cannot be the name of a VM"),
-        (("launch", "ticker", "../x"), ExitCode.USAGE, "'../x' cannot be the name of a VM"),
+        (
+            ("launch", "ticker", "new", "--pool", "x"),
+            ExitCode.NOT_EXECUTED,
+            "'x' is offline or does not exist\nhint: online pools: def",
+        ),
+        (("launch", "ticker", "web1"), ExitCode.NOT_EXECUTED, "VM 'web1' already exists"),
+        (("launch", "ticker", "We b"), ExitCode.USAGE, "'We b' is not a valid VM name"),
+        (("launch", "ticker", "../x"), ExitCode.USAGE, "'../x' is not a valid VM name"),
         (("launch", "ticker", "x", "--memory", "7"), ExitCode.USAGE, "'7' is not a size"),
         (("stop", "web"), ExitCode.FAILED, "there is no VM 'web'\nhint: did you mean 'web1'?"),
         (("show", "else"), ExitCode.FAILED, "there is no VM 'else'\nhint: see `plasma vm list`"),
-        (("destroy", "--now", "web1"), ExitCode.USAGE, "hint: `plasma vm stop --force NAME` cuts the power"),
+        (("destroy", "--now", "web1"), ExitCode.USAGE, "hint: `plasma vm stop --force NAME` powers a VM off"),
     ],
 )
 def test_what_cannot_be_done_is_explained(
@@ -295,7 +297,7 @@ def test_changing_a_vm(plane: RunningPlane, plasma: Plasma) -> None:
     )
     now = vm(plasma, "web1")
     assert (now["memory_mib"], now["after"], now["spread"], now["priority"]) == (1024, ["db1"], "web", 0)
-    assert "order       after db1; not where others of 'web' are" in plasma("vm", "show", "web1").stdout
+    assert "scheduling  after db1; spread group 'web'" in plasma("vm", "show", "web1").stdout
     assert vm(plasma, "db1")["after"] == []
     said = json.loads(plasma("vm", "set", "web1", "--no-after", "--priority", "7", "-o", "json").stdout)
     assert (said["after"], said["priority"], said["spread"]) == ([], 7, "web")

@@ -64,7 +64,7 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
     if vm.owner.phase is Phase.MIGRATING and not vm.owner.reason:
         return f"migrating to {vm.owner.next_host}{_how_far(vm)}"
     if not vm.owner.reason and vm.owner.phase in (Phase.FENCING, Phase.STARTING) and (failure := last_failure(vm)):
-        return f"retrying after: {failure}"
+        return f"retrying after a failure: {failure}"
     return vm.owner.reason
 
 
