@@ -160,7 +160,7 @@ def test_a_change_that_closes_ssh_is_taken_back_unless_it_is_confirmed(store):
     narrow = "group set web --remove-allow tcp/22 --allow TCP/22~~from~198.51.100.0/24"
     assert "would be changed" in enter(store, f"{narrow} --dry-run")
     assert "web1 would accept SSH only from 198.51.100.0/24" in enter(store, f"{narrow} --trial 2s")
-    eventually("it is taken back", lambda: rules() == ["tcp/22"])
+    eventually("rolling back", lambda: rules() == ["tcp/22"])
     for ending, left in (("revert", "tcp/22"), ("confirm", "tcp/22 from 198.51.100.0/24")):
         enter(store, narrow)
         assert rules() != ["tcp/22"]

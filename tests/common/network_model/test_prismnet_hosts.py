@@ -300,7 +300,7 @@ def test_hosts_lose_their_disks_and_are_replaced(cloud):
     ("before", "flags", "words"),
     [
         ("", "", "a loopback --address supports only one host"),
-        ("", "--name h1", "is called h1 already"),
+        ("", "--name h1", "is already named h1"),
         ("", "--address 10.77.0.8", "TLS is not configured"),
         ("", "--address 10.77.0.8 --insecure", "needs a dedicated interface for tunnels"),
         ("", "--uplink eth0", "would make that address unreachable"),

@@ -105,7 +105,7 @@ def test_vms_that_fit_nowhere_else_stay_and_the_exit_code_says_so(plane: Running
 
     stayed = plasma("host", "drain", "h1")
     assert stayed.exit_code == ExitCode.INCOMPLETE
-    assert f"a stays on h1 and runs on: {why}" in stayed.stderr
+    assert f"a keeps running on h1: {why}" in stayed.stderr
     assert hosts(plasma)["h1"] == ("draining", ["a"])
     assert json.loads(plasma("vm", "show", "a", "-o", "json").stdout)["generation"] == 1
     again = json.loads(plasma("host", "drain", "h1", "-o", "json").stdout)
@@ -129,7 +129,9 @@ def test_may_any_one_of_the_hosts_die(plane: RunningPlane, plasma: Plasma) -> No
     assert told["may_die"] is False
     assert [(vm["name"], vm["to"]) for vm in told["hosts"][0]["vms"]] == [("a", None)]
     every = plasma("host", "what-if").stdout.splitlines()[-1]
-    assert every == ("any one of the hosts may die: no, 1 VM of h1 would have no room; 1 VM of h2 would have no room")
+    assert every == (
+        "any one of the hosts may die: no, 1 VM of h1 would not fit on another host; 1 VM of h2 would not fit on another host"
+    )
 
 
 def test_a_lost_host_whose_vms_have_no_room_is_part_of_the_answer(plane: RunningPlane, plasma: Plasma) -> None:
@@ -156,7 +158,7 @@ def while_draining(said: Path, act: Callable[[subprocess.Popen[bytes]], object])
     with said.open("wb") as file, subprocess.Popen(argv, stderr=file, start_new_session=True) as draining:
         try:
             deadline_s = time.monotonic() + 30
-            while b"to leave: a" not in said.read_bytes():
+            while b"VMs to move: a" not in said.read_bytes():
                 assert time.monotonic() < deadline_s
                 time.sleep(0.02)
             act(draining)
@@ -179,7 +181,7 @@ def test_a_drain_goes_on_when_its_command_does_not(plane: RunningPlane, plasma: 
     assert (code, said[-1]) == (ExitCode.FAILED, "error: the drain of h1 was cancelled by another request")
 
     plane.plane.obstinate.clear()
-    assert plasma("host", "drain", "h1", "--reason", "new disks", "--wait", "0").stdout == "h1: ordered\n"
+    assert plasma("host", "drain", "h1", "--reason", "new disks", "--wait", "0").stdout == "h1: drain requested\n"
     plane.do(lambda plane: plane.until(lambda now: (owner := now.vms["a"].owner) is not None and owner.host == "h2"))
 
 

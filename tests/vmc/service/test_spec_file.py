@@ -44,11 +44,11 @@ vm:
 @pytest.mark.parametrize(
     ("text", "said", "hint"),
     [
-        ('[vm.a]\nimage = "x"\nmemroy = "1GiB"\n', "f.toml:3: a: there is no 'memroy'", "did you mean 'memory'?"),
+        ('[vm.a]\nimage = "x"\nmemroy = "1GiB"\n', "f.toml:3: a: unknown key 'memroy'", "did you mean 'memory'?"),
         ('[vm.a]\nimage = "x"\n\ncpus = "2"\n', "f.toml:4: a: cpus: expected `int`, got `str`", None),
         ("[vm.a]\ncpus = 2\n", "f.toml:1: a: 'image' is missing", None),
         ('[vm.a]\nimage = "x"\nmemory = "much"\n', "f.toml:3: a: 'much' is not a size", "write a number"),
-        ('[vm.a]\nimage = "x"\nmemory = "3kB"\n', "f.toml:3: a: memory is at least 1MiB", None),
+        ('[vm.a]\nimage = "x"\nmemory = "3kB"\n', "f.toml:3: a: memory must be at least 1MiB", None),
         ('[vm.A]\nimage = "x"\n', "f.toml:1: 'A' is not a valid VM name", "use up to 40 lower-case letters"),
         ("[vms.a]\n", "f.toml:1: unknown key 'vms'", "describe each VM in a table such as [vm.web1]"),
         ("", "f.toml: the file describes no VMs", "describe each VM in a table"),

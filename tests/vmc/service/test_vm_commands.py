@@ -57,7 +57,7 @@ def test_a_vm_shows_where_it_is_and_why_and_how_long_each_step_of_its_move_took(
     assert all(seconds >= 0 for seconds in move["seconds"].values() if seconds is not None)
 
     lines = [line.split() for line in plasma("vm", "show", "web1").stdout.splitlines()]
-    assert ["why", "there", "host", "lost;", "h2", "would", "be", "6%", "full;"] in [line[:9] for line in lines]
+    assert ["placement", "host", "lost;", "h2", "would", "be", "6%", "full;"] in [line[:8] for line in lines]
     assert [line[3:-6] for line in lines[-2:]] == [
         ["host", "lost", "h1", "h2", "export"],
         ["launched", "-", "h1", "export"],
@@ -152,7 +152,7 @@ def test_a_vm_that_fits_nowhere_says_what_each_host_lacks_and_runs_when_there_is
     late = plasma("vm", "launch", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
     assert late.exit_code == ExitCode.FAILED
     assert "error: big is still waiting (no host has capacity for 1 CPU and 5120 MiB) after 300.0ms" in late.stderr
-    assert "why nowhere h1 has 1024 of 1024 MiB free, 5120 are needed; h2 has" in plasma("vm", "show", "big").stdout
+    assert "not placed  h1 has 1024 of 1024 MiB free, 5120 are needed; h2 has" in plasma("vm", "show", "big").stdout
     assert plasma("vm", "delete", "big").exit_code == ExitCode.OK
 
 
@@ -179,9 +179,9 @@ def test_vms_of_one_host(plane: RunningPlane, plasma: Plasma) -> None:
 
 
 def test_a_vm_can_be_launched_for_later(plane: RunningPlane, plasma: Plasma) -> None:
-    assert plasma("vm", "launch", "ticker", "later", "--stopped").stdout == "later: ordered\n"
+    assert plasma("vm", "launch", "ticker", "later", "--stopped").stdout == "later: requested\n"
     assert vm(plasma, "later")["state"] == "stopped"
-    assert plasma("vm", "start", "later", "--no-wait").stdout == "later: ordered\n"
+    assert plasma("vm", "start", "later", "--no-wait").stdout == "later: requested\n"
     assert plasma("vm", "start", "later").stdout.startswith("later is running on h1 after ")
 
 
@@ -210,7 +210,11 @@ def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane
 @pytest.mark.parametrize(
     ("arguments", "code", "says"),
     [
-        (("launch", "tiker", "new"), ExitCode.NOT_EXECUTED, "the pool 'default' has no image 'tiker'\nhint: it has: t"),
+        (
+            ("launch", "tiker", "new"),
+            ExitCode.NOT_EXECUTED,
+            "the pool 'default' has no image 'tiker'\nhint: available: t",
+        ),
         (
             ("launch", "ticker", "new", "--pool", "x"),
             ExitCode.NOT_EXECUTED,

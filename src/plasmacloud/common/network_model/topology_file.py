@@ -37,7 +37,7 @@ def read_topology(file: Path) -> Topology:
                 check_one(kind, name, topology.of(kind)[name])
             except msgspec.ValidationError as error:
                 key = re.findall(r"(?:unknown field `|`\$\.)([\w-]+)", str(error))
-                hint = f"valid keys of [{kind}.NAME]: {', '.join(KINDS[kind].__struct_encode_fields__)}"
+                hint = f"a table [{kind}.NAME] has {', '.join(KINDS[kind].__struct_encode_fields__)}; no other keys"
                 raise InvalidNetwork(f"{file}:{_line(text, f'{kind}.{name}', *key)}: {error}", hint=hint) from None
             except InvalidNetwork as error:
                 raise InvalidNetwork(f"{file}:{_line(text, f'{kind}.{name}')}: {error}", hint=error.hint) from None

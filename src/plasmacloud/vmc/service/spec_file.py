@@ -126,7 +126,7 @@ def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) 
     if unknown := re.search(r"unknown field `(.*)`", what):
         known = [field.encode_name for field in msgspec.structs.fields(DescribedVm)]
         close = difflib.get_close_matches(unknown[1], known, n=1)
-        hint = f"did you mean {close[0]!r}?" if close else f"valid keys: {', '.join(known)}"
+        hint = f"did you mean {close[0]!r}?" if close else f"the only keys known are {', '.join(known)}"
         what, keys = f"unknown key {unknown[1]!r}", [name, unknown[1]]
     elif missing := re.search(r"missing required field `(.*)`", what):
         what = f"{missing[1]!r} is missing"
