@@ -130,7 +130,8 @@ def test_may_any_one_of_the_hosts_die(plane: RunningPlane, plasma: Plasma) -> No
     assert [(vm["name"], vm["to"]) for vm in told["hosts"][0]["vms"]] == [("a", None)]
     every = plasma("host", "what-if").stdout.splitlines()[-1]
     assert every == (
-        "any one of the hosts may die: no, 1 VM of h1 would not fit on another host; 1 VM of h2 would not fit on another host"
+        "any one of the hosts may die: no, 1 VM of h1 would not fit on another host; "
+        "1 VM of h2 would not fit on another host"
     )
 
 

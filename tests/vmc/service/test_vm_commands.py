@@ -83,7 +83,10 @@ def test_who_is_not_protected_is_named_as_soon_as_it_is_so(plane: RunningPlane, 
     assert vm(plasma, "a")["protected"] is True
     assert "protected   yes" in plasma("vm", "show", "a").stdout
 
-    said = "h1 must not die now: a would not fit on another host. The same applies to h2 and h3 (see `plasma host what-if`)"
+    said = (
+        "h1 must not die now: a would not fit on another host. The same applies to h2 and h3 "
+        "(see `plasma host what-if`)"
+    )
     for arguments in (("--no-wait",), ()):
         launched = plasma("vm", "launch", "ticker", "c", "--memory", "600MiB", *arguments)
         assert (launched.exit_code, launched.stderr.splitlines()[-1]) == (ExitCode.OK, said)
