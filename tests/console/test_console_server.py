@@ -109,7 +109,7 @@ def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: Cloud, b
     browser.evaluate("document.querySelector('#hosts .mem a').click()")
     wait(browser, "location.pathname === '/vms/new' && !!document.getElementById('verdict')")
     cloud.plasma("vm", "delete", "new", "--force")
-    wait(browser, "document.querySelector('h1')?.textContent === 'There is no such thing'")
+    wait(browser, "document.querySelector('h1')?.textContent === 'The resource does not exist'")
 
 
 @needs_chromium
