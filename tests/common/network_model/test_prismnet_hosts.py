@@ -244,7 +244,7 @@ def test_an_epoch_from_before_a_restore_of_the_store_stops_nobody(cloud):
 def test_a_new_supervisor_adopts_the_switch_and_mends_its_address(cloud):
     before = [cloud.processes("h1", piece) for piece in ("vswitchd", "conf")]
     cloud.programs["h1", SUPERVISOR].kill()
-    eventually("it is missed", lambda: "h1 is silent" in cloud.enter("status", None).stdout)
+    eventually("it is missed", lambda: "h1 is not reporting" in cloud.enter("status", None).stdout)
     cloud.carries()
     assert "not yet acknowledged by h1" in cloud.enter("group create unseen", 9).stderr
     cloud.on("h1", "ip", "address", "flush", "dev", "br-tunnel")
