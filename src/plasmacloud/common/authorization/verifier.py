@@ -93,6 +93,11 @@ class Verifier:
         return self._directory
 
     @property
+    def revision(self) -> int:
+        """The store revision of the last IAM change that this verifier has seen."""
+        return _revision(self._copy.view)
+
+    @property
     def stale_s(self) -> float:
         """An upper bound on the age of the mirrored records."""
         return self._copy.age_s

@@ -30,6 +30,7 @@ from plasmacloud.iam.api.project_routes import (
     list_changes,
 )
 from plasmacloud.iam.api.provider_routes import ProviderRoutes
+from plasmacloud.iam.api.read_your_writes import ReadYourWrites
 from plasmacloud.iam.api.token_routes import (
     list_api_tokens,
     list_keys,
@@ -129,7 +130,7 @@ def make_app(
     def answered(method: str, scope: Scope, status: int, took_s: float) -> None:
         log_request(log, method, scope, status, took_s)
 
-    return IdentifiedRequests(AuditedRequests(app, audit), answered)
+    return IdentifiedRequests(AuditedRequests(ReadYourWrites(app, client, verifier), audit), answered)
 
 
 def _project_of(action: str, connection: Connection) -> str:
