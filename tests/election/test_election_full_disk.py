@@ -10,10 +10,11 @@ import pytest
 from contest import new_server
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.postgres.privileges import UID
 
 SCENE = Path(__file__).with_name("full_disk_scene.py")
 SIZE_MB = 110  # an empty PostgreSQL takes 40 to 60
-NAMESPACE = ["unshare", "--user", "--map-user=1000", "--map-group=1000", "--mount", "--keep-caps", "--"]
+NAMESPACE = ["unshare", "--user", f"--map-user={UID}", f"--map-group={UID}", "--mount", "--keep-caps", "--"]
 
 
 def _in_a_small_file_system(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:

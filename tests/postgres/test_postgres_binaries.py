@@ -107,6 +107,7 @@ def test_root_without_namespaces_and_without_an_account_is_told_what_to_do(
         ('LOG: could not bind IPv4 address "127.0.0.1": Address already in use', PortTaken, "port is taken"),
         ('initdb: error: could not write to file "x": No space left on device', DiskFull, "disk is full"),
         ("2026 [1] FATAL:  could not open control file", PostgresError, "could not open control file"),
+        ("initdb: could not look up effective user ID 7", PostgresError, "could not look up effective user ID 7"),
         ("Segmentation fault", PostgresError, "no reason given"),
         ("initdb: error: cannot be run as root", PostgresUnavailable, "as root"),
     ],

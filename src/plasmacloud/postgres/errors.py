@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from plasmacloud.base.errors import ConfigError, PlasmaError, StorageError
 
-_TOLD = re.compile(r"(?:FATAL|PANIC|ERROR|[a-z_]+: error|[a-z_]+: fatal):\s+(.+)")
+_TOLD = re.compile(r"(?:FATAL|PANIC|ERROR|[a-z_]+: error|[a-z_]+: fatal|^initdb(?=: could not)):\s+(.+)")
 _KNOWN_LINES = 3
 
 

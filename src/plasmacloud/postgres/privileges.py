@@ -1,11 +1,12 @@
 """Dropping root privileges for PostgreSQL, which refuses to run as root.
 
-The first choice is a user namespace in which root becomes the unprivileged user 1000. It needs no account, the files
+The first choice is a user namespace in which root becomes an unprivileged user. No account is created, the files
 still belong to root, root's directories stay readable, and nothing is left behind. If the kernel forbids namespaces,
 the ``postgres`` account is used, provided that it can read the programs. Either way the program is exec'ed in place, so
 the started PID is the server's and the kernel still kills it with its parent.
 """
 
+import contextlib
 import functools
 import os
 import pwd
@@ -19,8 +20,19 @@ from plasmacloud.postgres.binaries import Binaries, find_binaries
 from plasmacloud.postgres.errors import PostgresUnavailable
 
 ACCOUNT = "postgres"
-NAMESPACE = ("unshare", "--user", "--map-user=1000", "--map-group=1000", "--")
 _TIMEOUT_S = 10.0
+
+
+def _existing_uid() -> int:
+    """Return the uid of any account but root. initdb refuses to run under a uid that has no entry in passwd(5)."""
+    for uid in (1000, 1, 65534):
+        with contextlib.suppress(KeyError):
+            return pwd.getpwuid(uid).pw_uid
+    return 1000
+
+
+UID = _existing_uid()
+NAMESPACE = ("unshare", "--user", f"--map-user={UID}", f"--map-group={UID}", "--")
 
 
 class Confinement(msgspec.Struct, frozen=True):
@@ -71,7 +83,7 @@ def _choose(directory: Path, euid: int) -> Confinement:
 def _namespace() -> Confinement | str:
     if shutil.which("unshare") is None:
         return "`unshare` is not installed"
-    return Confinement(NAMESPACE, None, "as user 1000 of a user namespace")
+    return Confinement(NAMESPACE, None, f"as user {UID} of a user namespace")
 
 
 def _account() -> Confinement | str:

@@ -183,7 +183,7 @@ def test_a_directory_is_judged_by_the_suites_own_rule_and_reported_in_its_own_fo
     document["checks"][8]["verdict"] = "FAIL"
     (tmp_path / "val13" / names.REPORT_JSON).write_bytes(msgspec.json.encode(document))
     assert suite_reports_differ(tmp_path / "val13", judgement) == (
-        "val13/val13-report.json does not follow from the evidence: "
+        "val13/val13-report.json does not match the evidence: "
         "checks VAL13-09 verdict: the report says FAIL, the evidence PASS"
     )
 

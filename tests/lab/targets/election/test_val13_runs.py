@@ -26,12 +26,13 @@ from plasmacloud.lab.runner import prepare_directory, run_plans
 from plasmacloud.lab.targets.election.rig import ElectionRig
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
+from plasmacloud.postgres.privileges import NAMESPACE
 from plasmacloud.verify.checks import Verdict
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(300)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
-NOT_ROOT = ["unshare", "--user", "--map-user=1000", "--map-group=1000", "--"]
+NOT_ROOT = list(NAMESPACE)
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -154,7 +155,7 @@ def test_the_reports_agree_and_can_be_computed_again(evidence: Path) -> None:
     assert own["writes"]["lost"] == 0
     again = subprocess.run([*LAB, "report", str(evidence)], capture_output=True, text=True, timeout=60)
     assert again.returncode == 0, again.stdout
-    assert "judging it again gives the same report" in again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout
 
 
 @pytest.mark.parametrize(

@@ -18,11 +18,12 @@ from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
 from plasmacloud.lab.targets.election.pgbouncer import find_pgbouncer
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
+from plasmacloud.postgres.privileges import NAMESPACE
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(240)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
-NOT_ROOT = ["unshare", "--user", "--map-user=1000", "--map-group=1000", "--"]
+NOT_ROOT = list(NAMESPACE)
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -87,7 +88,7 @@ def test_leaders_frozen_cut_off_and_overtaken(network: str, tmp_path: Path) -> N
     assert ("frames" if network == NAMESPACES else "pieces") in proofs[1]
     again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
     assert again.returncode == 0, again.stdout
-    assert "judging it again gives the same report" in again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout
 
 
 def test_a_pooler_is_refused_and_split_brains_are_found_and_ended(tmp_path: Path) -> None:

@@ -30,7 +30,6 @@ from plasmacloud.lab.sandbox.network.namespaces import (
     SWITCH,
     FirstProcess,
     NamespaceNetwork,
-    environment,
     namespaces_problem,
     variant,
 )
@@ -42,6 +41,7 @@ from plasmacloud.lab.sandbox.network.processes import (
     processes_of,
     thread_states,
 )
+from plasmacloud.lab.sandbox.tools import environment
 
 _ENTER = Path(__file__).with_name("enter.py")
 _OWN = ("unshare", "--net", "--uts", "--ipc", "--mount", "--pid", "--", sys.executable, "-I", "-S", str(_ENTER), "0")

@@ -22,6 +22,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.lab.sandbox.network.base import LOOPBACK, Network, Stopped, Way
 from plasmacloud.lab.sandbox.network.impairment import Carried, RelayConfig
+from plasmacloud.lab.sandbox.tools import environment
+from plasmacloud.postgres.privileges import NAMESPACE
 
 SUBNET = "10.77.0"
 SWITCH = "switch"
@@ -30,7 +32,6 @@ _TABLE = "plasma_cut"
 _READY_S = 15.0
 _POLL_S = 0.005
 COMMAND_S = 10.0
-_SBIN = "/usr/sbin:/sbin"
 _BACKLOG = 512
 
 
@@ -158,7 +159,7 @@ class NamespaceNetwork(Network):
     def _without_root(self, wanted: bool) -> tuple[str, ...]:
         """Return the wrapper that leaves the user namespace's root identity. Real root drops privileges itself."""
         needed = wanted and self._with_user and os.geteuid() != 0
-        return ("unshare", "--user", "--map-user=1000", "--map-group=1000", "--") if needed else ()
+        return NAMESPACE if needed else ()
 
     def listen(self, host: str) -> str:
         return "0.0.0.0"
@@ -315,7 +316,9 @@ def variant() -> bool | None:
 
 @functools.lru_cache(maxsize=1)
 def _tried() -> tuple[bool | None, str | None]:
-    missing = [name for name in ("unshare", "nsenter", "ip", "nft") if shutil.which(name, path=_path()) is None]
+    missing = [
+        name for name in ("unshare", "nsenter", "ip", "nft") if shutil.which(name, path=environment()["PATH"]) is None
+    ]
     if missing:
         return None, f"cannot find {', '.join(missing)} (on Debian: apt-get install util-linux iproute2 nftables)"
     problems: list[str] = []
@@ -345,13 +348,3 @@ def _try(with_user: bool) -> str | None:
         return None
     said = done.stderr.strip().splitlines()
     return said[-1] if said else f"exit status {done.returncode}"
-
-
-def environment() -> dict[str, str]:
-    """Return the environment for running system administration tools."""
-    return {**os.environ, "PATH": _path(), "LC_ALL": "C"}
-
-
-def _path() -> str:
-    """Return PATH with the sbin directories added, which ordinary users may lack."""
-    return f"{os.environ.get('PATH', '/usr/bin:/bin')}:{_SBIN}"

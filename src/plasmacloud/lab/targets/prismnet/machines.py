@@ -13,7 +13,8 @@ from typing import Final
 from plasmacloud.common.network_model.state import Member
 from plasmacloud.lab.sandbox.network.base import Way
 from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
-from plasmacloud.lab.sandbox.network.namespaces import COMMAND_S, SWITCH, environment, read_counters
+from plasmacloud.lab.sandbox.network.namespaces import COMMAND_S, SWITCH, read_counters
+from plasmacloud.lab.sandbox.tools import environment
 
 OUTSIDE: Final = "outside"
 OUTSIDE_ADDRESS: Final = "192.0.2.1"
