@@ -24,7 +24,8 @@ class NonBlockingLog:
     def write(self, text: str) -> int:
         """Queue the text, or drop it if the queue is full."""
         try:
-            self._waiting.put_nowait(text)
+            self._waiting.put_nowait(self._gap_notice() + text)
+            self._dropped = 0
         except queue.Full:
             self._dropped += 1
         return len(text)
@@ -35,18 +36,19 @@ class NonBlockingLog:
     def close(self, timeout_s: float = 1.0) -> None:
         """Try to write the queued lines, waiting up to ``timeout_s`` per step."""
         try:
+            self._waiting.put(self._gap_notice(), timeout=timeout_s)
             self._waiting.put(None, timeout=timeout_s)
         except queue.Full:
             return
         self._thread.join(timeout_s)
 
+    def _gap_notice(self) -> str:
+        return f"({self._dropped} log lines were dropped: the log was not read)\n" if self._dropped else ""
+
     def _write_all(self) -> None:
         while (text := self._waiting.get()) is not None:
-            if self._dropped:
-                text = f"({self._dropped} log lines were dropped: the log was not read)\n{text}"
-                self._dropped = 0
             try:
                 self._stream.write(text)
                 self._stream.flush()
             except (OSError, ValueError):
-                pass  # nobody reads it any more
+                pass  # The reader is gone.
