@@ -49,7 +49,7 @@ def test_another_token_is_another_cluster() -> None:
         ("n1=127.0.0.1:2380,n1=127.0.0.1:2381", "names 'n1' twice"),
         ("n1=127.0.0.1:2380,n2=127.0.0.1:2380", "same peer address"),
         (",", "empty"),
-        ("n1=127.0.0.1:99999", "impossible port"),
+        ("n1=127.0.0.1:99999", "invalid port"),
     ],
 )
 def test_a_wrong_initial_cluster_is_explained(initial: str, complaint: str) -> None:

@@ -52,7 +52,7 @@ def test_a_page_that_cannot_be_written_is_named(history: Path, tmp_path: Path) -
 def test_not_decided_is_4(history: Path) -> None:
     ran = CliRunner().invoke(check_history, [str(history), "--max-steps", "1"])
     assert ran.exit_code == 4
-    assert "unknown, given up after more than 1 steps" in ran.output
+    assert "unknown, search stopped after more than 1 steps" in ran.output
 
 
 def test_files_as_people_save_them(history: Path) -> None:

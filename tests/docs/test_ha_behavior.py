@@ -19,7 +19,7 @@ def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
     report = read_report(FACTS)
     again = replace(report.results[0], verdict=Verdict.FAIL)
     page = render_page(with_later(report, RunReport(run=RunFacts("2030-01-02T03", "abc"), results=[again])))
-    assert f"`{again.scenario}` is of the run of 2030-01-02 on abc." in page
+    assert f"`{again.scenario}` comes from the run of 2030-01-02 on abc." in page
     (row,) = [line for line in page.splitlines() if line.startswith(f"| `{again.scenario}` |")]
     assert "**FAIL**" in row
 

@@ -134,7 +134,7 @@ def test_a_chunk_beyond_the_announced_length_is_refused_before_its_bytes(objects
 
 
 def test_disks_answer_nobody_without_the_secret(objects):
-    with pytest.raises(BulkFailed, match="connection is lost"):
+    with pytest.raises(BulkFailed, match="connection lost"):
         asyncio.run(
             BulkChannel(Address("127.0.0.1", objects.ports["n1"][1]), b"guess", None).call(3, b"", timeout_s=30)
         )

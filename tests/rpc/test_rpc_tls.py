@@ -126,7 +126,7 @@ def test_mutual_tls_lets_in_only_holders_of_a_certificate(pki: Path) -> None:
         _, port = await server.start("127.0.0.1", 0, tls=tls)
         try:
             assert await ask(port, ClientTls(TlsFiles.of(pki, "client"))) == b"\x08\x01"
-            with pytest.raises(RpcError, match="wants to see a certificate") as caught:
+            with pytest.raises(RpcError, match="requires a client certificate") as caught:
                 await ask(port, only_authority(pki))
             assert caught.value.code is StatusCode.UNAVAILABLE
         finally:
@@ -229,7 +229,7 @@ def test_two_authorities_in_one_file_are_both_believed(pki: Path, tmp_path: Path
 
 def test_mutual_tls_needs_an_authority(pki: Path) -> None:
     files = TlsFiles.of(pki, "server")
-    with pytest.raises(ConfigError, match="no authority"):
+    with pytest.raises(ConfigError, match="without a CA certificate"):
         ServerTls(TlsFiles(files.certificate, files.key), require_client=True)
 
 

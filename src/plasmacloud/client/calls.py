@@ -337,7 +337,7 @@ def _unreachable_error(request: _Request, pool: EndpointPool) -> Unavailable:
     return Unavailable(
         message,
         attempts=request.tried,
-        hint="start a cluster with `plasma up`, or select one with --endpoints",
+        hint="check that the cluster is running and that the endpoints are correct",
     )
 
 

@@ -78,8 +78,8 @@ def test_a_client_hears_why_it_is_not_served(secure: Cluster, pki: Path, tmp_pat
     issue(tmp_path / "other", "client", client_only=True)
     stranger = TlsFiles(tmp_path / "other" / "client.crt", tmp_path / "other" / "client.key", pki / "ca.crt")
     for tls, told in (
-        (only_authority(pki), "wants to see a certificate"),
-        (ClientTls(stranger), "does not know the authority"),
+        (only_authority(pki), "requires a client certificate"),
+        (ClientTls(stranger), "does not trust the CA"),
         (ClientTls(TlsFiles(authority=tmp_path / "other" / "ca.crt")), "certificate is not accepted"),
         (None, "this port speaks TLS"),
     ):
@@ -88,7 +88,7 @@ def test_a_client_hears_why_it_is_not_served(secure: Cluster, pki: Path, tmp_pat
             pytest.raises(ClientError, match=told),
         ):
             client.put("b", "1")
-    for told in ("it shows no certificate", "unable to get local issuer certificate", "it does not speak TLS"):
+    for told in ("presented no certificate", "unable to get local issuer certificate", "peer does not speak TLS"):
         secure.nodes[0].wait_for_log(told)
 
 
@@ -217,7 +217,7 @@ def test_nobody_takes_a_members_id_without_its_certificate(secure: Cluster, pki:
     code, reason = greet_as(target, pki, "intruder", hello)
     assert (code, reason) == (
         RefusalCode.CERTIFICATE,
-        "it calls itself 'n2', and its certificate is that of 'intruder'",
+        "peer claims to be 'n2', but its certificate is for 'intruder'",
     )
     honest = Hello(
         PROTOCOL_VERSION,
@@ -234,7 +234,7 @@ def test_nobody_takes_a_members_id_without_its_certificate(secure: Cluster, pki:
     assert "is named 'n2', but the certificate is for 'intruder'" in reason
     code, reason = greet_as(target, pki, "client", hello)
     assert code is RefusalCode.CERTIFICATE
-    assert "the certificate of 'client' is no member's" in reason
+    assert "the certificate of 'client' is not a member certificate" in reason
     target.wait_for_log("is named 'n2', but the certificate is for 'intruder'")
     with client_of(secure, pki) as client:
         client.put("e", "still here")

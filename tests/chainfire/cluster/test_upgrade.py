@@ -170,7 +170,7 @@ def test_a_founder_that_starts_for_the_first_time_when_the_others_are_upgraded_h
                     assert cluster.terminate(node) == 0
             cluster.start(n1, n2)
         cluster.launch(late)
-        late.wait_for_log("a founder that starts for the first time only now has to join")
+        late.wait_for_log("an initial member that first starts after an upgrade has to join")
         with SyncClient([n1.client, n2.client]) as client:
             client.put("served", "all the while")
             seen = client.cluster_view()

@@ -475,7 +475,7 @@ def test_what_is_not_the_snapshot_offered_is_discarded(tmp_path: Path) -> None:
     data, info = snapshot.read_bytes(), verify(snapshot)
     incoming = IncomingFile.open(tmp_path / "incoming")
     for offered, contents, message in (
-        (b"z" * 32, data, "another snapshot"),
+        (b"z" * 32, data, "not the one offered"),
         (info.sha256, data[:-1] + b"?", "SHA-256"),
     ):
         incoming.begin(offered, len(contents))

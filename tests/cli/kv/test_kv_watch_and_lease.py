@@ -78,7 +78,7 @@ def test_watch_names_the_oldest_revision_there_is(kv: Plasma, cluster: Store) ->
     kv("kv", "compact", str(newest), *one)
     result = kv("kv", "watch", "w3", "--from-revision", "1", *one)
     assert result.exit_code == ExitCode.NOT_EXECUTED
-    assert f"the oldest left is {newest}" in result.stderr
+    assert f"the oldest available is {newest}" in result.stderr
 
 
 def test_a_key_under_a_lease(kv: Plasma) -> None:

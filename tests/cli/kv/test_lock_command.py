@@ -135,7 +135,7 @@ def test_a_command_whose_lock_is_deleted_is_stopped_with_all_that_it_started(clu
         client.delete("deleted/", prefix=True)
         _, said = running.communicate(timeout=DEADLINE_S)
         assert running.returncode == ExitCode.OUTCOME_UNKNOWN
-        assert "the lock 'deleted' was lost: somebody has deleted its key" in said
+        assert "the lock 'deleted' was lost: its lock or election key was deleted" in said
         until("all have ended", lambda: not any(map(is_running, pids)))
 
 

@@ -80,7 +80,7 @@ def test_a_lease_is_hexadecimal() -> None:
         ('{"success": [{"put": {"key": 1}}]}', "$.success[0].put.key"),
         ('{"succes": []}', "unknown field"),
         ('{"success": [{"put": {"key": "a"}, "get": {"key": "a"}}]}', "one of put, get, delete and txn"),
-        ('{"compare": [{"target": "mod", "key": "a", "op": "=", "value": "1"}]}', "mod compares with int"),
+        ('{"compare": [{"target": "mod", "key": "a", "op": "=", "value": "1"}]}', "mod comparison needs int"),
         ('{"success": [{"get": {"key": "a", "limit": 9223372036854775808}}]}', "JSON"),
         ('{"success": [{"put": {"key": {"base64": "%"}}}]}', "not base64"),
         ('{"success": [{"get": {"key": "a", "prefix": true, "range_end": "b"}}]}', "exclude each other"),

@@ -195,7 +195,7 @@ def test_plasma_up_with_tls_makes_its_own_certificates(plasma: Plasma, tmp_path:
         assert "https" not in members.output, "people see addresses"
         refused = plasma("kv", "get", "story", *where[:2], "--timeout", "2s", *files[:2])
         assert refused.exit_code != 0
-        assert "wants to see a certificate" in refused.output + refused.stderr
+        assert "requires a client certificate" in refused.output + refused.stderr
         assert "PLASMA_CACERT=" in up.told
         made = plasma("iam", "init", "ann", "--new-password-file", "-", *where, *files, input="correct horse")
         assert made.exit_code == 0, made.output

@@ -135,7 +135,7 @@ def test_a_cluster_with_other_data_is_left_alone(etcd: SyncClient, chainfire: Sy
     chainfire.put("c", "1")
     before = content(chainfire)
     refused = run(url(etcd), chainfire, code=3)
-    assert "1 keys that etcd has not, and 1 with other values" in refused.stderr
+    assert "1 keys that are not in etcd, and 1 with other values" in refused.stderr
     assert "--replace" in refused.stderr
     said = json.loads(run(url(etcd), chainfire, "--dry-run", "-o", "json", code=1).stdout)
     assert (said["missing"], said["changed"], said["extra"]) == (1, 1, 1)
@@ -230,7 +230,7 @@ def test_a_program_that_was_not_stopped_is_noticed(etcd: SyncClient, chainfire: 
     writer.stopped.set()
     writer.join()
     assert process.returncode == 1, err
-    assert "its clients are not stopped" in err or "does somebody write" in err
+    assert "its clients are still writing" in err or "a client may be writing" in err
 
 
 def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient) -> None:
@@ -284,9 +284,9 @@ def test_what_is_no_etcd_is_refused(chainfire: SyncClient, tmp_path: Path) -> No
     text.write_text("hello\n" * 1000)
     assert "not an etcd database" in run(text, chainfire, code=8).stderr
     assert "snapshot restore" in run(save(chainfire, tmp_path / "own.snapshot"), chainfire, code=8).stderr
-    assert "there is no file" in run(tmp_path / "missing", chainfire, code=6).stderr
+    assert "does not exist" in run(tmp_path / "missing", chainfire, code=6).stderr
     assert "same cluster" in run(url(chainfire), chainfire, code=6).stderr
-    assert "does not change" in run(text, chainfire, "--follow", code=6).stderr
+    assert "--follow cannot be used with a file" in run(text, chainfire, "--follow", code=6).stderr
 
 
 def etcdctl(store: Store, *arguments: str) -> None:

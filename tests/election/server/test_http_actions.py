@@ -64,7 +64,7 @@ def test_a_repeated_call_waits_for_the_first_and_gets_its_answer() -> None:
         assert await second == 1
         assert await replies.once("k", {"a": 1}, work) == 1
         assert await replies.once("", {"a": 1}, work) == 2
-        with pytest.raises(Problem, match="belongs to another request"):
+        with pytest.raises(Problem, match="already used for a different request"):
             await replies.once("k", {"a": 2}, work)
 
     asyncio.run(main())

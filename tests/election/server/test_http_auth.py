@@ -115,9 +115,9 @@ def test_a_certificate_that_is_replaced_is_served_without_a_restart(rig: Rig, tm
     eventually("the new one is served", lambda: serial() not in (None, before))
     refused = call("POST", server.url + "/v1/ha/failover", UNNAMED, tls=ann)
     assert refused.status == 409, "clients' certificates are still looked at"
-    assert "certificate replaced" in server.log
+    assert "certificate reloaded" in server.log
     (pki / "n1.crt").write_text("no certificate")
-    eventually("the file is looked at", lambda: serial() and "the old one stays" in server.log)
+    eventually("the file is looked at", lambda: serial() and "keeping the old one" in server.log)
     assert call("GET", server.url + "/livez", tls=ann).status == 200
 
 

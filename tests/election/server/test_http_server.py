@@ -239,7 +239,7 @@ def test_health_metrics_and_the_openapi_document(rig: Rig) -> None:
     assert "stale-epoch" in write["409"]["description"]
     assert "503" in document["paths"]["/v1/health/leader"]["get"]["responses"]
     bare = call("PUT", leader.url + "/v1/probe/a").json()
-    assert bare["detail"] == "a JSON object is expected in the body, and there is none"
+    assert bare["detail"] == "the request needs a JSON object as its body"
     assert "service" not in json.dumps(document["paths"]["/v1/ha/status"]["get"].get("parameters", []))
 
 

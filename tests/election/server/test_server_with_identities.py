@@ -108,7 +108,7 @@ def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
         eventually("they know each other", lambda asked=asked: len(call("GET", asked, headers=ann).json()) == 2)
     stranger = User(site.ann.directory / "stranger", site.store)
     refused = stranger.plasma("ha", "quorum", "status", *both)
-    assert (refused.exit_code, "nothing proves who calls" in refused.stderr) == (ExitCode.NOT_EXECUTED, True)
+    assert (refused.exit_code, "authentication required" in refused.stderr) == (ExitCode.NOT_EXECUTED, True)
     assert "healthy" in site.ann.does("ha", "quorum", "status", *both)
 
     assert "->" in site.ann.does("ha", "failover", "trigger", "--reason", "drill", *both)

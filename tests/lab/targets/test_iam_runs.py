@@ -41,7 +41,7 @@ def test_a_service_decides_by_itself(tmp_path: Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert set(verdicts(out).values()) == {"PASS"}
     again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
-    assert "judging it again gives the same report" in again.stdout, again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout, again.stdout
     assert (out / IamFailover.name / "states.md").read_text().count("\n") == 2 + FAULTS
 
 

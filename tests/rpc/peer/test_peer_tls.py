@@ -145,9 +145,9 @@ def test_who_has_no_certificate_of_the_authority_hears_why(
     else:
         files = TlsFiles(authority=pki / "ca.crt")
     told, heard = {
-        "nothing": ("it shows no certificate", "wants to see a certificate"),
-        "a stranger's": ("unable to get local issuer certificate", "does not know the authority"),
-        "an expired one": ("certificate has expired", "finds this side's certificate expired"),
+        "nothing": ("presented no certificate", "requires a client certificate"),
+        "a stranger's": ("unable to get local issuer certificate", "does not trust the CA"),
+        "an expired one": ("certificate has expired", "rejected our certificate as expired"),
     }[shown]
 
     async def scene() -> None:
@@ -174,8 +174,10 @@ def test_a_listener_with_a_strangers_certificate_gets_no_greeting_and_both_say_w
         one = await secured(tmp_path / "other", 1, "one").start()
         two = await secured(pki, 2, "two").start()
         two.knows(1, one.port)
-        await until(lambda: any("cannot connect to peer its certificate is not accepted" in line for line in logged))
-        await until(lambda: any("closed a connection" in line and "does not know the auth" in line for line in logged))
+        await until(
+            lambda: any("cannot connect to peer the peer's certificate is not accepted" in line for line in logged)
+        )
+        await until(lambda: any("closed a connection" in line and "does not trust the CA" in line for line in logged))
 
     run(scene)
 

@@ -163,7 +163,7 @@ def test_a_switch_that_speaks_tls_only_takes_hosts_with_certificates(
         told += capsys.readouterr().err
         return (
             'to=h3 problem="the remote host requires TLS, but this host has no certificate' in told
-            and "may not be used by servers" in told
+            and "not valid for servers" in told
         )
 
     async def test() -> None:

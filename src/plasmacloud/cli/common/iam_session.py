@@ -10,17 +10,14 @@ import click
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.settings import FORMATS, Settings
-from plasmacloud.iam.client.errors import NotLoggedIn
-from plasmacloud.iam.client.session import ask_as_user, read_credentials
+from plasmacloud.iam.client.session import ask_as_user
 
 __all__ = [
     "CA_OPTION",
     "FILE",
     "SERVER_OPTION",
     "IamClient",
-    "NotLoggedIn",
     "iam_command",
-    "read_credentials",
     "split_servers",
 ]
 

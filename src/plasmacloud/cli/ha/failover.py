@@ -24,7 +24,7 @@ DETECT_TIMEOUT_S = 10.0
 
 def _named(operator: str | None) -> str:
     """Return the operator name, which defaults to the logged-in user."""
-    from plasmacloud.cli.common.iam_session import NotLoggedIn, read_credentials
+    from plasmacloud.iam.client.session import NotLoggedIn, read_credentials
 
     try:
         return operator or read_credentials().user

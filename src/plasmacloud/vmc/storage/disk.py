@@ -6,9 +6,9 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.host.qemu.accelerator import boot_id
 from plasmacloud.vmc.model.records import export_name
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage import steps

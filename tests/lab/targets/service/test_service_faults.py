@@ -70,4 +70,4 @@ def test_sites_far_apart_go_on_without_one_of_them(tmp_path: Path) -> None:
         pytest.skip(problem)
     found = run_lab("chainfire", tmp_path / "out", "wan")["wan"]
     assert (found["verdict"], found["lost"]) == ("PASS", 0)
-    assert "between the sites (50 +- 5 ms late, 1% lost)" in (tmp_path / "out/chainfire/wan/events.jsonl").read_text()
+    assert "between the sites (50 +- 5 ms delay, 1% loss)" in (tmp_path / "out/chainfire/wan/events.jsonl").read_text()

@@ -125,7 +125,7 @@ def test_what_init_writes_is_right(way: str, tmp_path: Path) -> None:
     assert target.missing() is None
     assert target.lacks("node-kill") is None
     assert "[leader]" in str(target.lacks("leader-kill"))
-    with pytest.raises(ConfigError, match="is there already"):
+    with pytest.raises(ConfigError, match="already exists"):
         CliRunner().invoke(lab, ["init", str(file)], catch_exceptions=False)
 
 
@@ -219,11 +219,11 @@ def test_names_tell_targets_apart(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="two targets are called shop"):
         make_plans(RunRequest((), files, FULL, None, 1, 3, None, None, None, {}))
     (tmp_path / "one.toml").write_text(GOOD.replace("shop", "etcd"))
-    with pytest.raises(ConfigError, match="the lab has a target 'etcd' of its own"):
+    with pytest.raises(ConfigError, match="'etcd' is the name of a built-in target"):
         make_plans(RunRequest((), files[:1], FULL, None, 1, 3, None, None, None, {}))
     ran = CliRunner().invoke(lab, ["run", "--nodes", "5", "--target", files[1]])
     assert ran.exit_code == 2
-    assert "a target's file says how many nodes it has" in ran.output
+    assert "set the node count in the target file" in ran.output
 
 
 def test_a_shell_runs_a_service_only_when_the_file_asks_for_one(tmp_path: Path) -> None:
@@ -379,7 +379,7 @@ def test_a_log_keeps_its_beginning_and_the_server_writes_on(tmp_path: Path) -> N
         server.write(b"begins\n" + b"x" * 100)
         assert shorten(log, kept=7, limit=50) == 100
         server.write(b"ends\n")
-    assert log.read_text() == "begins\n\n[the lab has cut 100 bytes out of this log]\nends\n"
+    assert log.read_text() == "begins\n\n[the lab removed 100 bytes from this log]\nends\n"
     assert last_words(log) == "ends"
     assert shorten(log, kept=7, limit=1000) == 0
 
@@ -395,5 +395,5 @@ def test_a_node_that_cannot_be_read_back_says_why(tmp_path: Path) -> None:
             await connection.put("lab/1", "v", timeout=1.0)
         await connection.read_prefix("lab/", 0, timeout=0.1)
 
-    with pytest.raises(AttemptFailed, match="Connect call failed"):
+    with pytest.raises(AttemptFailed, match="connection refused"):
         asyncio.run(read_back())

@@ -77,7 +77,7 @@ def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: P
     }
     assert found["power-loss"]["acknowledged"] > 100
     again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
-    assert "judging it again gives the same report" in again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout
 
 
 def test_the_service_that_acknowledges_before_it_writes_is_caught(tmp_path: Path) -> None:
@@ -342,7 +342,7 @@ def test_a_service_that_does_not_come_back_fails_at_once_and_says_why(tmp_path: 
     ran = run_lab(describe(tmp_path, LEAVES_A_LOCK), out, "power-loss", "--trials", "2")
     assert ran.returncode == 1
     result = results(out)["power-loss"]
-    assert "ended on its own with status 1: another instance runs: remove the file pid" in findings(result)
+    assert "exited unexpectedly with status 1: another instance runs: remove the file pid" in findings(result)
     assert "rto_ms" not in result["distributions"]  # nobody knows how long it would have taken
 
 
@@ -364,7 +364,7 @@ def test_what_a_service_prints_stays_text_everywhere(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     ran = run_lab(describe(tmp_path, DIES_WITH_A_WORD), out, "write-replicate-commit")
     assert ran.returncode == 1
-    assert "ended with status 3: ]]> <script>" in " ".join(ran.stdout.split())
+    assert "exited with status 3: ]]> <script>" in " ".join(ran.stdout.split())
     assert "\x1b[31m" not in ran.stdout
     assert "<script>alert" not in (out / "report.html").read_text()
     failures = " ".join(each.text or "" for each in ElementTree.parse(out / "junit.xml").iter("failure"))

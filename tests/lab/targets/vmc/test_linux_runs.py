@@ -62,7 +62,7 @@ def test_a_linux_guest_keeps_every_transaction(tmp_path, suite, first_words):
     assert f"{first_words}: the Linux VM ran again after" in printed
     assert "acknowledged transactions lost; database and file system intact" in printed
     again = subprocess.run([*LAB, "report", str(tmp_path / "evidence")], capture_output=True, text=True, timeout=60)
-    assert "judging it again gives the same report" in again.stdout, again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout, again.stdout
 
 
 @pytest.mark.extended

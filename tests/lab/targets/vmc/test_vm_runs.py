@@ -67,7 +67,7 @@ def test_a_vm_ticks_elsewhere_when_its_host_dies(tmp_path: Path) -> None:
     assert set(verdicts(out).values()) == {"PASS"}
     assert processes_of(out) == []
     again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
-    assert "judging it again gives the same report" in again.stdout, again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout, again.stdout
 
 
 @pytest.mark.extended

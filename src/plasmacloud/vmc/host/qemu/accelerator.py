@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from plasmacloud.base.boot_id import boot_id as boot_id
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess

@@ -5,9 +5,9 @@ import re
 import time
 from collections.abc import Callable
 
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.host.qemu.accelerator import boot_id
 from plasmacloud.vmc.model.records import Copies, copy_name
 from plasmacloud.vmc.storage.daemon import StorageDaemon
 from plasmacloud.vmc.storage.directory import DiskFiles, sync_file
