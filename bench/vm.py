@@ -23,7 +23,7 @@ from bench.harness import HOST, SYSTEMS, BenchError, busy_machine, process_cpu_s
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
 from plasmacloud.lab.engine.evidence import REPORT_JSON
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.targets.vmc.failovers import PARTS
 
 LARGE: Final = 100
@@ -135,7 +135,7 @@ async def _change_every_second(plane: Plane) -> None:
 class _Report(msgspec.Struct, frozen=True):
     """What is read of the lab's report."""
 
-    results: list[Judgement]
+    results: list[ScenarioResult]
 
 
 def on_machines(trials: int) -> Iterator[Figure]:

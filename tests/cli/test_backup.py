@@ -8,10 +8,10 @@ import msgspec
 from cli_runner import Plasma
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.operations.backup.creation import prove
-from plasmacloud.operations.backup.destinations import FolderPlace
+from plasmacloud.operations.backup.creation import verify_backup
+from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.folder import Folder
-from plasmacloud.operations.backup.sources import StoreSubject
+from plasmacloud.operations.backup.sources import StoreSource
 
 
 def test_a_backup_is_proven_and_can_begin_a_store(kv: Plasma, tmp_path: Path) -> None:
@@ -47,15 +47,15 @@ def test_a_backup_that_lacks_something_is_found_out(kv: Plasma, tmp_path: Path) 
     folder = Folder(tmp_path)
     (backup,) = folder.backups()
     claimed = msgspec.structs.replace(backup, revision=backup.revision + 1)
-    proven = asyncio.run(prove(FolderPlace(tmp_path), StoreSubject(), claimed, None))
+    proven = asyncio.run(verify_backup(FolderDestination(tmp_path), StoreSource(), claimed, None))
     assert proven.trial is not None
-    assert proven.trial.problem == f"it has revision {backup.revision} only, not {backup.revision + 1}"
+    assert proven.trial.problem == f"restored to revision {backup.revision}, expected {backup.revision + 1}"
 
     nothing = kv("backup", "restore", str(tmp_path), "--name", "r1", "--data-dir", str(tmp_path / "r1"))
     assert nothing.exit_code == ExitCode.CONFIG
-    assert "proven by a trial" in nothing.stderr
+    assert "verified by a test restore" in nothing.stderr
     with folder.data(backup).open("r+b") as file:
         file.write(b"?")
     altered = kv("backup", "restore", str(tmp_path), backup.name, "--name", "r1", "--data-dir", str(tmp_path / "r1"))
     assert altered.exit_code == ExitCode.STORAGE
-    assert "is not as it was written" in altered.stderr
+    assert "checksum mismatch" in altered.stderr

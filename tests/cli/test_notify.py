@@ -15,7 +15,7 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.operations.notifications import rules
-from plasmacloud.operations.notifications.notifier import TOLD, Webhook, tell
+from plasmacloud.operations.notifications.notifier import TOLD, Webhook, run_notifier
 
 WAIT_S = 20.0
 
@@ -97,7 +97,7 @@ def test_what_lasts_arrives_once_although_the_hook_was_away(
         async with Client(cluster.endpoints) as client:
             await client.delete(TOLD)
             tasks = [
-                asyncio.create_task(tell(client, None, [Webhook(parse_url(hook.url))], f"n{number}"))
+                asyncio.create_task(run_notifier(client, None, [Webhook(parse_url(hook.url))], f"n{number}"))
                 for number in (1, 2)
             ]
             heard = [await asyncio.to_thread(hook.heard.get, timeout=WAIT_S)]

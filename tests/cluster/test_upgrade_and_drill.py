@@ -43,9 +43,9 @@ def test_a_bad_release_is_taken_back_a_good_one_stays_and_survives_a_drill(cloud
 
     bad = release(tmp_path / "bad", "'chainfire' in sys.orig_argv and os._exit(1)")
     assert "t1 would move to" in ends_with(0, here, "upgrade", "--to", bad, "--dry-run")
-    assert "taking it back" in ends_with(ExitCode.FAILED, here, "upgrade", "--to", bad, "--within", "8s")
+    assert "rolling back" in ends_with(ExitCode.FAILED, here, "upgrade", "--to", bad, "--within", "8s")
     assert runs() == (Release(), here)
-    assert f"bad has failed on {here}" in ends_with(ExitCode.NOT_EXECUTED, other, "upgrade", "--to", bad)
+    assert f"bad failed on {here}" in ends_with(ExitCode.NOT_EXECUTED, other, "upgrade", "--to", bad)
 
     good = release(tmp_path / "good")
     ends_with(0, here, "upgrade", "--to", good, "--steady", "1s")

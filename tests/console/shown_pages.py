@@ -7,13 +7,13 @@ from stories import Story
 from plasmacloud.console.web.layout import ASSETS, VERSION, Viewer, document
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
-from plasmacloud.operations.health.overview import look
+from plasmacloud.operations.health.overview import build_overview
 
 
 def page_file(directory: Path, story: Story, path: str = "/", *events: TimedEvent) -> Path:
     """The page at ``path``, with its style and script beside it."""
     snapshot = story.snapshot()
-    scene = PageContext(snapshot=snapshot, overview=look(snapshot), events=events)
+    scene = PageContext(snapshot=snapshot, overview=build_overview(snapshot), events=events)
     page = draw(path, scene)
     assert page is not None, path
     text = document(page, Viewer(), scene.overview.verdict.level, snapshot.now_ns)

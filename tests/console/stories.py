@@ -3,7 +3,7 @@
 import msgspec
 from vm_cluster import Cluster
 
-from plasmacloud.operations.health.overview import Overview, look
+from plasmacloud.operations.health.overview import Overview, build_overview
 from plasmacloud.operations.health.snapshot import Member, Snapshot, SnapshotReader, StoreHealth
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Copies, DiskServer
@@ -61,7 +61,7 @@ class Story:
         return msgspec.structs.replace(SnapshotReader().read(self.cluster.store.view, self.health, now_ns), **changes)
 
     def look(self) -> Overview:
-        return look(self.snapshot())
+        return build_overview(self.snapshot())
 
     @property
     def sentence(self) -> str:

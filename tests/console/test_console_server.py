@@ -122,7 +122,7 @@ def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser:
     wait(browser, "!!document.getElementById('sign-in')")
     fill = "const f = document.getElementById('sign-in').elements; f.name.value = 'ann'; f.password.value = '{}';"
     browser.evaluate(fill.format("wrong") + "document.getElementById('sign-in').submit()")
-    wait(browser, "document.getElementById('refused')?.textContent === 'the name or the password is wrong'")
+    wait(browser, "document.getElementById('refused')?.textContent === 'wrong user name or password'")
     browser.evaluate("{" + fill.format("a long password") + "document.getElementById('sign-in').submit() }")
     wait(browser, "location.pathname === '/vms/a' && !!document.getElementById('command')")
     assert browser.evaluate("document.cookie") == "", "no script can read who this is"
@@ -180,4 +180,4 @@ def status(url: str, *options: str) -> int:
 def test_without_identities_only_this_machine_is_let_in() -> None:
     refused = CliRunner().invoke(cli, ["console", "serve", "--listen", "10.0.0.1:7360", "--insecure"])
     assert refused.exit_code == ExitCode.CONFIG
-    assert "nobody would have to sign in" in refused.output
+    assert "would allow remote access without sign-in" in refused.output

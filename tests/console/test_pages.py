@@ -15,7 +15,7 @@ from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.console.web.layout import Viewer, document
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
-from plasmacloud.operations.health.overview import look
+from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.verdict import Level
 
 HOSTILE = "</script><img src=x onerror=\"document.title='owned'\">\x1b[2J"
@@ -40,7 +40,7 @@ class Tags(HTMLParser):
 def scene(story: Story) -> PageContext:
     snapshot = story.snapshot()
     happened = (TimedEvent(at_ns=snapshot.now_ns, kind="vm", name=HOSTILE, what=HOSTILE),)
-    return PageContext(snapshot=snapshot, overview=look(snapshot), events=happened)
+    return PageContext(snapshot=snapshot, overview=build_overview(snapshot), events=happened)
 
 
 def failed_over() -> Story:

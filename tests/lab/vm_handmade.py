@@ -13,7 +13,7 @@ import msgspec
 from plasmacloud.guests.ticker import DISK_BYTES, MAGIC, RING_SECTOR, RING_SECTORS, SECTOR_BYTES, STATE_SECTOR, Tick
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.observations import ClusterState, GuestProcess, OldCopy, Processes, VmBefore
@@ -80,7 +80,7 @@ class Story:
         self.primary = "h1"
         self.more_events: list[Any] = []
 
-    def judge(self, directory: Path) -> Judgement:
+    def judge(self, directory: Path) -> ScenarioResult:
         """Write it down and have it judged."""
         plan = ScenarioPlan(
             target="vmc",
@@ -168,6 +168,6 @@ def disk(ring: list[Tick]) -> bytes:
     return bytes(content)
 
 
-def check(judgement: Judgement, name: str) -> Check:
+def check(judgement: ScenarioResult, name: str) -> Check:
     """One of its checks."""
     return next(check for check in judgement.checks if check.name == name)

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from plasmacloud.chainfire.membership.peer_identity import PeerRegister
+from plasmacloud.chainfire.membership.peer_identity import PeerRegistry
 from plasmacloud.chainfire.mvcc.slices import Work
 from plasmacloud.chainfire.replica.proposer import Proposer
 from plasmacloud.chainfire.replica.replica import Replica
@@ -444,7 +444,7 @@ class InstallsOverNewerState(InstallsWithNewLog):
 # Members
 
 
-class BelievesEverybody(PeerRegister):
+class BelievesEverybody(PeerRegistry):
     """A member whose disk was emptied is let in as who it was."""
 
     def judge(self, claim: PeerClaim) -> "PeerRefusal | asyncio.Future[None] | None":

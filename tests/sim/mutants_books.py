@@ -107,7 +107,7 @@ class NewVotersAreEnough(Tracker):
 class AsksOnce(Replica):
     """A question to the leader is not repeated."""
 
-    def _repeat_questions(self, contexts: list[int]) -> None:
+    def _retry_read_rounds(self, contexts: list[int]) -> None:
         pass
 
 

@@ -4,7 +4,7 @@ a request about many keys, or only a fault that waits for its moment.
 
 from typing import Any
 
-from plasmacloud.chainfire.membership.peer_identity import Evidence, PeerIdentities, PeerRegister
+from plasmacloud.chainfire.membership.peer_identity import Evidence, PeerIdentities, PeerRegistry
 from plasmacloud.chainfire.mvcc.key_index import KeyIndex
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery
 from plasmacloud.chainfire.mvcc.records import RECORD_ID_BYTES
@@ -159,7 +159,7 @@ class OldCopiesWillDo(PeerIdentities):
         return self.known(claim.member_id).incarnation < claim.incarnation and super().note(claim)
 
 
-class BelievesOldCopies(PeerRegister):
+class BelievesOldCopies(PeerRegistry):
     def __init__(self, path: Any, cluster_id: int, memory: PeerIdentities, *rest: Any) -> None:
         super().__init__(path, cluster_id, OldCopiesWillDo(memory._known), *rest)
 

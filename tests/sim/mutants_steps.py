@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from plasmacloud.chainfire.membership.peer_identity import PeerRegister
+from plasmacloud.chainfire.membership.peer_identity import PeerRegistry
 from plasmacloud.chainfire.mvcc.key_index import KeyIndex
 from plasmacloud.chainfire.mvcc.slices import Work
 from plasmacloud.chainfire.mvcc.store import MvccStore
@@ -84,7 +84,7 @@ class AnswersAnybody(Raft):
 # Doors
 
 
-class AdmitsAtOnce(PeerRegister):
+class AdmitsAtOnce(PeerRegistry):
     """A life is let in while it is still being written down."""
 
     def judge(self, claim: PeerClaim) -> "PeerRefusal | asyncio.Future[None] | None":

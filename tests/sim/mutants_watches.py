@@ -49,7 +49,7 @@ class TellsHalf(WatchHub):
         is_all = super().advance(most)
         if not is_all:
             self.revision += 1
-            self._tell()
+            self._wake_idle()
         return is_all
 
 

@@ -42,9 +42,9 @@ class RefusesForEver(Replica):
 class ForgetsNobody(DiskSpace):
     """Who had no space once has none for ever, in the eyes of the others: its word that it has is lost."""
 
-    def heard(self, sender: int, frame: bytes) -> None:
+    def on_space_report(self, sender: int, frame: bytes) -> None:
         if frame[1]:
-            super().heard(sender, frame)
+            super().on_space_report(sender, frame)
             self._others[sender] = (self._others[sender][0], float("inf"))
 
 
@@ -55,8 +55,8 @@ class BearsGrudges(Replica):
 class NeverKeepsItAgain(Quota):
     """A quota that was exceeded once is exceeded for ever."""
 
-    def look(self, unsaved_bytes: int) -> bool:
-        self.exceeded = self.exceeded or super().look(unsaved_bytes)
+    def check(self, unsaved_bytes: int) -> bool:
+        self.exceeded = self.exceeded or super().check(unsaved_bytes)
         return self.exceeded
 
 

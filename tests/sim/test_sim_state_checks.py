@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping
 import pytest
 from rule_breakers import breaks, is_found
 
-from plasmacloud.chainfire.replica.corruption_check import StateCheck
-from plasmacloud.chainfire.replica.hash_votes import StateVotes, Word
-from plasmacloud.chainfire.state.hash_command import NotedState, Place
+from plasmacloud.chainfire.replica.corruption_check import CorruptionCheck
+from plasmacloud.chainfire.replica.hash_votes import HashReport, HashVotes
+from plasmacloud.chainfire.state.hash_command import HashId, StateDigest
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.simulation import Simulation
 
@@ -39,30 +39,30 @@ def test_nobody_is_accused_for_having_been_away_or_being_new(kinds: tuple[FaultK
     assert "members rebuilt" not in run(range(1, 3), *kinds)
 
 
-class ComparesAny(StateVotes):
+class ComparesAny(HashVotes):
     """What was noted last is compared, wherever that was."""
 
-    def heard(self, member: int, word: Word, voters: Collection[int]) -> None:
-        super().heard(member, word._replace(summary_at=Place(1, 1)), voters)
+    def record(self, member: int, word: HashReport, voters: Collection[int]) -> None:
+        super().record(member, word._replace(summary_at=HashId(1, 1)), voters)
 
 
-class NotesItsOwnLife(StateCheck):
+class NotesItsOwnLife(CorruptionCheck):
     """A digest has something in it that differs between members which hold the same."""
 
-    def _note(self, noted: NotedState) -> None:
+    def _note(self, noted: StateDigest) -> None:
         leaders = self._replica.request_stats.leaders_seen % 256
         super()._note(noted._replace(summary=bytes([leaders]) + noted.summary[1:]))
 
 
-class AccusesNobody(StateVotes):
+class AccusesNobody(HashVotes):
     """Everybody is right."""
 
-    def heard(self, member: int, word: Word, voters: Collection[int]) -> None:
+    def record(self, member: int, word: HashReport, voters: Collection[int]) -> None:
         pass
 
 
-def with_votes(votes: type[StateVotes]) -> type[StateCheck]:
-    return type("MutantCheck", (StateCheck,), {"votes_class": votes})
+def with_votes(votes: type[HashVotes]) -> type[CorruptionCheck]:
+    return type("MutantCheck", (CorruptionCheck,), {"votes_class": votes})
 
 
 MUTANTS = {

@@ -1,7 +1,7 @@
 """Readable messages for TLS handshake failures, and delivery of TLS alerts to the peer.
 
 OpenSSL answers a rejected handshake with an alert that tells the peer why, but asyncio and uvloop close the connection
-before sending it. `AlertContext` passes the alert to a `PartingWord`, so that the accepting code can send it.
+before sending it. `AlertContext` passes the alert to a `AlertCallback`, so that the accepting code can send it.
 """
 
 import ssl
@@ -10,13 +10,13 @@ from contextvars import ContextVar
 from typing import Any
 
 
-class PartingWord:
+class AlertCallback:
     """Registers a callback that receives the TLS alert and the error when a handshake fails.
 
     It applies to one connection: the next one created in the current task's context.
     """
 
-    _waiting: "ContextVar[PartingWord | None]" = ContextVar("parting_word", default=None)
+    _waiting: "ContextVar[AlertCallback | None]" = ContextVar("parting_word", default=None)
 
     def __init__(self, speak: Callable[[bytes, ssl.SSLError], None]) -> None:
         self._speak: Callable[[bytes, ssl.SSLError], None] | None = speak
@@ -86,13 +86,13 @@ class _AlertSslObject(ssl.SSLObject):
 
 
 class AlertContext(ssl.SSLContext):
-    """An SSL context whose connections deliver handshake alerts to a `PartingWord`."""
+    """An SSL context whose connections deliver handshake alerts to a `AlertCallback`."""
 
     sslobject_class = _AlertSslObject
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
         made = super().wrap_bio(incoming, outgoing, *args, **named)
-        speak = PartingWord.take()
+        speak = AlertCallback.take()
         if speak is not None and isinstance(made, _AlertSslObject):
             made.spoken_to = (outgoing, speak)
         return made

@@ -24,10 +24,10 @@ from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import DataDir, open_data_dir
 from plasmacloud.chainfire.environment import Environment
 from plasmacloud.chainfire.membership.peer_certificates import with_certificates
-from plasmacloud.chainfire.membership.peer_identity import Evidence, KnownIdentity, PeerRegister
+from plasmacloud.chainfire.membership.peer_identity import Evidence, KnownIdentity, PeerRegistry
 from plasmacloud.chainfire.replica.checkpoints import Checkpointer
 from plasmacloud.chainfire.replica.compactor import Compactor
-from plasmacloud.chainfire.replica.corruption_check import StateCheck
+from plasmacloud.chainfire.replica.corruption_check import CorruptionCheck
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.snapshots.flow import Received, SnapshotFlow
 from plasmacloud.chainfire.state import cluster_version
@@ -83,18 +83,18 @@ class RunningMember:
     machine_class = StateMachine
     raft_class = Raft
     replica_class = Replica
-    register_class = PeerRegister
-    check_class = StateCheck
+    register_class = PeerRegistry
+    check_class = CorruptionCheck
 
     data: DataDir
     wal: Wal
     store: RecordStore
     machine: StateMachine
     raft: Raft
-    peers: PeerRegister
+    peers: PeerRegistry
     replica: Replica
     checkpointer: Checkpointer
-    state_check: StateCheck
+    state_check: CorruptionCheck
     snapshots: SnapshotFlow
     listener: ClientListener
 

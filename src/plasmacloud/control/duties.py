@@ -37,7 +37,7 @@ async def announce(client: Client, key: str, value: Callable[[], bytes], *, ever
             await asyncio.sleep(_PAUSE_S)
 
 
-async def take_turns(
+async def run_as_leader(
     client: Client, election: str, identity: str, work: Callable[[Leadership], Coroutine[Any, Any, None]]
 ) -> None:
     """Campaign in an election, and run ``work`` whenever this server is the leader, until cancelled."""

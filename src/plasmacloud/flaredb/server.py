@@ -24,7 +24,7 @@ from plasmacloud.common.http_api.data_server import serve_data
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
-from plasmacloud.control.duties import announce, repeat, take_turns, this_hour, wait_for_store
+from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.control.loop import reconcile
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.api.gateway import MetricsGateway
@@ -126,7 +126,7 @@ class _RunningStore:
             self._store.run(),
             self._forwarder.run(),
             announce(client, f"{records.STORES}{self._links.own}", self._describe, every_s=0.5),
-            take_turns(client, records.ELECTION, self._config.name, self._lead),
+            run_as_leader(client, records.ELECTION, self._config.name, self._lead),
             repeat("connecting to the other stores", self._links.keep_connected, 0.25),
             repeat("following the placement", upkeep.follow_placement, 0.1),
             repeat("writing a checkpoint", upkeep.seal, 0.25),

@@ -6,7 +6,7 @@ import msgspec
 
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.recorder import Record, load_record
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.suite import WriteCounts, count_from
 from plasmacloud.lab.registry.scenarios import find_scenario
 from plasmacloud.lab.registry.suites import SUITES
@@ -15,12 +15,12 @@ from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.events import Stopped
 
 
-def judge_directory(directory: Path) -> Judgement:
+def judge_directory(directory: Path) -> ScenarioResult:
     """Load and evaluate the evidence of one scenario. Raises `UnreadableEvidence` if it cannot be loaded."""
     return judge_record(load_record(directory), directory)
 
 
-def judge_record(record: Record, directory: Path) -> Judgement:
+def judge_record(record: Record, directory: Path) -> ScenarioResult:
     """Evaluate loaded evidence. Suites read their additional files from ``directory``."""
     case = Case(record)
     suite = SUITES.get(case.plan.scenario)
@@ -42,8 +42,8 @@ def _judgement(
     verdict: Verdict,
     distributions: dict[str, list[float]],
     writes: WriteCounts,
-) -> Judgement:
-    return Judgement(
+) -> ScenarioResult:
+    return ScenarioResult(
         target=case.plan.target,
         target_version=case.plan.target_version,
         scenario=case.plan.scenario,

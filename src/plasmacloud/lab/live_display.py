@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.report.power_cuts import short_summary
 from plasmacloud.lab.report.tables import milliseconds, verdict_text
@@ -23,7 +23,7 @@ TICK_S = 0.25
 SIGN_OF_LIFE_S = 60.0
 
 
-def outcome_line(result: Judgement) -> str:
+def outcome_line(result: ScenarioResult) -> str:
     """Summarize the result of a scenario in one line."""
     parts = []
     times = result.distributions.get("rto_ms")
@@ -41,7 +41,7 @@ def outcome_line(result: Judgement) -> str:
     return "; ".join(parts)
 
 
-def short_line(result: Judgement) -> str:
+def short_line(result: ScenarioResult) -> str:
     """Summarize the result of a scenario for a narrow column."""
     lost = f"{result.lost:,} of {result.acknowledged:,} lost"
     times = result.distributions.get("rto_ms")
@@ -84,7 +84,7 @@ class PlainDisplay:
             self._told = now
             self._print(f"      {now - self._began:.0f} s  {progress_line(rig)}")
 
-    def end(self, result: Judgement) -> None:
+    def end(self, result: ScenarioResult) -> None:
         """Report the result of a scenario."""
         took = time.monotonic() - self._began
         self._print(f"      {result.verdict.value}  {outcome_line(result)}  ({took:.1f} s)")
@@ -102,7 +102,7 @@ class QuietDisplay(PlainDisplay):
     def begin(self, plan: ScenarioPlan) -> None:
         self._began = self._told = time.monotonic()
 
-    def end(self, result: Judgement) -> None:
+    def end(self, result: ScenarioResult) -> None:
         pass
 
 
@@ -111,7 +111,7 @@ class LiveDisplay(PlainDisplay):
 
     def open(self, plans: Sequence[ScenarioPlan]) -> None:
         self._plans = list(plans)
-        self._results: dict[int, Judgement] = {}
+        self._results: dict[int, ScenarioResult] = {}
         self._at = -1
         self._now = Text()
         self._spinner = Spinner("dots")
@@ -128,7 +128,7 @@ class LiveDisplay(PlainDisplay):
         self._now = Text(f"{progress_line(rig)}  {time.monotonic() - self._began:.0f} s", overflow="ellipsis")
         self._draw()
 
-    def end(self, result: Judgement) -> None:
+    def end(self, result: ScenarioResult) -> None:
         self._results[self._at] = result
         self._draw()
 

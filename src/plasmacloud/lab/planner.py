@@ -17,7 +17,7 @@ from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.requirements import why_not_here
 from plasmacloud.lab.scenarios.storm.duration import minutes_for, rate_for, rounds_for
 from plasmacloud.lab.scenarios.storm.scenarios import Storm
-from plasmacloud.lab.targets.chainfire.previous_release import NAME_IT, why_missing
+from plasmacloud.lab.targets.chainfire.previous_release import RELEASED_HINT, why_missing
 
 DEFAULT_TARGET = "chainfire"
 COMPARISON_TARGETS = ("etcd", "etcd-tuned")
@@ -141,7 +141,7 @@ def _can_run(request: RunRequest, target: Target, scenario: Scenario, remarks: l
     problem = why_missing(request.released)
     if problem is not None:
         if scenario.name in request.scenarios:
-            raise ConfigError(f"{scenario.name} has no release to upgrade from: {problem}", hint=NAME_IT)
+            raise ConfigError(f"{scenario.name} has no release to upgrade from: {problem}", hint=RELEASED_HINT)
         remarks.append(f"{scenario.name} is not run: {problem}")
     return problem is None
 

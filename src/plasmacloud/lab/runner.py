@@ -24,9 +24,9 @@ from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.evidence import LAB_LOG, RUN, command_line, describe_run, write_manifest
 from plasmacloud.lab.engine.plan import NETWORK, ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.live_display import TICK_S, PlainDisplay
@@ -89,7 +89,7 @@ def directory_name(plan: ScenarioPlan) -> str:
     return plan.scenario if plan.scenario in SUITES else f"{plan.target}/{plan.scenario}"
 
 
-async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisplay) -> dict[Path, Judgement]:
+async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisplay) -> dict[Path, ScenarioResult]:
     """Run the plans, and return the result of each one that ran, keyed by its directory."""
     gc.collect()
     gc.freeze()  # Garbage collections during a measurement then scan only new objects.
@@ -97,7 +97,7 @@ async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisp
     loop = asyncio.get_running_loop()
     stop_on_signals(stop.set, again=stop.set)  # Even after repeated signals, keep and evaluate the evidence.
     loop.set_exception_handler(_log_stray_error)
-    judged: dict[Path, Judgement] = {}
+    judged: dict[Path, ScenarioResult] = {}
     for plan in plans:
         if stop.is_set():
             break
@@ -176,7 +176,7 @@ def _record_failure(rig: AnyRig, error: BaseException | None) -> None:
     match error:
         case None:
             pass
-        case WaitedTooLong():
+        case WaitTimeout():
             rig.record(Stopped, cause="target", reason=f"{error}" + (f" ({error.hint})" if error.hint else ""))
         case PlasmaError():
             rig.record(Stopped, cause="lab", reason=str(error))

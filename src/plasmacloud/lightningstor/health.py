@@ -16,7 +16,7 @@ class ObjectHealth(NamedTuple):
     sentence: str
 
 
-def judge_objects(layout: DiskLayout) -> ObjectHealth:
+def object_health(layout: DiskLayout) -> ObjectHealth:
     """Return the object store's health, describing its most severe problem."""
     last, copies = layout.healing.last, layout.healing.copies
     machines, needed = len({disk.server for disk in layout.writable(b"")}), copies // 2 + 1

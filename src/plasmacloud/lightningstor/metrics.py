@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from plasmacloud.lightningstor.data.peers import DiskPeers
-from plasmacloud.lightningstor.health import judge_objects
+from plasmacloud.lightningstor.health import object_health
 
 
 def collect(answered: Mapping[tuple[str, int], int], peers: DiskPeers) -> Iterator[Metric]:
@@ -21,7 +21,7 @@ def collect(answered: Mapping[tuple[str, int], int], peers: DiskPeers) -> Iterat
         failed.add_metric([disk.id], bool(disk.problem))
         damaged.add_metric([disk.id], disk.damaged)
     yield from (requests, free, failed, damaged)
-    yield GaugeMetricFamily("plasma_s3_safe", "1 if any one machine may die.", judge_objects(peers.layout).safe)
+    yield GaugeMetricFamily("plasma_s3_safe", "1 if any one machine may die.", object_health(peers.layout).safe)
     if (last := peers.layout.healing.last) is not None:
         yield GaugeMetricFamily("plasma_s3_degraded_stripes", "Stripes that lack a piece.", last.degraded)
         yield GaugeMetricFamily("plasma_s3_unreadable_stripes", "Stripes that cannot be read.", last.unreadable)

@@ -20,7 +20,7 @@ from plasmacloud.common.authorization.verifier import open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
-from plasmacloud.control.duties import agreed_ms, announce, repeat, take_turns, this_hour, wait_for_store
+from plasmacloud.control.duties import agreed_ms, announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
 from plasmacloud.lightningstor.api.request import S3Backend
@@ -192,7 +192,7 @@ class _RunningServer:
     async def run(self) -> None:
         await run_until_first_ends(
             announce(self._client, records.SERVERS + self._config.name, self._describe, every_s=_LOOK_S),
-            take_turns(self._client, records.ELECTION, self._config.name, self._lead),
+            run_as_leader(self._client, records.ELECTION, self._config.name, self._lead),
             repeat("requesting healing", self._report_shortfall, 2 * _LOOK_S),
             *(repeat("measuring a disk", disk.measure, _LOOK_S) for disk in self._disks),
             *(repeat("scrubbing", scrubber.step, _LOOK_S) for scrubber in self._scrubbers),

@@ -15,7 +15,7 @@ from functools import partial
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
-from plasmacloud.base.tls_errors import PartingWord, describe_tls_error, speaks_no_tls
+from plasmacloud.base.tls_errors import AlertCallback, describe_tls_error, speaks_no_tls
 
 HANDSHAKE_S = 10.0
 MAX_HANDSHAKES = 256
@@ -95,7 +95,7 @@ class TlsListener:
 
     async def _let_in(self, connection: socket.socket, place: str) -> None:
         parted: list[socket.socket] = []
-        PartingWord(partial(self._part, connection, parted))
+        AlertCallback(partial(self._part, connection, parted))
         try:
             await self._loop.connect_accepted_socket(
                 self._protocol, connection, ssl=self._tls.latest(), ssl_handshake_timeout=self._handshake_s

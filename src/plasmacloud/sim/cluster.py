@@ -18,7 +18,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.chainfire.bootstrap.identity import take_identity
 from plasmacloud.chainfire.config import ServerConfig
-from plasmacloud.chainfire.membership.peer_identity import Forgotten
+from plasmacloud.chainfire.membership.peer_identity import MemberRejected
 from plasmacloud.chainfire.membership.policy import PolicyConfig
 from plasmacloud.chainfire.running_member import ReplicaFailed, RunningMember
 from plasmacloud.chainfire.state.cluster_version import FIRST
@@ -251,8 +251,8 @@ class Cluster:
                 self.fail(violation)
             self.restart_later(node, _SUPERVISOR_S)
         elif node.name in self.amnesiacs:
-            self.trace.count("members without memory that were sent away", int(isinstance(error, Forgotten)))
-        elif isinstance(error, Forgotten):
+            self.trace.count("members without memory that were sent away", int(isinstance(error, MemberRejected)))
+        elif isinstance(error, MemberRejected):
             if self.observer.has_left(node.member_id):
                 self.retired.add(node.name)
                 return

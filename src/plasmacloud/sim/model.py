@@ -24,7 +24,7 @@ from plasmacloud.chainfire.mvcc.errors import (
     RefusalKind,
 )
 from plasmacloud.chainfire.state.commands import decode
-from plasmacloud.chainfire.state.lease_commands import JUDGED_BEFORE
+from plasmacloud.chainfire.state.lease_commands import STALE_EXPIRY
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import Compare, RangeRequest
@@ -179,7 +179,7 @@ class Model:
     def _expire(self, write: "WriteTransaction", body: bytes, term: int) -> Message | RefusalKind:
         judged_in, lease, granted_at = _EXPIRY.unpack(body)
         if judged_in != term:
-            return JUDGED_BEFORE
+            return STALE_EXPIRY
         if lease in self.leases and self.leases[lease][1] != granted_at:
             return LEASE_NOT_FOUND
         answer = self._end_lease(write, lease)

@@ -11,7 +11,7 @@ undecided disputes.
 from typing import TYPE_CHECKING
 
 from plasmacloud.chainfire.state.cluster_version import LEASES
-from plasmacloud.chainfire.state.hash_command import NotedState
+from plasmacloud.chainfire.state.hash_command import StateDigest
 from plasmacloud.sim.node import Node
 from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.violation import Violation
@@ -48,7 +48,7 @@ class StateTampering:
             return False
         note = member.machine.on_noted
 
-        def note_otherwise(noted: NotedState) -> None:
+        def note_otherwise(noted: StateDigest) -> None:
             note(noted._replace(summary=b"!" + noted.summary[1:]))
 
         member.machine.on_noted = note_otherwise

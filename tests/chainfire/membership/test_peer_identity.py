@@ -14,11 +14,11 @@ from plasmacloud.base.errors import ExitCode, StorageError
 from plasmacloud.chainfire.datadir import StoreIdentity, next_incarnation
 from plasmacloud.chainfire.membership.peer_identity import (
     MAX_REMEMBERED,
-    DamagedMemory,
+    DamagedPeerFile,
     Evidence,
     KnownIdentity,
     PeerIdentities,
-    PeerRegister,
+    PeerRegistry,
     rejection_error,
 )
 from plasmacloud.rpc.peer.wire import MAX_EARLIER, PeerClaim, PeerRefusal, RefusalCode
@@ -296,22 +296,22 @@ def test_any_flipped_bit_is_noticed_or_harmless() -> None:
             damaged = data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :]
             try:
                 read = PeerIdentities.decode(damaged, CLUSTER)
-            except DamagedMemory:
+            except DamagedPeerFile:
                 continue
             assert [read.known(m) for m in (MEMBER, 0xB)] == [memory.known(m) for m in (MEMBER, 0xB)]
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"\x00\xff", b"[1]"])
 def test_bytes_that_are_no_memory_are_damaged(content: bytes) -> None:
-    with pytest.raises(DamagedMemory):
+    with pytest.raises(DamagedPeerFile):
         PeerIdentities.decode(content, CLUSTER)
 
 
-def open_register(path: Path, fatal: list[Exception]) -> PeerRegister:
-    return PeerRegister.open(path, CLUSTER, evidence=lambda _: Evidence(), on_fatal=fatal.append)
+def open_register(path: Path, fatal: list[Exception]) -> PeerRegistry:
+    return PeerRegistry.open(path, CLUSTER, evidence=lambda _: Evidence(), on_fatal=fatal.append)
 
 
-async def admitted(register: PeerRegister, *claims: PeerClaim) -> None:
+async def admitted(register: PeerRegistry, *claims: PeerClaim) -> None:
     waits = []
     for each in claims:
         verdict = register.judge(each)
@@ -394,6 +394,6 @@ def test_what_a_life_finds_remembered_survives_a_loss_of_power() -> None:
     file.pwritev([remembering(claim(7, 100)).encode(CLUSTER)], 0)
     file.fsync()
     assert disk.surely(path) is None
-    register = PeerRegister.open(path, CLUSTER, evidence=lambda _: Evidence(), on_fatal=lambda _: None, disk=disk)
+    register = PeerRegistry.open(path, CLUSTER, evidence=lambda _: Evidence(), on_fatal=lambda _: None, disk=disk)
     assert register.memory.known(MEMBER) == KnownIdentity(7, 100)
     assert disk.surely(path) is not None

@@ -61,7 +61,7 @@ class Member:
         results = self.machine.begin(self.entry(*requests), local_origin=ME)
         while results is None:
             yield None
-            results = self.machine.go_on()
+            results = self.machine.resume()
         yield results
 
     def count(self) -> tuple[int, int]:
@@ -233,11 +233,11 @@ def test_a_member_that_ends_in_the_middle_begins_the_entry_again(done: int) -> N
     entry = member.entry(PutRequest(key=b"a"), delete_all(), PutRequest(key=b"b"))
     assert member.machine.begin(entry) is None
     for _ in range(done):
-        assert member.machine.go_on() is None
+        assert member.machine.resume() is None
     again: StateMachine = new_machine(disk)
     assert again.applied_index == entry.index - 1
     again.apply_entry(entry)
-    while member.machine.go_on() is None:
+    while member.machine.resume() is None:
         pass
     assert again.state_hash() == member.machine.state_hash()
     assert again.store.change_crc == member.machine.store.change_crc

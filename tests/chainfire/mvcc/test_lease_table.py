@@ -14,7 +14,7 @@ from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.state import cluster_version
 from plasmacloud.chainfire.state.commands import encode_batch
-from plasmacloud.chainfire.state.lease_commands import JUDGED_BEFORE, encode_expiry
+from plasmacloud.chainfire.state.lease_commands import STALE_EXPIRY, encode_expiry
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import Applied
@@ -142,7 +142,7 @@ def test_a_leader_ends_a_lease_only_in_the_term_in_which_it_judged() -> None:
     execute(machine, CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60).SerializeToString())
     (lease,) = machine.store.leases
     late = execute(machine, CommandKind.LEASE_EXPIRE, encode_expiry(TERM, lease), term=TERM + 1)
-    assert late.error == JUDGED_BEFORE
+    assert late.error == STALE_EXPIRY
     assert 7 in machine.store.leases
     assert execute(machine, CommandKind.LEASE_EXPIRE, encode_expiry(TERM + 1, lease), term=TERM + 1).error is None
     assert 7 not in machine.store.leases

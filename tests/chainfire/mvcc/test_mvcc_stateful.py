@@ -67,7 +67,7 @@ class StoreAgainstOracle(RuleBasedStateMachine):
             assert not machine.is_whole
             assert machine.applied_index == entry.index - 1
             self.nobody_sees_a_half(machine)
-            results = machine.go_on()
+            results = machine.resume()
         assert machine.applied_index == entry.index
         return results
 

@@ -19,26 +19,26 @@ _VALUE = bytes(100_000)
 def test_a_quota_counts_what_is_stored_and_what_will_be() -> None:
     quota = Quota(1000)
     quota.stored_bytes = 900
-    assert not quota.look(100)
-    assert quota.look(101)
+    assert not quota.check(100)
+    assert quota.check(101)
 
 
 def test_an_alarm_ends_when_there_is_room_and_not_with_the_first_free_page() -> None:
     quota = Quota(1000)
     quota.stored_bytes = 1001
-    assert quota.look(0)
+    assert quota.check(0)
     quota.stored_bytes = 960
-    assert quota.look(0)
+    assert quota.check(0)
     quota.stored_bytes = 950
-    assert not quota.look(0)
+    assert not quota.check(0)
     quota.stored_bytes = 960
-    assert not quota.look(0)
+    assert not quota.check(0)
 
 
 def test_without_a_quota_any_state_is_right() -> None:
     quota = Quota(0)
     quota.stored_bytes = 1 << 50
-    assert not quota.look(1 << 50)
+    assert not quota.check(1 << 50)
 
 
 def plasma(cluster: Cluster, *words: str) -> str:

@@ -91,7 +91,7 @@ def test_guests_speak_wherever_they_go(cloud: Cloud, tmp_path: Path) -> None:
 @pytest.mark.skipif(not os.access("/dev/net/tun", os.R_OK | os.W_OK), reason="this user may not open /dev/net/tun")
 def test_a_vm_goes_where_its_bridge_is(cloud: Cloud) -> None:
     cloud.do("launch", "caller", "a", "--network", "bridge:br0", "--within", "1s", exit_code=1)
-    assert cloud.vm("a")["reason"] == "no host with the bridge br0 has room for 1 CPU and 64 MiB"
+    assert cloud.vm("a")["reason"] == "no host with the bridge br0 has capacity for 1 CPU and 64 MiB"
     assert "h2 has no bridge br0" in cloud.vm("a")["why"]
 
     cloud.run_on("h2", "ip", "link", "add", "br0", "type", "bridge")

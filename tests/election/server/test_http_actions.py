@@ -11,7 +11,7 @@ from contest import new_server
 from server_rig import eventually, new_name, running_rig
 
 from plasmacloud.base.address import is_loopback
-from plasmacloud.common.http_api.idempotency import Replies
+from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import Problem, ProblemOutcome
 from plasmacloud.election.participants import Participant
 from plasmacloud.election.server.http_problems import LAG_CRITICAL, NO_CONTENDER, QUORUM_LOST
@@ -47,7 +47,7 @@ def test_when_a_failover_is_refused(verdict: Verdict, others: int, force: bool, 
 
 def test_a_repeated_call_waits_for_the_first_and_gets_its_answer() -> None:
     async def main() -> None:
-        replies, calls = Replies(), 0
+        replies, calls = IdempotencyCache(), 0
         gate = asyncio.Event()
 
         async def work() -> int:
@@ -73,7 +73,7 @@ def test_a_repeated_call_waits_for_the_first_and_gets_its_answer() -> None:
 @pytest.mark.parametrize(("outcome", "runs"), [(ProblemOutcome.NOT_EXECUTED, 2), (ProblemOutcome.UNKNOWN, 1)])
 def test_only_what_may_have_changed_something_is_remembered(outcome: ProblemOutcome, runs: int) -> None:
     async def main() -> None:
-        replies, calls = Replies(), 0
+        replies, calls = IdempotencyCache(), 0
 
         async def work() -> int:
             nonlocal calls

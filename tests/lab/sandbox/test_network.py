@@ -19,9 +19,9 @@ from plasmacloud.lab.sandbox.network import (
     MECHANISMS,
     NAMESPACES,
     PROXIES,
+    DirectedLink,
     Network,
     Stopped,
-    Way,
     both,
     choose,
     isolate,
@@ -58,7 +58,7 @@ class Slow(ProxyNetwork):
     """Takes ``turns`` of the event loop to apply each change."""
 
     turns = (10, 1)
-    applied: frozenset[Way] = frozenset()
+    applied: frozenset[DirectedLink] = frozenset()
 
     async def _apply(self) -> None:
         wanted, (turns, *rest) = self.ways, self.turns
@@ -69,7 +69,7 @@ class Slow(ProxyNetwork):
 
 
 def test_the_newest_of_two_changes_is_the_last_to_be_applied() -> None:
-    async def change() -> frozenset[Way]:
+    async def change() -> frozenset[DirectedLink]:
         network = Slow({"a": (), "b": (), "c": ()})
         await asyncio.gather(network.cut(isolate("a", "abc")), network.mend(both("a", "b")))
         return network.applied
@@ -83,12 +83,17 @@ def test_counters_are_read_from_what_nft_prints() -> None:
         b'{"chain": "cut", "comment": "n1>db", "expr": [{"match": {"op": "==", "left": {"meta": {"key": "iifname"}}, '
         b'"right": "v1"}}, {"counter": {"packets": 5, "bytes": 291}}, {"drop": null}]}}]}'
     )
-    assert read_counters(listing) == {Way("n1", "db"): Stopped(5, 291)}
+    assert read_counters(listing) == {DirectedLink("n1", "db"): Stopped(5, 291)}
 
 
 def test_ways() -> None:
-    assert both("a", "b") == (Way("a", "b"), Way("b", "a"))
-    assert set(isolate("a", ["a", "b", "c"])) == {Way("a", "b"), Way("b", "a"), Way("a", "c"), Way("c", "a")}
+    assert both("a", "b") == (DirectedLink("a", "b"), DirectedLink("b", "a"))
+    assert set(isolate("a", ["a", "b", "c"])) == {
+        DirectedLink("a", "b"),
+        DirectedLink("b", "a"),
+        DirectedLink("a", "c"),
+        DirectedLink("c", "a"),
+    }
 
 
 def test_the_mechanism_is_chosen_by_trying(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,8 +112,8 @@ def test_a_proof_needs_something_stopped_on_every_way() -> None:
     class Counting(ProxyNetwork):
         silent = 0
 
-        async def stopped(self) -> dict[Way, Stopped]:
-            return {Way("a", "b"): Stopped(3, 30), Way("b", "a"): Stopped(self.silent, 0)}
+        async def stopped(self) -> dict[DirectedLink, Stopped]:
+            return {DirectedLink("a", "b"): Stopped(3, 30), DirectedLink("b", "a"): Stopped(self.silent, 0)}
 
     network = Counting({"a": (), "b": ()})
     assert asyncio.run(network.proof())[0] is False
@@ -136,7 +141,7 @@ def count(log: Path) -> int:
     return log.read_text().count("\n") if log.exists() else 0
 
 
-async def stopped_on(network: Network, *ways: Way) -> None:
+async def stopped_on(network: Network, *ways: DirectedLink) -> None:
     """Wait until something was stopped on one of these."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
@@ -177,9 +182,9 @@ def test_cut_both_ways_heal_and_cut_one_way(mechanism: str, tmp_path: Path) -> N
         assert await network.stopped() == {}
         await answers(said, 10)
 
-        await network.cut([Way("b", "a")])
-        await stopped_on(network, Way("b", "a"))
-        assert set(await network.stopped()) == {Way("b", "a")}
+        await network.cut([DirectedLink("b", "a")])
+        await stopped_on(network, DirectedLink("b", "a"))
+        assert set(await network.stopped()) == {DirectedLink("b", "a")}
         assert (await network.proof())[0]
         await network.heal()
         await answers(said, 10)
@@ -235,8 +240,8 @@ def test_impaired_ways_are_slow_and_can_be_cut_and_repaired(mechanism: str, tmp_
         assert time.monotonic() - began > 0.6  # the first may have been under way
         assert all(each.packets >= 3 for each in (await network.carried()).values())
 
-        await network.cut([Way("a", "b")])
-        await stopped_on(network, Way("a", "b"))
+        await network.cut([DirectedLink("a", "b")])
+        await stopped_on(network, DirectedLink("a", "b"))
         await network.heal()
         await answers(said, 1)
         await network.repair(both("a", "b"))

@@ -2,16 +2,16 @@
 
 import pytest
 
-from plasmacloud.lab.sandbox.network.base import Way
+from plasmacloud.lab.sandbox.network.base import DirectedLink
 from plasmacloud.lab.scenarios.partition import Shape, links_to_cut, shapes, victim
 
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
 
 
-def reached(ways: tuple[Way, ...], nodes: tuple[str, ...]) -> dict[str, str]:
+def reached(ways: tuple[DirectedLink, ...], nodes: tuple[str, ...]) -> dict[str, str]:
     """Whom each node still reaches."""
-    return {src: " ".join(dst for dst in nodes if dst != src and Way(src, dst) not in ways) for src in nodes}
+    return {src: " ".join(dst for dst in nodes if dst != src and DirectedLink(src, dst) not in ways) for src in nodes}
 
 
 @pytest.mark.parametrize(

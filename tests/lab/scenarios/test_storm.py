@@ -20,7 +20,7 @@ from plasmacloud.lab.engine.recorder import PLAN
 from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.replay.plan import replay_plan
 from plasmacloud.lab.replay.shrink import CandidateResult, shrink
-from plasmacloud.lab.sandbox.network.base import Stopped, Way
+from plasmacloud.lab.sandbox.network.base import DirectedLink, Stopped
 from plasmacloud.lab.sandbox.network.proxies import ProxyNetwork
 from plasmacloud.lab.scenarios.storm.generator import draw, survivable
 from plasmacloud.lab.scenarios.storm.planned_schedule import possible_kinds, schedule_of, with_schedule
@@ -170,16 +170,19 @@ def test_roles_are_those_at_the_beginning_of_a_round() -> None:
 
 def test_the_shapes_of_a_cut() -> None:
     nodes = ("n1", "n2", "n3")
-    assert set(links_of(Kind.DEAF, "n1", "n2", nodes)) == {Way("n2", "n1"), Way("n3", "n1")}
-    assert set(links_of(Kind.MUTE, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n1", "n3")}
-    assert set(links_of(Kind.CUT_FROM_LEADER, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n2", "n1")}
+    assert set(links_of(Kind.DEAF, "n1", "n2", nodes)) == {DirectedLink("n2", "n1"), DirectedLink("n3", "n1")}
+    assert set(links_of(Kind.MUTE, "n1", "n2", nodes)) == {DirectedLink("n1", "n2"), DirectedLink("n1", "n3")}
+    assert set(links_of(Kind.CUT_FROM_LEADER, "n1", "n2", nodes)) == {
+        DirectedLink("n1", "n2"),
+        DirectedLink("n2", "n1"),
+    }
     assert len(links_of(Kind.CUT_OFF, "n1", "n2", nodes)) == 4
 
 
 class Cuts(ProxyNetwork):
     """A network on which there is always traffic."""
 
-    async def stopped(self) -> dict[Way, Stopped]:
+    async def stopped(self) -> dict[DirectedLink, Stopped]:
         return {way: Stopped(1, 1) for way in self.ways}
 
 
@@ -193,7 +196,7 @@ def test_what_two_faults_have_cut_is_open_when_both_are_over() -> None:
         doing=lambda what: None,
         record=lambda make, **facts: recorded.append(make.__name__),
     )
-    present: list[frozenset[Way]] = []
+    present: list[frozenset[DirectedLink]] = []
     first, second = (
         CutLinks("cut-off", node, links_of(Kind.CUT_OFF, node, "n3", nodes), 1.0, present) for node in ("n1", "n2")
     )

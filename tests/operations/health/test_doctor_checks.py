@@ -6,7 +6,7 @@ import pytest
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
 from plasmacloud.operations.backup.records import Report
-from plasmacloud.operations.health.doctor_checks import DAY_S, DoctorInputs, Space, find_troubles
+from plasmacloud.operations.health.doctor_checks import DAY_S, DoctorInputs, Space, run_checks
 from plasmacloud.vmc.model.records import DiskServer
 
 NOW_S = 1_800_000_000.0
@@ -35,7 +35,7 @@ def changed(record: msgspec.Struct, **facts: object) -> object:
 
 
 def said(**facts: object) -> list[str]:
-    found = find_troubles(msgspec.structs.replace(WELL, **facts))
+    found = run_checks(msgspec.structs.replace(WELL, **facts))
     assert all(each.command for each in found)
     return [f"{each.subject} {each.says}" for each in found]
 

@@ -138,7 +138,7 @@ def test_a_controller_that_uses_the_number_of_a_migration_again_is_caught() -> N
 
 
 def test_a_controller_that_forgets_drains_is_caught() -> None:
-    with pytest.raises(Found, match=r"is drained, and gets generation 1$"):
+    with pytest.raises(Found, match=r"is drained but gets generation 1$"):
         for _ in search(new_world(Faults(drains=1), controllers=1), Controllers(ForgetsDrains)):
             pass
 

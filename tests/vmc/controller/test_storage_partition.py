@@ -5,7 +5,7 @@ from vm_cluster import Cluster
 
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.replica_status import DiskPlaces
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.protection import Protections
 
 
@@ -78,5 +78,5 @@ def test_a_vm_whose_only_disk_is_on_its_host_is_not_protected():
     servers = {name: records.DiskServer(name=name, pool="default", address="", host=name) for name in ("h1", "h2")}
     for in_sync in (False, True):
         copies = records.Copies(vm="web", uuid="", pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync)
-        places = DiskPlaces(servers, {records.disk_name("web", vm.spec.uuid): copies})
+        places = ReplicaStatus(servers, {records.disk_name("web", vm.spec.uuid): copies})
         assert Protections(inventory, (), places).of(vm).protected == in_sync

@@ -80,7 +80,7 @@ def test_in_a_terminal(world: World) -> None:
         return wanted in seen
 
     eventually("the guest is seen", lambda: look(b"\r\nT0000"))
-    assert b"[clock on h1; Ctrl-] leaves]" in seen
+    assert b"[clock on h1; press Ctrl-] to exit]" in seen
     os.write(terminal, b"\x1d")
     _, status = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(status) == 0

@@ -165,6 +165,6 @@ def test_a_host_has_a_way_to_ports_of_its_guests(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     told = subprocess.run([*words, world.vm, f"{free_ports(1)[0]}:80"], capture_output=True, check=False, timeout=60)
-    assert b"clock is on no network of VMs" in told.stderr
+    assert b"clock is not on a network that supports port forwarding" in told.stderr
     with pytest.raises(InvalidStatus, match="404"):
         connect(url, proxy=None)

@@ -17,7 +17,7 @@ def run(directory: Path, *more: str) -> Result:
     [
         (("--listen", "0.0.0.0:7390"), 6, "--insecure"),
         (("--listen", "localhost"), 6, "host:port"),
-        (("--lease", "500ms"), 6, "whole seconds"),
+        (("--lease", "500ms"), 6, "whole number of seconds"),
         (("--lease", "3"), 2, "not a duration"),
         (("--cpus", "0"), 2, "--cpus"),
     ],

@@ -82,7 +82,7 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         eventually("the hosts are there", lambda: plasma("host", "list").count(" ready ") == 3)
         plasma("vm", "launch", "ticker", "clock")
         eventually("it ticks", lambda: counter("a") > 5)
-        assert "h3 has no certificate, and the disk is reached over TLS only" in plasma("vm", "show", "clock")
+        assert "h3 has no certificate, and the disk requires TLS" in plasma("vm", "show", "clock")
         assert asyncio.run(describe(f"127.0.0.1:{ports[0]}", PULSE, PoolTls())) is None, "plain text is refused"
         assert "T0000" in plasma("vm", "console", "clock", "--log")
 

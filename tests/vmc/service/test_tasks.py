@@ -8,12 +8,12 @@ from vm_cluster import Cluster
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.main import cli
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.replica_status import DiskPlaces
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.tasks import find_tasks
 
 
 def tasks(cluster):
-    found = find_tasks(InventoryReader().read(cluster.store.view), DiskPlaces({}, {}))
+    found = find_tasks(InventoryReader().read(cluster.store.view), ReplicaStatus({}, {}))
     return {task.id: task.cancellable for task in found}
 
 

@@ -283,7 +283,7 @@ def test_who_may_change_something_and_read_cloud_init(plane: RunningPlane, guard
     ("flags", "said"),
     [
         (("--listen", "0.0.0.0:7380"), "can be reached from other machines, without TLS (--tls-cert, --tls-key)"),
-        (("--tls-cert", "n1.crt"), "--tls-cert and --tls-key belong together"),
+        (("--tls-cert", "n1.crt"), "--tls-cert and --tls-key must be given together"),
         (("--token-file", "/dev/null"), "does not hold a token"),
     ],
 )
@@ -296,12 +296,12 @@ def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[s
     ("method", "path", "body", "status", "kind", "detail"),
     [
         ("GET", "/v1/vms/web2", None, 404, "not-found", "there is no VM 'web2'"),
-        ("GET", "/v1/nothing", None, 404, "not-found", "nothing at /v1/nothing"),
+        ("GET", "/v1/nothing", None, 404, "not-found", "there is no resource at /v1/nothing"),
         ("POST", "/v1/vms/web2/stop", None, 404, "not-found", "there is no VM 'web2'"),
         ("POST", "/v1/hosts/h9/drain", None, 404, "not-found", "there is no host 'h9'"),
         ("GET", "/v1/hosts/h9", None, 404, "not-found", "there is no host 'h9'"),
         ("GET", "/v1/hosts/h9/what-if", None, 404, "not-found", "there is no host 'h9'"),
-        ("PATCH", "/v1/vms/web1", None, 405, "method-not-allowed", "PATCH is not possible at /v1/vms/web1"),
+        ("PATCH", "/v1/vms/web1", None, 405, "method-not-allowed", "PATCH is not allowed at /v1/vms/web1"),
         ("PUT", "/v1/vms/We%20b", {"image": "ticker"}, 400, "invalid-request", "'We b' is not a valid VM name"),
         ("PUT", "/v1/vms/a", {"image": "tiker"}, 409, "conflict", "the pool 'default' has no image 'tiker'"),
         ("PUT", "/v1/vms/a", {"image": "ticker", "cpu": 2}, 400, "invalid-request", "unknown field `cpu`"),
@@ -317,7 +317,7 @@ def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[s
         ("PUT", "/v1/vms/a", LARGE, 400, "invalid-request", "cloud-init data is limited to 64 KiB"),
         ("GET", "/v1/vms/web1/cloud-init", None, 404, "not-found", "web1 has no cloud-init"),
         ("PUT", "/v1/vms/a", "{", 400, "invalid-request", ""),
-        ("PUT", "/v1/vms/a", None, 400, "invalid-request", "a JSON object is expected in the body"),
+        ("PUT", "/v1/vms/a", None, 400, "invalid-request", "the request needs a JSON object"),
         ("POST", "/v1/vms/web1/start?wait=soon", None, 400, "invalid-request", "wait: 'soon' is not a duration"),
         ("POST", "/v1/hosts/h1/confirm-dead", {"reason": "x"}, 400, "invalid-request", "operator is missing"),
     ],

@@ -81,7 +81,7 @@ def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
         ]
         await pool.spec("web", image="debian")
         refused = await plasma(pool, "delete", "debian")
-        assert "the disk of web is still to be made of debian" in refused.stderr
+        assert "VM web still needs image debian to create its disk" in refused.stderr
         await pool.owner("web", 1)
         await pool.proof("web", 1)
         assert pool.disk("web").read_bytes() == DISK
@@ -104,7 +104,7 @@ def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
             (b"\x1f\x8b" + bytes(600), (), "this image is packed with gzip\nhint: `gunzip` it first"),
             (b"vhdxfile" + bytes(4096), (), "this image cannot be read: "),
             (DISK, ("--sha256", "0" * 64), f"the image's SHA-256 is {hashlib.sha256(DISK).hexdigest()}, not 0000"),
-            (DISK, ("--max-size", "4MiB"), "it has 5.0 MiB or more; 4.0 MiB are allowed"),
+            (DISK, ("--max-size", "4MiB"), "the image is at least 5.0 MiB; the limit is 4.0 MiB"),
             (b"", (), "this image has no boot sector"),
             (bytes(450) + b"\xef".ljust(60, b"\0") + b"\x55\xaa", (), "this image needs UEFI"),
         ]:
@@ -116,7 +116,7 @@ def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
             assert (refused.returncode, refused.stdout) == (ExitCode.NOT_EXECUTED, "")
         missing = await plasma(pool, "import", tmp_path / "nothing", "--as", "x")
         assert "nothing cannot be read: No such file or directory" in missing.stderr
-        assert "no server of the pool 'fast' is there" in (await plasma(pool, "list", "--pool", "fast")).stderr
+        assert "no server of the pool 'fast' is online" in (await plasma(pool, "list", "--pool", "fast")).stderr
 
     with_pool(store, tmp_path, work)
 

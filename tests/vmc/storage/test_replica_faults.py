@@ -11,7 +11,7 @@ from pool_rig import Pool, serving, wait_for
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.lab.sandbox.disks.protocol import Do
+from plasmacloud.lab.sandbox.disks.protocol import SyncAction
 from plasmacloud.lab.sandbox.disks.small_disk import SmallDisk, small_disks_problem
 from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 
@@ -60,13 +60,13 @@ async def supervised(store, directory):
 
 async def fail_a_flush(guest: NbdClient, disks: SupervisedSyncs, node: str) -> None:
     """Write to sector 5000 and have its flush fail on one server."""
-    await disks.tell(node, Do.FAIL)
+    await disks.tell(node, SyncAction.FAIL)
     await guest.write(4000, b"flushed")
     await guest.flush()  # the supervisor lets the first sync pass
     await guest.write(5000, b"not flushed")
     with pytest.raises((Failed, Gone)):
         await guest.flush()
-    await disks.tell(node, Do.PASS)
+    await disks.tell(node, SyncAction.PASS)
 
 
 def test_a_flushed_write_survives_a_power_cut_of_both_servers(store, tmp_path):

@@ -18,7 +18,7 @@ from pool_rig import WITHIN_S, Pool, Wire, child_of, serving, wait_for
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
-from plasmacloud.vmc.model.replica_status import read_places
+from plasmacloud.vmc.model.replica_status import read_replica_status
 
 
 @asynccontextmanager
@@ -57,7 +57,7 @@ def test_it_is_said_whether_there_is_a_second_copy(store, tmp_path):
             second.process.stop()
             await first.copies("web", lambda copies: not copies.in_sync)
             alone = await asyncio.to_thread(plasma, first, "vm", "show", "web")
-            assert f"one copy, on {names[0]}: the pool has no other server now" in alone
+            assert f"one copy, on {names[0]}: the pool has no other server online" in alone
 
     asyncio.run(main())
 
@@ -349,7 +349,7 @@ def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp
                 pools["b"].process.stop()
 
     async def has_copy(first: Pool, host: str) -> bool:
-        places = await read_places(first.client)
+        places = await read_replica_status(first.client)
         return any(places.is_safe(it) and places.servers[it.replica].host == host for it in places.copies.values())
 
     asyncio.run(main())

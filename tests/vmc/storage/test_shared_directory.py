@@ -9,7 +9,7 @@ import pytest
 from nbd_client import NbdClient
 from pool_rig import Pool, serving, wait_for
 
-from plasmacloud.vmc.model.replica_status import read_places
+from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.storage.shared_directory import mount_problem
 
 
@@ -42,13 +42,13 @@ def test_the_second_server_waits_for_a_frozen_one_and_replaces_a_dead_one(store,
             export, copies = await first.proof("web", 1), await first.copies("web", bool)
 
             async def says(words):
-                return words in (await read_places(first.client)).say(copies)
+                return words in (await read_replica_status(first.client)).say(copies)
 
             second.process.start()
             try:
-                await wait_for(lambda: says(f"{second.address} stands by"), first.log)
+                await wait_for(lambda: says(f"{second.address} is on standby"), first.log)
                 first.process.signal(signal.SIGSTOP)
-                await wait_for(lambda: says("waits for its lock"), first.log)
+                await wait_for(lambda: says("is waiting for its lock"), first.log)
                 async with NbdClient(first.address, export.name) as guest:
                     await guest.write(20, b"still the only server")
                 first.process.kill()

@@ -152,11 +152,11 @@ class PeerIdentities:
                 int(m, 16): KnownIdentity(int(life.store_id, 16), life.incarnation) for m, life in content.known.items()
             }
         except (msgspec.MsgspecError, ValueError) as error:
-            raise DamagedMemory(str(error)) from error
+            raise DamagedPeerFile(str(error)) from error
         if file.checksum != _checksum(content):
-            raise DamagedMemory("the checksum does not match")
+            raise DamagedPeerFile("the checksum does not match")
         if content.format != _FORMAT:
-            raise DamagedMemory(f"unsupported format {content.format}, expected {_FORMAT}")
+            raise DamagedPeerFile(f"unsupported format {content.format}, expected {_FORMAT}")
         return cls(known if content.cluster_id == f"{cluster_id:x}" else {})
 
 
@@ -187,15 +187,15 @@ def _checksum(content: _Content) -> str:
     return hashlib.sha256(msgspec.json.encode(content)).hexdigest()
 
 
-class DamagedMemory(StorageError):
+class DamagedPeerFile(StorageError):
     """The content of ``peers.json`` is damaged."""
 
 
-class Forgotten(ConfigError):
+class MemberRejected(ConfigError):
     """A peer refused this member because it has lost its data or was removed from the cluster."""
 
 
-class PeerRegister:
+class PeerRegistry:
     """The peer identities, persisted in a file: the transport's `PeerValidator`. Bound to one event loop."""
 
     def __init__(
@@ -226,7 +226,7 @@ class PeerRegister:
         evidence: Callable[[int], Evidence],
         on_fatal: Callable[[Exception], None],
         disk: Disk | None = None,
-    ) -> "PeerRegister":
+    ) -> "PeerRegistry":
         """Load the file. If it is missing or damaged, start with no records, which refuses no peer.
 
         ``evidence`` returns what the replicated state knows about a member. ``on_fatal`` is called if the file cannot
@@ -237,7 +237,7 @@ class PeerRegister:
             memory = PeerIdentities.decode(read_durably(path, disk=disk), cluster_id)
         except FileNotFoundError:
             memory = PeerIdentities()
-        except DamagedMemory as error:
+        except DamagedPeerFile as error:
             log.warning("peer identity file is damaged; ignoring it", file=str(path), reason=str(error))
             memory = PeerIdentities()
         except OSError as error:
@@ -311,16 +311,16 @@ def _retrieve(future: "asyncio.Future[None]") -> None:
         future.exception()
 
 
-def rejection_error(accuser: str, member_id: int, refusal: PeerRefusal) -> Forgotten:
+def rejection_error(accuser: str, member_id: int, refusal: PeerRefusal) -> MemberRejected:
     """Return the error with which this member exits after the peer ``accuser`` has rejected its identity."""
     remove = f"`plasma chainfire member remove {member_id:x}`"
     if refusal.code is RefusalCode.REMOVED:
-        return Forgotten(
+        return MemberRejected(
             f"this member was removed from the cluster, according to {accuser}: {refusal.reason}",
             hint="to bring this machine back, run `plasma chainfire member add` on the cluster, then start it with an "
             "empty --data-dir and --join",
         )
-    return Forgotten(
+    return MemberRejected(
         f"this member was refused by {accuser}: {refusal.reason}. It may have lost votes and "
         "writes that the cluster relies on",
         hint=f"run {remove} on the cluster, then start this member with an empty --data-dir and --join ADDRESS. "

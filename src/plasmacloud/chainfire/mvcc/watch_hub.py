@@ -181,13 +181,13 @@ class WatchHub:
                     self._recent.append(feed)
         self._seen = end_of(store.revision) if is_all else changes[-1][0]
         self.revision = store.revision if is_all else revision_of(self._seen) - 1  # it may have more changes
-        self._tell()
+        self._wake_idle()
         self._mark()
         while len(self._recent) > self.recent_changes:
             self._recent.popleft().forget_oldest()
         return self.revision == store.revision
 
-    def _tell(self) -> None:
+    def _wake_idle(self) -> None:
         for feed in [feed for feed in self._touched if feed.newest <= self.revision]:
             heard = self._touched.pop(feed)
             for watch in feed.idle:  # they have seen everything up to there, even if it is compacted

@@ -75,7 +75,7 @@ class Applier:
             if entry.kind is EntryKind.MEMBERSHIP:
                 self._apply_change(entry, now)
             else:
-                results = machine.begin(entry, local_origin=origin) if machine.is_whole else machine.go_on()
+                results = machine.begin(entry, local_origin=origin) if machine.is_whole else machine.resume()
                 if results is None:
                     self._writes.throttled(now)
                     self._changes.throttled(now)

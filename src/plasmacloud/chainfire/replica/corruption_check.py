@@ -18,9 +18,9 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.replica import frames
-from plasmacloud.chainfire.replica.hash_votes import StateVotes, Word, decode_report
+from plasmacloud.chainfire.replica.hash_votes import HashReport, HashVotes, decode_report
 from plasmacloud.chainfire.state.cluster_version import LEASES
-from plasmacloud.chainfire.state.hash_command import NotedState, Place, discard_digest, encode_hash_command
+from plasmacloud.chainfire.state.hash_command import HashId, StateDigest, discard_digest, encode_hash_command
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.storage.record_store import RecordStore
@@ -54,10 +54,10 @@ class _Unanswered:
         log.debug("corruption check skipped", reason=message)
 
 
-class StateCheck:
+class CorruptionCheck:
     """A replica's corruption check. `run` drives it until cancelled."""
 
-    votes_class = StateVotes
+    votes_class = HashVotes
 
     def __init__(self, replica: "Replica", store: RecordStore, wal: Wal, *, interval_s: float) -> None:
         """Create the check. ``interval_s`` is the time between full hashes; 0 disables hashing on this member."""
@@ -68,12 +68,12 @@ class StateCheck:
         self._loop = asyncio.get_running_loop()
         self._votes = self.votes_class()
         self._noted_index = 0  # index of the last hash command applied
-        self._records: tuple[Place, StateHash] | None = None  # the full hash in progress
+        self._records: tuple[HashId, StateHash] | None = None  # the full hash in progress
         self._reading_since = 0.0
-        self._place = Place(0, 0)  # identifies the last hash command that this member proposed
+        self._place = HashId(0, 0)  # identifies the last hash command that this member proposed
         self._summary_at = self._records_at = self._broadcast_at = self._ask_at = 0.0
         mark = store.meta(_MARK)
-        self._report = Word(corrupt=bool(mark))
+        self._report = HashReport(corrupt=bool(mark))
         self.reason = (mark or b"").decode()
         """Why this member's state is considered corrupt, or empty if it is not."""
         self.rebuilding = False
@@ -144,23 +144,23 @@ class StateCheck:
         if not replica.is_leader or len(replica.cluster.members) == 1:
             return
         if self._place.term != replica.raft.term:
-            self._place = Place(replica.raft.term, 0)
+            self._place = HashId(replica.raft.term, 0)
             self._summary_at = now + min(_SUMMARY_S, self._interval_s)
             self._records_at = now + min(_FIRST_S, self._interval_s)
         wants_records = now >= self._records_at and self._records is None
         if not wants_records and (now < self._summary_at or replica.machine.applied_index == self._noted_index):
             return
-        self._place = Place(self._place.term, self._place.number + 1)
+        self._place = HashId(self._place.term, self._place.number + 1)
         self._summary_at = now + min(_SUMMARY_S, self._interval_s)
         if wants_records:
             self._records_at = now + self._interval_s
         replica.submit(CommandKind.NOTE_STATE, encode_hash_command(self._place, records=wants_records), _Unanswered())
 
-    def _note(self, noted: NotedState) -> None:
+    def _note(self, noted: StateDigest) -> None:
         """Handle an applied hash command in a later loop iteration, so that a bug here cannot fail the entry."""
         self._loop.call_soon(self._noted, noted)
 
-    def _noted(self, noted: NotedState) -> None:
+    def _noted(self, noted: StateDigest) -> None:
         self._noted_index = noted.entry_index
         if not self._interval_s:
             discard_digest(noted)
@@ -171,7 +171,7 @@ class StateCheck:
             self._records, self._reading_since = (noted.place, noted.records), self._loop.time()
         self._set_report(self._report._replace(summary_at=noted.place, summary=noted.summary))
 
-    def _continue_hash(self, place: Place, records: StateHash, now: float) -> None:
+    def _continue_hash(self, place: HashId, records: StateHash, now: float) -> None:
         try:
             if not records.step(_SLICE_KEYS):
                 return
@@ -184,7 +184,7 @@ class StateCheck:
         self._records_at = max(self._records_at, now + _WORK_SHARE * (now - self._reading_since))
         self._set_report(self._report._replace(records_at=place, records=records.digest()))
 
-    def _set_report(self, word: Word) -> None:
+    def _set_report(self, word: HashReport) -> None:
         self._report = word
         self._broadcast_at = 0.0
         self._compare_report(self._replica.member_id, word)
@@ -197,13 +197,13 @@ class StateCheck:
                 replica.transport.send(member.id, frame)
         replica.transport.flush()
 
-    def _compare_report(self, member: int, word: Word) -> None:
+    def _compare_report(self, member: int, word: HashReport) -> None:
         replica, votes = self._replica, self._votes
         conf = replica.raft.conf
         if conf.joint:
             return  # the member will repeat its report
         corrupt, disputed = votes.corrupt, votes.disputed
-        votes.heard(member, word, conf.voters)
+        votes.record(member, word, conf.voters)
         for other in sorted(votes.corrupt - corrupt - {replica.member_id}):
             name = replica.cluster.name_of(other)
             log.error("a member's data differs from the majority's", member=name, fix=repair_command(name))

@@ -114,7 +114,7 @@ class DiskSpace:
 
     # Status exchange between members
 
-    def heard(self, sender: int, frame: bytes) -> None:
+    def on_space_report(self, sender: int, frame: bytes) -> None:
         """Handle another member's space report."""
         space = Space(frame[1])
         if space is Space.ENOUGH:
@@ -145,7 +145,7 @@ class DiskSpace:
     def _judge(self, exceeded: bool) -> Space:
         """Return this member's status. ``exceeded`` is whether the quota was exceeded at the previous check."""
         quota = self.quota
-        if quota.look(self._replica.machine.unsaved_bytes) and not exceeded:
+        if quota.check(self._replica.machine.unsaved_bytes) and not exceeded:
             log.warning(
                 "storage quota exceeded: delete keys and compact, or raise --quota-backend-bytes",
                 quota=format_size(quota.limit_bytes),

@@ -10,23 +10,23 @@ from collections import Counter, deque
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from plasmacloud.chainfire.state.hash_command import Place
+from plasmacloud.chainfire.state.hash_command import HashId
 
 _SCHEME = 1  # version of the digest algorithm; digests of other versions are ignored
 _WORD = struct.Struct("<BBQI16sQI16s")
-_NOWHERE = Place(0, 0)
+_NOWHERE = HashId(0, 0)
 _KEPT = 8  # comparisons
 
 NO_MEMBERS: frozenset[int] = frozenset()
 
 
-class Word(NamedTuple):
+class HashReport(NamedTuple):
     """A member's report: whether it knows its state to be corrupt, and its latest digests with their command IDs."""
 
     corrupt: bool = False
-    summary_at: Place = _NOWHERE
+    summary_at: HashId = _NOWHERE
     summary: bytes = bytes(16)
-    records_at: Place = _NOWHERE
+    records_at: HashId = _NOWHERE
     records: bytes = bytes(16)
 
     def encode(self) -> bytes:
@@ -34,12 +34,12 @@ class Word(NamedTuple):
         return _WORD.pack(_SCHEME, self.corrupt, *self.summary_at, self.summary, *self.records_at, self.records)
 
 
-def decode_report(data: bytes) -> Word | None:
+def decode_report(data: bytes) -> HashReport | None:
     """Decode a hash report, or return None if it uses another digest scheme."""
     if len(data) != _WORD.size or data[0] != _SCHEME:
         return None
     _, corrupt, term, number, summary, records_term, records_number, records = _WORD.unpack(data)
-    return Word(bool(corrupt), Place(term, number), summary, Place(records_term, records_number), records)
+    return HashReport(bool(corrupt), HashId(term, number), summary, HashId(records_term, records_number), records)
 
 
 class Verdict(NamedTuple):
@@ -60,16 +60,16 @@ def judge(digests: Mapping[int, bytes], voters: Collection[int]) -> Verdict | No
     return Verdict(disputed=frozenset(digests).intersection(voters)) if len(votes) > 1 else None
 
 
-class StateVotes:
+class HashVotes:
     """The recent hash reports of all members, and the resulting verdicts."""
 
     def __init__(self) -> None:
-        self._digests: dict[tuple[str, Place], dict[int, bytes]] = {}
-        self._places: deque[tuple[str, Place]] = deque()
+        self._digests: dict[tuple[str, HashId], dict[int, bytes]] = {}
+        self._places: deque[tuple[str, HashId]] = deque()
         self._verdicts: dict[str, Verdict] = {}  # the latest conclusive comparison of each kind
         self._self_reported: set[int] = set()
 
-    def heard(self, member: int, word: Word, voters: Collection[int]) -> None:
+    def record(self, member: int, word: HashReport, voters: Collection[int]) -> None:
         """Record a hash report of any member, including this one."""
         if word.corrupt:
             self._self_reported.add(member)
@@ -82,7 +82,7 @@ class StateVotes:
             if place != _NOWHERE:
                 self._compare((kind, place), member, digest, voters)
 
-    def _compare(self, at: tuple[str, Place], member: int, digest: bytes, voters: Collection[int]) -> None:
+    def _compare(self, at: tuple[str, HashId], member: int, digest: bytes, voters: Collection[int]) -> None:
         digests = self._digests.get(at)
         if digests is None:
             if len(self._places) == _KEPT:

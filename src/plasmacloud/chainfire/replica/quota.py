@@ -22,7 +22,7 @@ class Quota:
         """The size of the state on disk, including the checkpoint being written."""
         self.exceeded = False
 
-    def look(self, unsaved_bytes: int) -> bool:
+    def check(self, unsaved_bytes: int) -> bool:
         """Return whether the state exceeds the quota, counting ``unsaved_bytes`` that are only in memory."""
         least = self.limit_bytes * _CLEAR_BELOW if self.exceeded else self.limit_bytes
         self.exceeded = 0 < least < self.stored_bytes + unsaved_bytes

@@ -23,13 +23,13 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.precise_timer import AlarmFactory
 from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import DataDir
-from plasmacloud.chainfire.membership.peer_identity import Forgotten, rejection_error
+from plasmacloud.chainfire.membership.peer_identity import MemberRejected, rejection_error
 from plasmacloud.chainfire.membership.policy import JoinProgress
 from plasmacloud.chainfire.membership.view import MembershipView, min_match_index
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.applier import Applier
 from plasmacloud.chainfire.replica.client_requests import ClientRequests
-from plasmacloud.chainfire.replica.corruption_check import StateCheck
+from plasmacloud.chainfire.replica.corruption_check import CorruptionCheck
 from plasmacloud.chainfire.replica.disk_space import DiskSpace
 from plasmacloud.chainfire.replica.handover import best_successor
 from plasmacloud.chainfire.replica.leader_tasks import LeaderTasks
@@ -163,7 +163,7 @@ class Replica:
         self._tick_handle: asyncio.TimerHandle | None = None
         self.min_match_index = 0  # every member has the log up to here
         self.snapshots: SnapshotFlow | None = None  # set by the server before `start`
-        self.state_check: StateCheck  # likewise
+        self.state_check: CorruptionCheck  # likewise
 
     # What the server and the services use
 
@@ -348,7 +348,7 @@ class Replica:
         elif kind == frames.LEASE_ANSWERS:
             self.leases.on_answers(frame[1:])
         elif kind == frames.SPACE:
-            self.space.heard(sender, frame)
+            self.space.on_space_report(sender, frame)
         elif kind == frames.ADDRESS:
             self._peer_addresses.on_address(sender, frame[1:])
         elif kind == frames.FLOOR:
@@ -415,7 +415,7 @@ class Replica:
         self.requests.expire(now, leaderless=self._leaderless)
         self.leases.poll(now)
         if self.raft.leader_id != 0:
-            self._repeat_questions(self._reads.due_for_retry(now))
+            self._retry_read_rounds(self._reads.due_for_retry(now))
 
     # The pump
 
@@ -511,13 +511,13 @@ class Replica:
             self._leader_known_at, self._leaderless = self._loop.time(), False
             self.requests.send_again_soon()
             self.leases.leader_changed()
-            self._repeat_questions(self._reads.due_for_retry(self._loop.time(), all_of_them=True))
+            self._retry_read_rounds(self._reads.due_for_retry(self._loop.time(), all_of_them=True))
 
     def _ask_reads(self) -> None:
         while self._reads.has_waiting and self.raft.leader_id != 0:
             self.raft.read_index(self._reads.start_round(self._loop.time()))
 
-    def _repeat_questions(self, contexts: list[int]) -> None:
+    def _retry_read_rounds(self, contexts: list[int]) -> None:
         for context in contexts:
             self.raft.read_index(context)
 
@@ -525,7 +525,7 @@ class Replica:
         """Dial the members of the cluster, unless this one has left it."""
         if self.member_id in self.cluster.departed:
             if not self._running:
-                raise Forgotten(
+                raise MemberRejected(
                     f"{self.config.member.name} has been removed from the cluster",
                     hint="to bring this machine back as a new member, start it with an empty --data-dir and --join",
                 )

@@ -15,7 +15,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.membership.policy import JoinProgress
 from plasmacloud.chainfire.membership.view import MemberRole, MembershipView, MemberView
 from plasmacloud.chainfire.mvcc.errors import RpcRefusal, not_a_message
-from plasmacloud.chainfire.replica.corruption_check import StateCheck
+from plasmacloud.chainfire.replica.corruption_check import CorruptionCheck
 from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.services.linearizable import LinearizableRead
 from plasmacloud.chainfire.services.validate import validate_peer_urls
@@ -63,7 +63,7 @@ class MembershipHost(Protocol):
         """Return this member's current view of the cluster (`view.build_view`)."""
 
     @property
-    def state_check(self) -> StateCheck: ...
+    def state_check(self) -> CorruptionCheck: ...
 
     def join_progress(self) -> Mapping[int, JoinProgress]:
         """Return `MembershipPolicy.progress`, which is empty unless this member is the leader."""

@@ -20,7 +20,7 @@ from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.mvcc.plain_txn import plain_txn
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS
 from plasmacloud.chainfire.mvcc.store import MvccStore
-from plasmacloud.chainfire.replica.corruption_check import StateCheck
+from plasmacloud.chainfire.replica.corruption_check import CorruptionCheck
 from plasmacloud.chainfire.replica.disk_space import DiskSpace
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.replica.waiters import NO_SPACE, TOO_MANY_REQUESTS, Waiter
@@ -224,7 +224,7 @@ class MaintenanceHost(Protocol):
     def space(self) -> DiskSpace: ...
 
     @property
-    def state_check(self) -> StateCheck: ...
+    def state_check(self) -> CorruptionCheck: ...
 
     async def hand_over(self, target: int, timeout: float) -> bool:
         """Transfer leadership; True when another member leads before the timeout (seconds)."""

@@ -26,36 +26,36 @@ _COUNTS = struct.Struct("<qqQQQ")
 _SESSION = struct.Struct("<QQQ")
 
 
-class Place(NamedTuple):
+class HashId(NamedTuple):
     """The ID of a hash command: the proposing leader's term and its sequence number in that term."""
 
     term: int
     number: int
 
 
-class NotedState(NamedTuple):
+class StateDigest(NamedTuple):
     """The result of a hash command. ``records`` is a full hash to compute or close, or None if not requested."""
 
-    place: Place
+    place: HashId
     entry_index: int
     summary: bytes
     records: StateHash | None
 
 
-def discard_digest(noted: NotedState) -> None:
+def discard_digest(noted: StateDigest) -> None:
     """Discard the result of a hash command, on a member that does not compare states."""
     if noted.records is not None:
         noted.records.close()
 
 
-def encode_hash_command(place: Place, *, records: bool) -> bytes:
+def encode_hash_command(place: HashId, *, records: bool) -> bytes:
     """Encode the body of a NOTE_STATE command."""
     return _BODY.pack(*place, records)
 
 
 def execute_hash_command(
     body: bytes, index: int, store: "MvccStore", sessions: Mapping[int, tuple[int, int]], users_revision: int
-) -> NotedState | None:
+) -> StateDigest | None:
     """Execute the hash command of entry ``index``. Return None if this release does not understand its body."""
     if len(body) != _BODY.size:
         return None
@@ -65,4 +65,4 @@ def execute_hash_command(
     digest.update(_COUNTS.pack(*counts))
     for origin, (incarnation, last_seq) in sorted(sessions.items()):
         digest.update(_SESSION.pack(origin, incarnation, last_seq))
-    return NotedState(Place(term, number), index, digest.digest(), StateHash(store) if records else None)
+    return StateDigest(HashId(term, number), index, digest.digest(), StateHash(store) if records else None)

@@ -14,7 +14,7 @@ from plasmacloud.rpc.status import StatusCode
 
 _EXPIRY = struct.Struct("<QqQ")
 
-JUDGED_BEFORE = RefusalKind(
+STALE_EXPIRY = RefusalKind(
     StatusCode.FAILED_PRECONDITION, "chainfire: not executed: the lease expiry is from an earlier term"
 )
 
@@ -33,6 +33,6 @@ def expired_lease(leases: LeaseTable, body: bytes, term: int) -> Lease | None:
         raise not_a_message("lease expiry")
     judged_in, lease_id, granted_at = _EXPIRY.unpack(body)
     if judged_in != term:
-        raise JUDGED_BEFORE()
+        raise STALE_EXPIRY()
     lease = leases.get(lease_id)
     return lease if lease is not None and lease.granted_at == granted_at else None

@@ -33,7 +33,7 @@ from plasmacloud.chainfire.state.auth_commands import AUTH_KINDS, admit_command,
 from plasmacloud.chainfire.state.cluster_state import CHANGE_UNDER_WAY, ClusterState
 from plasmacloud.chainfire.state.cluster_version import LEASES, NO_LEASES_YET, NO_USERS_YET, USERS, state_format
 from plasmacloud.chainfire.state.commands import CommandBatch, decode
-from plasmacloud.chainfire.state.hash_command import NotedState, discard_digest, execute_hash_command
+from plasmacloud.chainfire.state.hash_command import StateDigest, discard_digest, execute_hash_command
 from plasmacloud.chainfire.state.lease_commands import expired_lease
 from plasmacloud.chainfire.state.member_commands import (
     MEMBERSHIP_KINDS,
@@ -117,7 +117,7 @@ class StateMachine:
         self.applied_index = 0
         self.applied_term = 0
         self.peer_scheme = "http"  # for peer URLs in membership replies, see `chainfire.security`
-        self.on_noted: Callable[[NotedState], None] = discard_digest
+        self.on_noted: Callable[[StateDigest], None] = discard_digest
         self._slice_keys = SLICE_KEYS
         self._entry_index = 0  # of the entry being applied
         self._steps_left = 0  # configuration changes that this entry may still make
@@ -190,7 +190,7 @@ class StateMachine:
         self.skip(entry.index, entry.term)
         return []
 
-    def go_on(self) -> Results | None:
+    def resume(self) -> Results | None:
         """Apply the next slice of the current entry. Return the results after the last slice, otherwise None."""
         work = self._rest
         assert work is not None, "no entry is half applied"
@@ -224,11 +224,11 @@ class StateMachine:
         self._advance(index, term)
         self._steps_left = 1 if membership else 0
         self._rest = self._execute_all(batches, local_origin)
-        return self.go_on()
+        return self.resume()
 
     def _all(self, results: Results | None) -> Results:
         while results is None:
-            results = self.go_on()
+            results = self.resume()
         return results
 
     def _execute_all(self, batches: list[CommandBatch], local_origin: tuple[int, int] | None) -> Work[Results]:

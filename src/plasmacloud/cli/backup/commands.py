@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.operations.backup.records import Backup
     from plasmacloud.operations.backup.schedule import Schedule
-    from plasmacloud.operations.backup.sources import BackupSubject
+    from plasmacloud.operations.backup.sources import BackupSource
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 CREDENTIALS = click.option(
@@ -55,25 +55,25 @@ def _taking_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any) -> "Schedule":
-    from plasmacloud.operations.backup.destinations import open_place
+    from plasmacloud.operations.backup.destinations import open_destination
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.schedule import Schedule
 
-    async def subjects(client: "Client") -> "list[BackupSubject]":
+    async def subjects(client: "Client") -> "list[BackupSource]":
         if not (given["election"] or given["metrics"] or given["vms"]):
             return []
-        from plasmacloud.operations.backup.service_backups import ElectionSubject, MetricsSubject
-        from plasmacloud.operations.backup.vm_backup import VmSubject, names_with_disks
+        from plasmacloud.operations.backup.service_backups import ElectionSource, MetricsSource
+        from plasmacloud.operations.backup.vm_backup import VmSource, names_with_disks
 
         there = await names_with_disks(client) if given["vms"] else []
         vms = {name for each in given["vms"] for name in (fnmatch.filter(there, each) if "*" in each else [each])}
         return [
-            *map(ElectionSubject, filter(None, [given["election"]])),
-            *(MetricsSubject(each, settings.tls, given["metrics_token_file"]) for each in given["metrics"]),
-            *(VmSubject(name, settings.tls) for name in sorted(vms)),
+            *map(ElectionSource, filter(None, [given["election"]])),
+            *(MetricsSource(each, settings.tls, given["metrics_token_file"]) for each in given["metrics"]),
+            *(VmSource(name, settings.tls) for name in sorted(vms)),
         ]
 
-    key, where = given["key_file"] and read_key(given["key_file"]), open_place(place, given["s3_credentials"])
+    key, where = given["key_file"] and read_key(given["key_file"]), open_destination(place, given["s3_credentials"])
     return Schedule(place=where, subjects=subjects, machine=given["machine"], key=key, keep=given["keep"], **more)
 
 
@@ -118,7 +118,7 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
     """
     schedule, taken = _schedule(settings, place, given, trial=not no_trial), dict[str, dict[str, Any]]()
 
-    def tell(subject: "BackupSubject", made: "Backup") -> None:
+    def tell(subject: "BackupSource", made: "Backup") -> None:
         taken[subject.below] = _plain(made)
         if settings.output == "table":
             place = schedule.place.below(subject.below)
@@ -170,11 +170,11 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
 @cluster_command
 def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path | None) -> None:
     """List the backups in PLACE, newest first."""
-    from plasmacloud.operations.backup.destinations import open_place
+    from plasmacloud.operations.backup.destinations import open_destination
 
     if "://" not in place and not Path(place, of).is_dir():
         raise ConfigError(f"directory {Path(place, of)} does not exist", hint="`plasma backup run PLACE` creates it")
-    found = asyncio.run(open_place(place, s3_credentials).below(of).backups())
+    found = asyncio.run(open_destination(place, s3_credentials).below(of).backups())
     if settings.output != "table":
         emit([_plain(each) for each in found], settings.output)
         return

@@ -18,7 +18,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-    from plasmacloud.operations.backup.destinations import BackupPlace
+    from plasmacloud.operations.backup.destinations import BackupDestination
     from plasmacloud.operations.backup.records import Backup
 
 _KEY = click.option("--key-file", type=FILE, help="The key that the backup was encrypted with.")
@@ -26,13 +26,13 @@ _KEY = click.option("--key-file", type=FILE, help="The key that the backup was e
 
 def find_backup(
     where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
-) -> "tuple[BackupPlace, Backup, bytes | None]":
+) -> "tuple[BackupDestination, Backup, bytes | None]":
     """Return the location, record and key of the named backup, or of the newest verified one. Raises `PlasmaError`."""
-    from plasmacloud.operations.backup.destinations import open_place
+    from plasmacloud.operations.backup.destinations import open_destination
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.restore import choose
 
-    place = open_place(where, s3_credentials).below(of)
+    place = open_destination(where, s3_credentials).below(of)
     return place, asyncio.run(choose(place, name)), None if key_file is None else read_key(key_file)
 
 

@@ -72,14 +72,14 @@ async def _leave(client: "Client", machine: "MachineConfig") -> None:
     """Run the checks and removal steps that need the machine to be running."""
     from plasmacloud.base.address import parse_address
     from plasmacloud.cluster.leave import leave_store
-    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.model.replica_status import read_replica_status
     from plasmacloud.vmc.service.vms import read_inventory
 
     inventory = await read_inventory(client)
     vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == machine.name]
     if vms:
         raise PlasmaError(f"{machine.name} still has VMs: {', '.join(vms)}", hint=f"plasma host drain {machine.name}")
-    places = await read_places(client)
+    places = await read_replica_status(client)
     here = {server.name for server in places.servers.values() if parse_address(server.address).host == machine.address}
     alone = [disk for disk, copies in places.copies.items() if copies.server in here and not places.is_safe(copies)]
     if alone:
@@ -118,7 +118,7 @@ async def _remove_lost(client: "Client", name: str) -> None:
     """Remove a permanently lost machine from the cluster."""
     from plasmacloud.cluster.leave import leave_store
     from plasmacloud.cluster.members import list_machines
-    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.model.replica_status import read_replica_status
 
     found = {machine.name: machine for machine in await list_machines(client)}
     if name not in found:
@@ -127,7 +127,7 @@ async def _remove_lost(client: "Client", name: str) -> None:
         raise PlasmaError(f"{name} is still running", hint="run `plasma cluster leave` on that machine")
     await _forget(client, name)
     await leave_store(client, name)
-    places = await read_places(client)
+    places = await read_replica_status(client)
     for disk, copies in sorted(places.copies.items()):
         if copies.server not in places.servers and not copies.in_sync:
             say(f"{disk}: {places.say(copies)}", color="yellow")

@@ -14,7 +14,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.local_endpoints import VARIABLE
 from plasmacloud.cli.common.settings import Duration
-from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.progress import safe
 from plasmacloud.cluster.machine_config import DEFAULT_FILE, MachineConfig, read_machine
 
 if TYPE_CHECKING:

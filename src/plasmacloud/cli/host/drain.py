@@ -94,7 +94,7 @@ async def _request_drain(client: "Client", name: str, reason: str, *, keep_disks
 
 def _print_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     from plasmacloud.vmc.controller.drain import departures
-    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.model.replica_status import read_replica_status
     from plasmacloud.vmc.service.hosts import no_such_host
     from plasmacloud.vmc.service.vms import read_inventory
     from plasmacloud.vmc.storage.replication.relocation import DiskMoves
@@ -103,7 +103,7 @@ def _print_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)
     choices = departures(inventory, name)
-    disks = sorted(DiskMoves(inventory, settings.run(read_places)).on_host(name))
+    disks = sorted(DiskMoves(inventory, settings.run(read_replica_status)).on_host(name))
     staying = sum(not choice.host for choice in choices.values())
     if settings.output != "table":
         emit({"name": name, "empty": not staying, "vms": choices_plain(choices)}, settings.output)

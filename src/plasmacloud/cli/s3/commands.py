@@ -182,9 +182,9 @@ def remove(settings: Settings, name: str, *, undo: bool) -> None:
 def _show(settings: Settings, layout: "DiskLayout") -> None:
     import msgspec
 
-    from plasmacloud.lightningstor.health import describe_healing, disk_rows, disk_state, judge_objects
+    from plasmacloud.lightningstor.health import describe_healing, disk_rows, disk_state, object_health
 
-    health = judge_objects(layout)
+    health = object_health(layout)
     if settings.output == "table":
         click.echo("\n".join(filter(None, (health.sentence, describe_healing(layout)))))
         table(["DISK", "MACHINE", "PATH", "STATE", "SIZE", "FREE"], disk_rows(layout))

@@ -45,16 +45,16 @@ def status(settings: Settings, watch: bool) -> int:
 
 
 async def _read(client: "Client") -> "Overview":
-    from plasmacloud.operations.health.overview import look
-    from plasmacloud.operations.health.snapshot_watcher import look_once
+    from plasmacloud.operations.health.overview import build_overview
+    from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 
-    return look(await look_once(client))
+    return build_overview(await read_snapshot(client))
 
 
 async def _watch(client: "Client", output: str) -> None:
     """Redraw the screen on a terminal; otherwise print a line or document whenever the verdict changes."""
     from plasmacloud.cli.status.screen import screen
-    from plasmacloud.operations.health.overview import look
+    from plasmacloud.operations.health.overview import build_overview
     from plasmacloud.operations.health.snapshot_watcher import follow
 
     said: object = None
@@ -63,7 +63,7 @@ async def _watch(client: "Client", output: str) -> None:
         click.echo(_CLEAR, nl=False)
     async with follow(client) as follower:
         while True:
-            now = look(follower.look())
+            now = build_overview(follower.look())
             if drawn:
                 draw(screen(now))
             elif (news := (now.verdict.headline, now.verdict.why)) != said:
@@ -87,7 +87,7 @@ def _show(now: "Overview", output: str) -> None:
 
 
 def _tell(now: "Overview", output: str) -> None:
-    from plasmacloud.cli.vm.commands import safe
+    from plasmacloud.cli.vm.progress import safe
 
     if output == "table":
         verdict = now.verdict

@@ -38,11 +38,11 @@ def doctor(settings: Settings) -> int:
 
 
 async def _examine(settings: Settings, client: "Client") -> "list[Advice]":
-    from plasmacloud.operations.health.doctor_checks import find_troubles
+    from plasmacloud.operations.health.doctor_checks import run_checks
     from plasmacloud.operations.health.doctor_inputs import examine
-    from plasmacloud.operations.health.overview import look
+    from plasmacloud.operations.health.overview import build_overview
     from plasmacloud.operations.health.snapshot_watcher import follow
 
     async with follow(client) as follower:
-        today = look(follower.look()).advice
-    return [*today, *find_troubles(await examine(client, settings.tls))]
+        today = build_overview(follower.look()).advice
+    return [*today, *run_checks(await examine(client, settings.tls))]

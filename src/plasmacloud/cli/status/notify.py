@@ -49,7 +49,7 @@ def notify(
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
     from plasmacloud.common.http_api.http_client import parse_url
-    from plasmacloud.operations.notifications.notifier import Mail, Sink, Webhook, tell
+    from plasmacloud.operations.notifications.notifier import Mail, Sink, Webhook, run_notifier
     from plasmacloud.operations.notifications.rules import Notice
 
     configure_logging(log_level, log_format)
@@ -76,7 +76,7 @@ def notify(
 
     async def main() -> None:
         async with make_client() as client:
-            task = asyncio.create_task(tell(client, settings.tls, sinks, f"{machine}-{os.getpid()}"))
+            task = asyncio.create_task(run_notifier(client, settings.tls, sinks, f"{machine}-{os.getpid()}"))
             stop_on_signals(task.cancel, log=get_logger("notices"))
             await asyncio.wait([task])
             if not task.cancelled():

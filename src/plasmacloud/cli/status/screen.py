@@ -7,11 +7,11 @@ from typing import Final
 import click
 
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.progress import safe
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import steps
 from plasmacloud.operations.health.overview import HostLine, Overview
-from plasmacloud.operations.health.verdict import Level, clock
+from plasmacloud.operations.health.verdict import Level, format_elapsed
 
 COLUMNS: Final = 80
 _COLOURS: Final = {Level.PASS: "green", Level.WARN: "yellow", Level.FAIL: "red"}
@@ -40,7 +40,7 @@ def _verdict(now: Overview) -> Iterator[str]:
     if running is not None:
         for step in steps(running, now.now_ns):
             sign = "✓" if step.done else "…" if step.took_ns is not None else " "
-            took = clock(step.took_ns) if step.took_ns is not None else ""
+            took = format_elapsed(step.took_ns) if step.took_ns is not None else ""
             yield f"  {sign} {step.name:<7} {took:>6}  {safe(step.says)}".rstrip()
     yield ""
     yield f"  {f'{verdict.up} of {verdict.wanted}':>9}  VMs up"

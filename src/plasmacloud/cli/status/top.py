@@ -33,10 +33,10 @@ def top(settings: Settings) -> None:
 async def _show(client: "Client") -> None:
     import asyncio
 
-    from plasmacloud.operations.health.snapshot_watcher import follow, look_once
+    from plasmacloud.operations.health.snapshot_watcher import follow, read_snapshot
 
     if not on_terminal():
-        click.echo("\n".join(top_lines(await look_once(client), shutil.get_terminal_size().columns)))
+        click.echo("\n".join(top_lines(await read_snapshot(client), shutil.get_terminal_size().columns)))
         return
     async with follow(client) as follower:
         while True:
@@ -53,13 +53,13 @@ async def _show(client: "Client") -> None:
 def top_lines(snapshot: "Snapshot", columns: int) -> list[str]:
     """Render all lines of the view, regardless of the terminal's height."""
     from plasmacloud.cli.status.screen import screen
-    from plasmacloud.cli.vm.commands import safe
-    from plasmacloud.operations.health.overview import look
+    from plasmacloud.cli.vm.progress import safe
+    from plasmacloud.operations.health.overview import build_overview
     from plasmacloud.operations.health.verdict import is_down
     from plasmacloud.vmc.service.tasks import find_tasks
     from plasmacloud.vmc.service.vm_state import state_of
 
-    now, inventory = look(snapshot), snapshot.inventory
+    now, inventory = build_overview(snapshot), snapshot.inventory
     ranked = []
     for vm in inventory.vms.values():
         protection, mib = now.protections.get(vm.name), vm.spec.memory_mib if vm.spec else 0

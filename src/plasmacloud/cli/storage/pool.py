@@ -13,7 +13,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.vmc.model.records import PoolRecord
-    from plasmacloud.vmc.model.replica_status import DiskPlaces
+    from plasmacloud.vmc.model.replica_status import ReplicaStatus
 
 
 @click.group(
@@ -140,9 +140,9 @@ def list_pools(settings: Settings) -> None:
             click.echo(f"  {disk}  {places.say(copies)}")
 
 
-async def _read(client: "Client") -> "tuple[list[PoolRecord], DiskPlaces]":
+async def _read(client: "Client") -> "tuple[list[PoolRecord], ReplicaStatus]":
     from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
-    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.model.replica_status import read_replica_status
 
     pools = [decode_record(kv.value, PoolRecord) for kv in await client.get(POOLS, prefix=True)]
-    return pools, await read_places(client)
+    return pools, await read_replica_status(client)

@@ -16,7 +16,6 @@ from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_co
 from plasmacloud.cli.vm.network_option import NETWORK_HELP, NetworkName
 from plasmacloud.cli.vm.options import AFTER_HELP, HARDWARE_HELP, PRIORITY, PRIORITY_HELP, SCREEN_HELP, SPREAD_HELP
 from plasmacloud.cli.vm.progress import follow, warn_of_risk
-from plasmacloud.cli.vm.progress import safe as safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

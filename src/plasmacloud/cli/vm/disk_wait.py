@@ -9,7 +9,7 @@ from plasmacloud.cli.vm.progress import WaitTimeout, safe
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import COPIES, SERVERS
-from plasmacloud.vmc.model.replica_status import places_in
+from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.service.vms import PREFIXES
 from plasmacloud.vmc.storage.replication.relocation import DiskMoves, Rank
 
@@ -26,7 +26,7 @@ async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[s
     deadline_s = asyncio.get_running_loop().time() + within_s
     async with client.mirror([*PREFIXES, COPIES, SERVERS]) as mirror:
         while True:
-            moves, left = DiskMoves(reader.read(mirror.view), places_in(mirror.view)), []
+            moves, left = DiskMoves(reader.read(mirror.view), replica_status_in(mirror.view)), []
             for disk in sorted({*which(moves), *said} & moves.places.copies.keys()):
                 copies = moves.places.copies[disk]
                 if said.setdefault(disk, now := moves.places.say(copies)) != now:

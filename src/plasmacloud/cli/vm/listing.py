@@ -126,7 +126,7 @@ def _wanted(spec: "VmSpec") -> str:
 async def _watch(client: "Client", output: str, host: str | None) -> None:
     """Print the list, then one line per event."""
     from plasmacloud.vmc.model.inventory import InventoryReader
-    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.model.replica_status import read_replica_status
     from plasmacloud.vmc.service.events import events_between
     from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.service.vms import PREFIXES
@@ -136,7 +136,7 @@ async def _watch(client: "Client", output: str, host: str | None) -> None:
     async with client.mirror(PREFIXES) as mirror:
         before = reader.read(mirror.view)
         if output == "table":
-            _show(Protections(before, await missing_members(client), await read_places(client)), output, host)
+            _show(Protections(before, await missing_members(client), await read_replica_status(client)), output, host)
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)

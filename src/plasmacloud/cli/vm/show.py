@@ -79,7 +79,7 @@ def show(settings: Settings, name: str) -> None:
 async def _read(client: "Client", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
     """Read the protection status, the VM's moves, and its disk's replica status (None if it has no disk yet)."""
     from plasmacloud.vmc.model.records import disk_name
-    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.model.replica_status import read_replica_status
     from plasmacloud.vmc.service.protection import read_protections
     from plasmacloud.vmc.service.vms import no_such_vm, read_moves
 
@@ -87,7 +87,7 @@ async def _read(client: "Client", name: str) -> "tuple[Protections, tuple[Move, 
     vms = protections.inventory.vms
     if name not in vms:
         raise no_such_vm(name, vms)
-    owner, places = vms[name].owner, await read_places(client)
+    owner, places = vms[name].owner, await read_replica_status(client)
     copies = places.copies.get(disk_name(name, owner.uuid)) if owner is not None else None
     return protections, await read_moves(client, name), None if copies is None else places.plain(copies)
 

@@ -21,7 +21,7 @@ _MAX_KEY_CHARS = 128
 T = TypeVar("T")
 
 
-class Replies:
+class IdempotencyCache:
     """The results of the most recent few hundred requests, by key."""
 
     def __init__(self) -> None:

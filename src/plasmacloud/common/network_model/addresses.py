@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.common.network_model.nics import Card, card_of
+from plasmacloud.common.network_model.nics import Nic, parse_nic
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import Network, Topology
 
@@ -29,7 +29,7 @@ def holders(state: NetworkState, topology: Topology) -> Iterator[tuple[str, str]
         yield str(network.gateway), f"the gateway of {name}"
         yield str(network.prober), f"the health checks of {name}"
         yield str(network.addresses[-1]), f"the broadcast address of {name}"
-    yield from ((card.address, f"the VM {vm}") for vm, segment in state.segments if (card := card_of(segment)))
+    yield from ((card.address, f"the VM {vm}") for vm, segment in state.segments if (card := parse_nic(segment)))
     for name, router in topology.router.items():
         if router.outside is not None:
             yield str(router.outside.ip), f"the router {name}"
@@ -76,9 +76,9 @@ async def allocate(client: Client, vm: str, name: str) -> Allocation:
         return Allocation(name, Txn().when(*same).then(mark))
     if any(vm in each.port or vm in each.balancer for each in (state.topology, state.confirmed)):
         raise NetworkError(f"{vm} is the name of a port or a load balancer", hint="choose another name")
-    own = (card_of(segment) for each, segment in state.segments if each == vm)
+    own = (parse_nic(segment) for each, segment in state.segments if each == vm)
     card = next((card for card in own if card and card.network == name), None)
     if card is None:
         taken = dict(holders(state, state.topology)) | dict(holders(state, state.confirmed))
-        card = Card(network.backend, name, free_address(name, network, taken), network.addresses.prefixlen)
+        card = Nic(network.backend, name, free_address(name, network, taken), network.addresses.prefixlen)
     return Allocation(str(card), unchanged(state).then(mark))

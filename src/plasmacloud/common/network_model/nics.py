@@ -16,7 +16,7 @@ _BYTE: Final = r"(?:25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)"
 _SEGMENT: Final = re.compile(rf"(ovn|socket):([a-z0-9-]+):({_BYTE}(?:\.{_BYTE}){{3}})/([12]?\d)", re.ASCII)
 
 
-class Card(NamedTuple):
+class Nic(NamedTuple):
     """A parsed ``segment``: a VM's attachment to a topology network."""
 
     backend: str
@@ -28,15 +28,15 @@ class Card(NamedTuple):
         return f"{self.backend}:{self.network}:{self.address}/{self.prefix_length}"
 
 
-def card_of(segment: str) -> Card | None:
+def parse_nic(segment: str) -> Nic | None:
     """Parse a segment. Return None if it does not refer to a topology network."""
     found = _SEGMENT.fullmatch(segment)
-    return Card(found[1], found[2], found[3], int(found[4])) if found else None
+    return Nic(found[1], found[2], found[3], int(found[4])) if found else None
 
 
 def interface_address(segment: str) -> str:
     """Return the segment's address, such as ``10.0.0.5/24``, or "" if it is not on a topology network."""
-    return f"{card.address}/{card.prefix_length}" if (card := card_of(segment)) else ""
+    return f"{card.address}/{card.prefix_length}" if (card := parse_nic(segment)) else ""
 
 
 def is_on_ovn(segment: str) -> bool:

@@ -96,7 +96,7 @@ class NetworkState:
             for name, it in self.topology.port.items()
         }
         for name, vm in (self.vms | self._placed).items():
-            if (card := nics.card_of(vm.segment)) and card.network in self.topology.network:
+            if (card := nics.parse_nic(vm.segment)) and card.network in self.topology.network:
                 moves = vm.phase == "migrating"
                 hosts = tuple(filter(None, (vm.host, vm.next_host if moves else "")))
                 mac, interface = nics.mac_address(vm.uuid), nics.vm_interface(vm.uuid)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from plasmacloud.common.network_model.addresses import free_address, holders
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
-from plasmacloud.common.network_model.nics import card_of
+from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.rules import Rule, normalized, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import (
@@ -174,7 +174,7 @@ def _check_vms(state: NetworkState, wanted: Topology) -> None:
         hint = f"first detach the VM (`plasma vm set {vm} --network none`, then stop it) or delete it"
         if segment in wanted.network and segment not in state.topology.network:
             raise NetworkError(f"the VM {vm} already uses an implicit network named {segment}", hint=hint)
-        if (card := card_of(segment)) and (before := state.topology.network.get(card.network)) is not None:
+        if (card := parse_nic(segment)) and (before := state.topology.network.get(card.network)) is not None:
             after = wanted.network.get(card.network)
             if after is None or (after.subnet, after.backend) != (before.subnet, before.backend):
                 raise NetworkError(f"the VM {vm} is on the network {card.network}", hint=hint)

@@ -12,7 +12,7 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.overview import look
+from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.vmc.model.inventory import Inventory
@@ -88,7 +88,7 @@ class Live:
 
     def _scene(self, snapshot: Snapshot) -> PageContext:
         return PageContext(
-            snapshot=snapshot, overview=look(snapshot), events=tuple(self._events), warnings=self._warnings
+            snapshot=snapshot, overview=build_overview(snapshot), events=tuple(self._events), warnings=self._warnings
         )
 
 

@@ -18,7 +18,7 @@ from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.console.server.app import make_app
 from plasmacloud.console.server.live import Live
 from plasmacloud.console.server.sign_in import IdentityService
-from plasmacloud.operations.health.doctor_checks import find_troubles
+from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import examine
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.waits import Waits
@@ -39,7 +39,7 @@ async def _examine(client: Client, live: Live, tls: TlsFiles | None) -> None:
     """Run the doctor checks periodically, until cancelled."""
     while True:
         with contextlib.suppress(ClientError):
-            live.set_warnings(find_troubles(await examine(client, tls)))
+            live.set_warnings(run_checks(await examine(client, tls)))
         await asyncio.sleep(_EXAMINED_EVERY_S)
 
 

@@ -6,7 +6,7 @@ from plasmacloud.base.markup import Child, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.verdict import Level, clock
+from plasmacloud.operations.health.verdict import Level, format_elapsed
 from plasmacloud.vmc.service.tasks import find_tasks
 
 _EVENTS = 100
@@ -28,7 +28,7 @@ def activity_page(scene: PageContext) -> Page:
         [
             components.moment(each.at_ns, now.now_ns),
             each.machine,
-            each.problem or f"✓ VMs back in {clock(each.took_ns)}",
+            each.problem or f"✓ VMs back in {format_elapsed(each.took_ns)}",
         ]
         for each in now.drills[:_DRILLS]
     ]

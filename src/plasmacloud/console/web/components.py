@@ -10,7 +10,7 @@ from plasmacloud.console.web.page_context import TimedEvent
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, steps
 from plasmacloud.operations.health.overview import Block, HostLine
-from plasmacloud.operations.health.verdict import Figure, Level, Verdict, clock
+from plasmacloud.operations.health.verdict import Figure, Level, Verdict, format_elapsed
 from plasmacloud.vmc.controller.placement import CPUS_SHARED
 
 _DAY_NS: Final = 86_400 * 10**9
@@ -40,7 +40,7 @@ def of_size(mib: int, whole_mib: int) -> str:
 def running_clock(since_ns: int, now_ns: int) -> Markup:
     """Render an elapsed time that keeps counting in the browser."""
     took_ns = max(0, now_ns - since_ns)
-    return el("time", clock(took_ns), role="timer", data_ms=took_ns // 1_000_000)
+    return el("time", format_elapsed(took_ns), role="timer", data_ms=took_ns // 1_000_000)
 
 
 def moment(at_ns: int, now_ns: int) -> Markup:
@@ -86,7 +86,7 @@ def step_list(incident: Incident, now_ns: int) -> Markup:
     for step in steps(incident, now_ns):
         state = "done" if step.done else "run" if step.took_ns is not None else "todo"
         sign = {"done": "✓ ", "run": "… ", "todo": ""}[state]
-        took: Child = clock(step.took_ns) if step.took_ns is not None else ""
+        took: Child = format_elapsed(step.took_ns) if step.took_ns is not None else ""
         if state == "run" and step.took_ns is not None:
             took = running_clock(now_ns - step.took_ns, now_ns)
         items.append(el("li", el("b", sign, step.name), el("span", took), el("small", step.says), class_=state))

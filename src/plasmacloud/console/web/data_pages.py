@@ -5,15 +5,15 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.flaredb.health import MetricsHealth, judge_metrics, region_rows
-from plasmacloud.lightningstor.health import ObjectHealth, describe_healing, disk_rows, judge_objects
+from plasmacloud.lightningstor.health import ObjectHealth, describe_healing, disk_rows, object_health
 from plasmacloud.operations.health.verdict import Level
 
 
 def objects_page(scene: PageContext) -> Page:
     """Render LightningStor's disks and servers."""
     layout = scene.snapshot.objects
-    health, servers = judge_objects(layout), [[each.name, each.url] for each in layout.servers.values()]
-    nothing = ["Give three machines the role ", el("code", "[objects]"), ", or try ", el("code", "plasma up --s3")]
+    health, servers = object_health(layout), [[each.name, each.url] for each in layout.servers.values()]
+    nothing = ["Give three machines the role ", el("code", "[objects]"), "."]
     healing = el("p", describe_healing(layout), class_="why") if layout.healing.running else None
     return Page(
         title="Objects",
@@ -34,7 +34,7 @@ def series_page(scene: PageContext) -> Page:
     now = scene.snapshot.metrics
     health = judge_metrics(now)
     stores = sorted([each.name, each.url, str(len(each.replicas))] for each in now.stores.values())
-    nothing = ["Give three machines the role ", el("code", "[metrics]"), ", or try ", el("code", "plasma up --flaredb")]
+    nothing = ["Give three machines the role ", el("code", "[metrics]"), "."]
     heads = ["tenant", "region", "stores (* leads)", "series", "sealed", "state"]
     return Page(
         title="Metrics",

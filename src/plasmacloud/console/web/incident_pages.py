@@ -8,7 +8,7 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident, Recovery, RecoveryState
-from plasmacloud.operations.health.verdict import Figure, Level, clock
+from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed
 
 _SAME_NS: Final = 60 * 10**9
 """Tolerance for the time in an incident URL, which may predate the controller's record of when it saw the loss."""
@@ -47,7 +47,7 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
         )
     else:
         level = Level.WARN if waiting else Level.PASS
-        headline = [f"{incident.what}, {incident.back} of {moving} back in {clock(incident.took_ns)}"]
+        headline = [f"{incident.what}, {incident.back} of {moving} back in {format_elapsed(incident.took_ns)}"]
     count = [f"{incident.back} of {len(incident.returns)} ", el("small", "back")] if incident.under_way else None
     advice = tuple(each for each in scene.overview.advice if each.subject == incident.host)
     return Page(
@@ -99,7 +99,7 @@ def _figures(scene: PageContext, incident: Incident) -> list[Figure]:
             Figure(str(len(waiting)), f"{'waits' if len(waiting) == 1 else 'wait'} for capacity or for {incident.host}")
         ]
     if earlier:
-        found.append(Figure(clock(max(earlier[:3])), "was the longest recent failover"))
+        found.append(Figure(format_elapsed(max(earlier[:3])), "was the longest recent failover"))
     return found
 
 
@@ -125,5 +125,5 @@ def _lane(each: Recovery, incident: Incident, end_ns: int, span_ns: int) -> list
     )
     if each.way is RecoveryState.WAITS:
         return [components.link("vms", each.vm), "", el("b", "! waiting", class_="warn"), each.why]
-    took: Child = ["✓ ", clock(each.back_ns - incident.began_ns)] if each.back_ns else "starting"
+    took: Child = ["✓ ", format_elapsed(each.back_ns - incident.began_ns)] if each.back_ns else "starting"
     return [components.link("vms", each.vm), lane, took, components.link("hosts", each.to) if each.to else ""]

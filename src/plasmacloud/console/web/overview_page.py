@@ -6,7 +6,7 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
-from plasmacloud.operations.health.verdict import clock
+from plasmacloud.operations.health.verdict import format_elapsed
 
 _SHOWN = 8
 _EVENTS = 12
@@ -58,7 +58,7 @@ def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
                 components.moment(each.detected_ns, now_ns),
                 components.link("incidents", each.id, each.what),
                 f"{each.back} of {moving}",
-                "now" if each.under_way else clock(each.took_ns) if each.took_ns else "–",
+                "now" if each.under_way else format_elapsed(each.took_ns) if each.took_ns else "–",
             ]
         )
     return components.table(["when", "incident", "VMs back", "took"], rows, label="Failovers")

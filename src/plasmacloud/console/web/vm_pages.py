@@ -4,7 +4,7 @@ from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.verdict import Figure, Level, clock, is_down
+from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Move, disk_name
 from plasmacloud.vmc.network.names import wanted_network
@@ -121,7 +121,7 @@ def _figures(scene: PageContext, vm: Vm) -> list[Figure]:
     took = [move for move in scene.snapshot.moves.get(vm.name, ()) if move.running_ns and move.detected_ns]
     if took:
         last = took[-1]
-        found.append(Figure(clock(last.running_ns - last.detected_ns), f"for its last start ({last.cause})"))
+        found.append(Figure(format_elapsed(last.running_ns - last.detected_ns), f"for its last start ({last.cause})"))
     if vm.owner is not None:
         found.append(Figure(str(vm.owner.generation), "is its generation: older ones cannot write to its disk"))
     return found
@@ -197,7 +197,7 @@ def _moves(moves: tuple[Move, ...], now_ns: int) -> Markup:
             components.moment(move.detected_ns, now_ns) if move.detected_ns else "–",
             f"{move.cause}, not done: {move.problem}" if move.problem else move.cause,
             f"{move.from_host} → {move.to_host}" if move.from_host else move.to_host,
-            clock(move.running_ns - move.detected_ns) if move.running_ns and move.detected_ns else "–",
+            format_elapsed(move.running_ns - move.detected_ns) if move.running_ns and move.detected_ns else "–",
         ]
         for move in moves[::-1][:_SHOWN]
     ]

@@ -14,7 +14,7 @@ from litestar.params import HeaderParameter
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.common.authorization.guard import caller_of, needs
 from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, Authenticator, check_operator, subject_of
-from plasmacloud.common.http_api.idempotency import Replies
+from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import (
     FORBIDDEN,
     INVALID,
@@ -93,7 +93,7 @@ class Actions(Controller):
         data: FailoverRequest,
         service: ElectionService,
         authenticator: Authenticator,
-        replies: Replies,
+        replies: IdempotencyCache,
         idempotency_key: IdempotencyKey = "",
     ) -> FailoverAnswer:
         """Make the leader resign. A follower refuses the request and names the leader."""
@@ -136,7 +136,7 @@ class Actions(Controller):
         data: RecoverRequest,
         service: ElectionService,
         authenticator: Authenticator,
-        replies: Replies,
+        replies: IdempotencyCache,
         idempotency_key: IdempotencyKey = "",
     ) -> RecoverAnswer:
         """Apply the strategy `promote-leader` or `manual-reconcile`, or `release` the hold that the latter sets."""

@@ -24,7 +24,7 @@ from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.application import make_application
 from plasmacloud.common.http_api.authentication import Authenticator
-from plasmacloud.common.http_api.idempotency import Replies
+from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.election.server.config import ServerConfig
 from plasmacloud.election.server.http_actions import Actions, ProbeRoutes
@@ -167,7 +167,7 @@ def make_app(service: ElectionService, verifier: Verifier | None = None, audit: 
             "authenticator": Authenticator(
                 token=config.token, certificates=config.client_ca is not None and not config.identified
             ),
-            "replies": Replies(),
+            "replies": IdempotencyCache(),
             "staleness": (lambda: b"") if verifier is None else partial(render_staleness, verifier),
         },
         max_body_bytes=MAX_BODY_BYTES,

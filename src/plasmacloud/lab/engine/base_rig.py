@@ -36,7 +36,7 @@ class Load(Protocol):
         """Wait until ``condition`` holds, and return whether it did within ``timeout`` seconds."""
 
 
-class ObservedLoad:
+class BaseRig:
     """A scenario plan executed under load, with its recorder. Events are attributed to the current ``trial``."""
 
     workload: Load

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 
-class Changes:
+class ChangeSignal:
     """A change signal with one notifier and any number of waiters."""
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class Changes:
         return True
 
 
-def going_on(task: asyncio.Task[None] | None) -> bool:
+def observer_started(task: asyncio.Task[None] | None) -> bool:
     """Return whether the observer task was started. Re-raise its exception if it failed, as waiting is then futile."""
     if task is not None and task.done():
         task.result()

@@ -11,7 +11,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.connection import Connection
-from plasmacloud.lab.engine.server_logs import last_words
+from plasmacloud.lab.engine.server_logs import last_log_line
 from plasmacloud.lab.engine.target import NodeSpec, Target
 from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
 from plasmacloud.lab.sandbox.disks.small_disk import SmallDisk
@@ -138,7 +138,7 @@ class Cluster:
         """Describe each member that has exited, with its exit status, last log line and log path."""
         return [
             f"{name} exited with status {node.process.returncode}: "
-            + (f"{words}; " if (words := last_words(node.process.log_path)) else "")
+            + (f"{words}; " if (words := last_log_line(node.process.log_path)) else "")
             + f"see {node.process.log_path}"
             for name, node in ((name, self.nodes[name]) for name in self.members)
             if node.incarnation and not node.running

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.connection import Connection
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known, NodeApi, Seen
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome, KeyState, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.registers import Kind, RegisterOp
@@ -68,7 +68,7 @@ class _Contender:
         self._seq = 0
         self._apis: dict[str, NodeApi] = {}
         self._connections: dict[str, Connection] = {}  # for targets without revisions
-        self._seen: dict[str, Seen] = {}
+        self._seen: dict[str, KeyState] = {}
 
     def route(self, nodes: Sequence[str]) -> None:
         assert nodes
@@ -97,17 +97,17 @@ class _Contender:
         key = f"{REGISTER_PREFIX}{self._rng.randrange(KEYS)}"
         kind = self._draw()
         value = None if kind is Kind.READ else f"{self.number}.{self._seq}"
-        guess = self._seen.get(key, Seen())
+        guess = self._seen.get(key, KeyState())
         trial = self._all.trial
         outcome, problem, answered = Outcome.INFO, "cancelled", False
-        executed, revision, seen = False, 0, Seen()
+        executed, revision, seen = False, 0, KeyState()
         invoke_ns = time.monotonic_ns()
         try:
             executed, revision, seen = await self._call(node, key, kind, value or "", guess)
             outcome, problem, answered = Outcome.OK, "", True
-            self._seen[key] = Seen(value, revision) if executed else seen
+            self._seen[key] = KeyState(value, revision) if executed else seen
         except AttemptFailed as error:
-            unknown = error.known is Known.UNKNOWN and kind is not Kind.READ
+            unknown = error.known is AttemptOutcome.UNKNOWN and kind is not Kind.READ
             outcome = Outcome.INFO if unknown else Outcome.FAIL
             problem, answered = str(error), error.answered
             self._at += 1
@@ -143,7 +143,7 @@ class _Contender:
             return Kind.WRITE
         return self._rng.choice((Kind.CAS, Kind.WRITE_AT))
 
-    async def _call(self, node: str, key: str, kind: Kind, value: str, guess: Seen) -> tuple[bool, int, Seen]:
+    async def _call(self, node: str, key: str, kind: Kind, value: str, guess: KeyState) -> tuple[bool, int, KeyState]:
         """Execute one operation. Return whether it wrote, the revision of the write, and otherwise the value seen."""
         if not self._all.numbered:
             return await self._call_plainly(node, key, kind, value)
@@ -155,7 +155,7 @@ class _Contender:
             case Kind.READ:
                 return False, 0, await api.look(key, timeout=timeout)
             case Kind.WRITE:
-                return True, await api.put(key, value, timeout=timeout), Seen()
+                return True, await api.put(key, value, timeout=timeout), KeyState()
             case Kind.CAS if guess.value is not None:
                 return await api.put_if_value(key, guess.value, value, timeout=timeout)
             case _:
@@ -163,12 +163,12 @@ class _Contender:
                 revision = guess.revision if guess.value is not None else 0
                 return await api.put_if_revision(key, revision, value, timeout=timeout)
 
-    async def _call_plainly(self, node: str, key: str, kind: Kind, value: str) -> tuple[bool, int, Seen]:
+    async def _call_plainly(self, node: str, key: str, kind: Kind, value: str) -> tuple[bool, int, KeyState]:
         """Like `_call`, for a target that has no revisions and therefore no compare-and-set."""
         if node not in self._connections:
             self._connections[node] = self._cluster.connect(node)
         connection, timeout = self._connections[node], self._all.timeout_s
         if kind is Kind.WRITE:
-            return True, await connection.put(key, value, timeout=timeout), Seen()
+            return True, await connection.put(key, value, timeout=timeout), KeyState()
         revision, seen = await connection.read(key, timeout=timeout)
-        return False, 0, Seen(seen, revision)
+        return False, 0, KeyState(seen, revision)

@@ -37,7 +37,7 @@ On a busy machine, clients that reconnected for every call would never get conne
 """
 
 
-class Known(Enum):
+class AttemptOutcome(Enum):
     """What is known about a write after a failed attempt."""
 
     NOT_EXECUTED = "not executed"
@@ -47,13 +47,13 @@ class Known(Enum):
 class AttemptFailed(PlasmaError):
     """A call to one node failed. ``answered`` is true if the error came from the node itself."""
 
-    def __init__(self, message: str, known: Known, *, answered: bool) -> None:
+    def __init__(self, message: str, known: AttemptOutcome, *, answered: bool) -> None:
         super().__init__(message)
         self.known = known
         self.answered = answered
 
 
-class Seen(msgspec.Struct, frozen=True):
+class KeyState(msgspec.Struct, frozen=True):
     """The state of a key as returned by a node. A ``value`` of None means that the key was absent."""
 
     value: str | None = None
@@ -111,27 +111,29 @@ class NodeApi:
         answer = rpc_pb2.RangeResponse.FromString(body)
         return answer.header.revision, answer.kvs[0].value.decode() if answer.kvs else None
 
-    async def look(self, key: str, *, timeout: float) -> Seen:
+    async def look(self, key: str, *, timeout: float) -> KeyState:
         """Read a key linearizably, and return its value and mod revision."""
         request = rpc_pb2.RangeRequest(key=key.encode()).SerializeToString()
         body = await self._call(_RANGE, request, timeout, Effect.READ, metadata=_NEEDS_LEADER)
         return _seen(rpc_pb2.RangeResponse.FromString(body))
 
-    async def put_if_value(self, key: str, expected: str, value: str, *, timeout: float) -> tuple[bool, int, Seen]:
+    async def put_if_value(self, key: str, expected: str, value: str, *, timeout: float) -> tuple[bool, int, KeyState]:
         """Write a key if it holds ``expected``. Return success, the write's revision and, on failure, the old value."""
         condition = rpc_pb2.Compare(
             key=key.encode(), target=rpc_pb2.Compare.VALUE, result=rpc_pb2.Compare.EQUAL, value=expected.encode()
         )
         return await self._put_if(condition, value, timeout)
 
-    async def put_if_revision(self, key: str, revision: int, value: str, *, timeout: float) -> tuple[bool, int, Seen]:
+    async def put_if_revision(
+        self, key: str, revision: int, value: str, *, timeout: float
+    ) -> tuple[bool, int, KeyState]:
         """Like `put_if_value`, but compare the key's mod revision. Revision 0 means that the key is absent."""
         condition = rpc_pb2.Compare(
             key=key.encode(), target=rpc_pb2.Compare.MOD, result=rpc_pb2.Compare.EQUAL, mod_revision=revision
         )
         return await self._put_if(condition, value, timeout)
 
-    async def _put_if(self, condition: rpc_pb2.Compare, value: str, timeout: float) -> tuple[bool, int, Seen]:
+    async def _put_if(self, condition: rpc_pb2.Compare, value: str, timeout: float) -> tuple[bool, int, KeyState]:
         name = condition.key
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=name, value=value.encode()))
         get = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=name))
@@ -139,7 +141,7 @@ class NodeApi:
         body = await self._call(_TXN, request.SerializeToString(), timeout, Effect.WRITE)
         answer = rpc_pb2.TxnResponse.FromString(body)
         if answer.succeeded:
-            return True, answer.header.revision, Seen()
+            return True, answer.header.revision, KeyState()
         return False, 0, _seen(answer.responses[0].response_range)
 
     async def status(self, *, timeout: float) -> rpc_pb2.StatusResponse:
@@ -201,7 +203,7 @@ class NodeApi:
         try:
             return await call
         except RpcError as error:
-            known = Known.UNKNOWN if judge(error, effect) is Verdict.UNKNOWN else Known.NOT_EXECUTED
+            known = AttemptOutcome.UNKNOWN if judge(error, effect) is Verdict.UNKNOWN else AttemptOutcome.NOT_EXECUTED
             raise AttemptFailed(str(error), known, answered=error.executed is Execution.ANSWERED) from error
 
 
@@ -209,5 +211,5 @@ def _member(member: rpc_pb2.Member) -> MemberRecord:
     return MemberRecord(member.ID, member.name, tuple(member.peerURLs), tuple(member.clientURLs), member.isLearner)
 
 
-def _seen(answer: rpc_pb2.RangeResponse) -> Seen:
-    return Seen(answer.kvs[0].value.decode(), answer.kvs[0].mod_revision) if answer.kvs else Seen()
+def _seen(answer: rpc_pb2.RangeResponse) -> KeyState:
+    return KeyState(answer.kvs[0].value.decode(), answer.kvs[0].mod_revision) if answer.kvs else KeyState()

@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 
 from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 
 _BODY_MAX_BYTES = 16 << 20
 
@@ -29,7 +29,7 @@ class Answer(msgspec.Struct, frozen=True):
             return msgspec.json.decode(self.body)
         except msgspec.DecodeError as error:
             raise AttemptFailed(
-                f"status {self.status} with a body that is not JSON", Known.UNKNOWN, answered=True
+                f"status {self.status} with a body that is not JSON", AttemptOutcome.UNKNOWN, answered=True
             ) from error
 
 
@@ -63,7 +63,9 @@ class HttpLink:
             reason = str(error).removeprefix(f"{attempt.server}: ")
         except ValueError as error:
             reason = f"the request is not valid HTTP: {error}"
-        raise AttemptFailed(reason, Known.UNKNOWN if attempt.sent else Known.NOT_EXECUTED, answered=False)
+        raise AttemptFailed(
+            reason, AttemptOutcome.UNKNOWN if attempt.sent else AttemptOutcome.NOT_EXECUTED, answered=False
+        )
 
     def drop(self) -> None:
         """Close the connection. The next request opens a new one."""

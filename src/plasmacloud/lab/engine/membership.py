@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 
 from plasmacloud.base.process import ProcessError
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.verify.events import MembershipChanged, Note, RemovedEnded
 from plasmacloud.verify.observations import MemberRecord, MembersSample
 
@@ -34,7 +34,7 @@ class Membership:
 
     def __init__(self, rig: Rig) -> None:
         self._rig = rig
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._task: asyncio.Task[None] | None = None
         self.latest: MembersSample | None = None
 
@@ -79,9 +79,9 @@ class Membership:
         return f"members: {', '.join(words)}"
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitedTooLong` on timeout."""
+        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitTimeout` on timeout."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
 
     async def _watch(self) -> None:
         apis: dict[tuple[str, int], NodeApi] = {}
@@ -188,7 +188,7 @@ class Membership:
             if done():
                 return
             if time.monotonic() >= deadline:
-                raise WaitedTooLong(
+                raise WaitTimeout(
                     f"timed out after {CHANGE_DEADLINE_S:g} s waiting until {what}: {problem}", hint=self.describe()
                 )
             running = [name for name in self._rig.cluster.running() if name != avoid] or self._rig.cluster.running()

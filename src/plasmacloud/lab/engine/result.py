@@ -39,7 +39,7 @@ class PowerCutTotals(msgspec.Struct, frozen=True):
     problems: list[str]
 
 
-class Judgement(msgspec.Struct, frozen=True):
+class ScenarioResult(msgspec.Struct, frozen=True):
     """The result of one scenario on one target. Each distribution is in the unit that its name ends with."""
 
     target: str

@@ -1,7 +1,7 @@
 """The rig: one cluster under load and observation, with the steps from which scenarios are built.
 
 Every step waits for a condition with a deadline and records what happened. If the target misses the deadline, the step
-raises `WaitedTooLong`; the runner records the error and the checks turn it into a verdict.
+raises `WaitTimeout`; the runner records the error and the checks turn it into a verdict.
 """
 
 import asyncio
@@ -12,13 +12,13 @@ from typing import Protocol
 
 import msgspec
 
-from plasmacloud.lab.engine.base_rig import ObservedLoad
+from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.server_logs import last_words
-from plasmacloud.lab.engine.status_poller import CALM_S, StatusPoller, WaitedTooLong
+from plasmacloud.lab.engine.server_logs import last_log_line
+from plasmacloud.lab.engine.status_poller import CALM_S, StatusPoller, WaitTimeout
 from plasmacloud.lab.engine.workload import Workload, trial_prefix
 from plasmacloud.verify.events import (
     CaughtUp,
@@ -52,7 +52,7 @@ class Undoable(Protocol):
         """Remove the fault."""
 
 
-class Rig(ObservedLoad):
+class Rig(BaseRig):
     """The cluster, workload and status poller of one scenario run."""
 
     def __init__(self, plan: ScenarioPlan, cluster: Cluster, recorder: Recorder) -> None:
@@ -105,7 +105,7 @@ class Rig(ObservedLoad):
         for name, node in self.cluster.nodes.items():
             status = node.process.returncode
             if node.incarnation and status is not None and node.process.pid not in self.ended_pids:
-                words = last_words(node.process.log_path)
+                words = last_log_line(node.process.log_path)
                 self.record(UnexpectedExit, node=name, pid=node.process.pid, status=status, words=words)
                 self.ended_pids.add(node.process.pid)
 
@@ -135,7 +135,7 @@ class Rig(ObservedLoad):
             nonlocal asked_ns, first
             gone = self.cluster.ended()
             if gone:
-                raise WaitedTooLong("; ".join(gone))
+                raise WaitTimeout("; ".join(gone))
             leadership = self.agreed_leader()
             if leadership is None or leadership != first:
                 first, asked_ns = leadership, time.monotonic_ns()
@@ -162,7 +162,7 @@ class Rig(ObservedLoad):
             await self.watcher.until(
                 applied, timeout=max(0.1, deadline - time.monotonic()), what="every node has caught up"
             )
-        except WaitedTooLong:
+        except WaitTimeout:
             pass
         behind = tuple(self._behind(revision))
         self.record(
@@ -184,7 +184,7 @@ class Rig(ObservedLoad):
         problem = "no node is running"
         while time.monotonic() < deadline:
             if not self.cluster.running():
-                raise WaitedTooLong("; ".join(self.cluster.ended()) or problem)
+                raise WaitTimeout("; ".join(self.cluster.ended()) or problem)
             for name in self.cluster.running():
                 api = self.cluster.connect(name)
                 try:
@@ -194,7 +194,7 @@ class Rig(ObservedLoad):
                 finally:
                     await api.close()
             await asyncio.sleep(CALM_S)
-        raise WaitedTooLong(f"no node accepted the barrier write: {problem}", hint=self.watcher.describe())
+        raise WaitTimeout(f"no node accepted the barrier write: {problem}", hint=self.watcher.describe())
 
     # -- trials ------------------------------------------------------------------------------------------------
 
@@ -228,7 +228,7 @@ class Rig(ObservedLoad):
         if fault is not None:
             await fault.undo(self)
         if not await self.caught_up():
-            raise WaitedTooLong("a node did not catch up after its restart", hint=self.watcher.describe())
+            raise WaitTimeout("a node did not catch up after its restart", hint=self.watcher.describe())
         self.recorder.flush()
         await self.read_everywhere(f"trial-{self.trial:04d}", trial_prefix(self.trial))
 

@@ -28,7 +28,7 @@ def shorten(log: Path, *, kept: int = KEPT_BYTES, limit: int = LIMIT_BYTES) -> i
     return size - kept
 
 
-def last_words(log: Path, *, limit: int = 300) -> str:
+def last_log_line(log: Path, *, limit: int = 300) -> str:
     """Return the last non-blank line of the log, or an empty string."""
     try:
         with log.open("rb") as file:

@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.cluster import Cluster, Node
 from plasmacloud.lab.engine.connection import Connection
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.server_logs import last_words
+from plasmacloud.lab.engine.server_logs import last_log_line
 from plasmacloud.verify.observations import StatusSample
 
 CALM_S = 0.05
@@ -22,7 +22,7 @@ FAST_S = 0.004
 _TIMEOUT_S = 0.5
 
 
-class WaitedTooLong(PlasmaError):
+class WaitTimeout(PlasmaError):
     """The system under test did not reach the expected state before the deadline."""
 
 
@@ -34,7 +34,7 @@ class StatusPoller:
         self._recorder = recorder
         self._calm_s, self._fast_s = cluster.target.polls_s or (CALM_S, FAST_S)
         self._interval_s = self._calm_s
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._tasks: list[asyncio.Task[None]] = []
         self.latest: dict[str, StatusSample] = {}
         self._problems: dict[str, str] = {}
@@ -57,9 +57,9 @@ class StatusPoller:
             self.latest.pop(name, None)
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitedTooLong` on timeout."""
+        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitTimeout` on timeout."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
 
     def describe(self) -> str:
         """Describe the state of all nodes in one line, for error messages."""
@@ -68,7 +68,7 @@ class StatusPoller:
             sample = self.latest.get(node.name)
             if not node.running:
                 status = node.process.returncode
-                why = f": status {status}, {last_words(node.process.log_path)}" if status and status > 0 else ""
+                why = f": status {status}, {last_log_line(node.process.log_path)}" if status and status > 0 else ""
                 parts.append(f"{node.name} is not running{why}")
             elif sample is None:
                 problem = self._problems.get(node.name, "")

@@ -19,7 +19,7 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import AnyEvent
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import DegradedState, Judgement
+    from plasmacloud.lab.engine.result import DegradedState, ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 
@@ -98,7 +98,7 @@ class Suite(ABC):
 
     @abstractmethod
     async def drive(self, rig: AnyRig) -> None:
-        """Execute the suite's steps. Raises `WaitedTooLong` if the target does not reach a required state."""
+        """Execute the suite's steps. Raises `WaitTimeout` if the target does not reach a required state."""
 
     @abstractmethod
     def judge(self, case: Case, directory: Path) -> list[Check]:
@@ -113,7 +113,7 @@ class Suite(ABC):
         """Return the repeated measurements, keyed by a name that includes the unit."""
 
     @abstractmethod
-    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         """Return the reports that the specification requires, keyed by file name, without side effects."""
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
@@ -124,7 +124,7 @@ class Suite(ABC):
         """Return what kept working while a component was unavailable, for suites that measure this."""
         return []
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         """Return a one-sentence result for the top of the report, or an empty string for none."""
         return ""
 

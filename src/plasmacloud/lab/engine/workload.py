@@ -25,11 +25,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.connection import Connection
 from plasmacloud.lab.engine.contention import Contenders
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.verify.history import Op, Outcome
@@ -105,7 +105,7 @@ class Client:
                     revision = await self._put(node, key, value)
                     outcome, problem, answered = Outcome.OK, "", True
                 except AttemptFailed as error:
-                    unsure |= error.known is Known.UNKNOWN
+                    unsure |= error.known is AttemptOutcome.UNKNOWN
                     outcome = Outcome.INFO if unsure else Outcome.FAIL
                     problem, answered = str(error), error.answered
                     if node in self.allowed:
@@ -164,7 +164,7 @@ class Workload:
         self.newest_key, self.newest_revision = "", 0  # the acknowledged write with the highest revision
         self.retry_for_s = 0.0  # if positive, writes are idempotent and are retried for this long
         self._recorder = recorder
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._clients = [
             Client(self, number, random.Random(f"{plan.seed}/{plan.scenario}/{number}"))
             for number in range(plan.clients)

@@ -15,8 +15,8 @@ from typing import Final
 
 from plasmacloud.base.process import ProcessError
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.faults.node_fault import NodeTrouble
-from plasmacloud.lab.sandbox.disks.protocol import Do, Syncs
+from plasmacloud.lab.faults.node_fault import NodeFault
+from plasmacloud.lab.sandbox.disks.protocol import SyncAction, Syncs
 from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs
 from plasmacloud.verify.events import ProcessEnded
 
@@ -27,7 +27,7 @@ _DELAYED: Final = 3
 """The number of delayed syncs that proves a slow disk."""
 
 
-class DiskFull(NodeTrouble):
+class DiskFull(NodeFault):
     """Fills the node's disk. The cluster must have been created with ``small_disks``."""
 
     name = "disk-full"
@@ -41,10 +41,10 @@ class DiskFull(NodeTrouble):
         await rig.cluster.disks[self.node].free()
 
 
-class SyncFault(NodeTrouble):
+class SyncFault(NodeFault):
     """Base class of faults that affect the node's syncs. The node must be supervised."""
 
-    do: Do
+    do: SyncAction
     delay_ms = 0.0
 
     @abstractmethod
@@ -62,11 +62,11 @@ class SyncFault(NodeTrouble):
             if time.monotonic() > deadline:
                 return False, syncs.error or f"{syncs.seen} syncs seen, but the fault applied to none"
             await asyncio.sleep(_LOOK_S)
-            syncs = await supervisor(rig).tell(self.node, Do.LOOK)
+            syncs = await supervisor(rig).tell(self.node, SyncAction.LOOK)
         return True, self.evidence(syncs)
 
     async def end(self, rig: Rig) -> None:
-        await supervisor(rig).tell(self.node, Do.PASS)
+        await supervisor(rig).tell(self.node, SyncAction.PASS)
 
     async def power_off(self, rig: Rig) -> Syncs:
         """Kill the node if it is still running, and drop the writes that never reached its disk."""
@@ -86,7 +86,7 @@ class SlowDisk(SyncFault):
     """Delays every sync."""
 
     name = "slow-disk"
-    do = Do.DELAY
+    do = SyncAction.DELAY
     delay_ms = 100.0
 
     def landed(self, syncs: Syncs) -> bool:
@@ -100,7 +100,7 @@ class FailedSync(SyncFault):
     """Fails one sync and loses its data. The node may exit or continue; a later power cut exposes the loss."""
 
     name = "fsync-error"
-    do = Do.FAIL
+    do = SyncAction.FAIL
 
     def landed(self, syncs: Syncs) -> bool:
         return syncs.failed > 0
@@ -116,7 +116,7 @@ class TornWrite(SyncFault):
     """Cuts the power in the middle of a write, so that only the first half of its sectors reaches the disk."""
 
     name = "torn-write"
-    do = Do.TEAR
+    do = SyncAction.TEAR
 
     def landed(self, syncs: Syncs) -> bool:
         return syncs.caught

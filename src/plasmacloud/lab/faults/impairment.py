@@ -11,7 +11,7 @@ from typing import Final
 
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.sandbox.network.base import Way, isolate
+from plasmacloud.lab.sandbox.network.base import DirectedLink, isolate
 from plasmacloud.lab.sandbox.network.impairment import Impairment
 from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
 
@@ -30,7 +30,7 @@ class ImpairLinks(Fault):
         self.name = name
         self.node = node
         self._impairment = impairment
-        self._ways: frozenset[Way] = frozenset()
+        self._ways: frozenset[DirectedLink] = frozenset()
         self._since_ns = 0
 
     async def inject(self, rig: Rig) -> int:

@@ -15,7 +15,7 @@ from plasmacloud.lab.engine.cluster import HOST
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.membership import JOIN_DEADLINE_S
@@ -100,7 +100,7 @@ class RolledBack(Fault):
         shutil.copytree(directory, copy)
         await stop.undo(rig)
         if not await rig.caught_up():
-            raise WaitedTooLong("a node did not catch up after its restart", hint=rig.watcher.describe())
+            raise WaitTimeout("a node did not catch up after its restart", hint=rig.watcher.describe())
         await stop.inject(rig)
         shutil.rmtree(directory)
         copy.rename(directory)
@@ -143,7 +143,7 @@ async def _until_it_serves(spec: NodeSpec) -> None:
                 return
             except AttemptFailed as error:
                 if time.monotonic() >= deadline:
-                    raise WaitedTooLong(f"{node} did not accept writes as a single-node cluster: {error}") from error
+                    raise WaitTimeout(f"{node} did not accept writes as a single-node cluster: {error}") from error
     finally:
         await api.close()
 

@@ -4,7 +4,7 @@ import time
 
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.rig import Leadership, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
@@ -39,7 +39,7 @@ class MoveLeader(Fault):
                 )
                 landed = True
                 evidence = f"all nodes report {self.to} as leader, in a term above {self.leadership.term}"
-        except (AttemptFailed, WaitedTooLong) as error:
+        except (AttemptFailed, WaitTimeout) as error:
             evidence = str(error)
         finally:
             await api.close()

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.sandbox.network.base import Way, isolate
+from plasmacloud.lab.sandbox.network.base import DirectedLink, isolate
 from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
 
 _PROOF_S = 5.0
@@ -54,7 +54,7 @@ class CutLinks(Fault):
     """
 
     def __init__(
-        self, name: str, node: str, ways: Iterable[Way], lasts_s: float, present: list[frozenset[Way]]
+        self, name: str, node: str, ways: Iterable[DirectedLink], lasts_s: float, present: list[frozenset[DirectedLink]]
     ) -> None:
         self.name = name
         self.node = node

@@ -14,7 +14,7 @@ from typing import Final
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.faults.node_fault import NodeTrouble
+from plasmacloud.lab.faults.node_fault import NodeFault
 from plasmacloud.lab.sandbox.clocks import wall_clock
 from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.lab.targets.service.processes import family, relations
@@ -69,7 +69,7 @@ class ShiftedClock:
                 del self._before[pid]
 
 
-class ClockJump(NodeTrouble):
+class ClockJump(NodeFault):
     """Applies a `ShiftedClock` to one node."""
 
     name = "clock-jump"
@@ -85,7 +85,7 @@ class ClockJump(NodeTrouble):
         await self._clock.end(rig.cluster[self.node].process)
 
 
-class CpuStarved(NodeTrouble):
+class CpuStarved(NodeFault):
     """Simulates CPU contention by letting the node run only a tenth of the time, in short slices."""
 
     name = "cpu-starved"
@@ -120,7 +120,7 @@ class CpuStarved(NodeTrouble):
                 await asyncio.sleep(_RUNS_S)
 
 
-class MemoryPressure(NodeTrouble):
+class MemoryPressure(NodeFault):
     """Limits the node's data segment to its current size.
 
     The kernel does not count rejected allocations, so the effect shows only in the node's behavior.

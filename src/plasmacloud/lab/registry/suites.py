@@ -42,7 +42,7 @@ from plasmacloud.lab.targets.vmc.scenarios import (
 )
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
 
 _ALL: tuple[Suite, ...] = (
     VmPowerCut(),
@@ -81,13 +81,13 @@ _ALL: tuple[Suite, ...] = (
 SUITES: dict[str, Suite] = {suite.name: suite for suite in _ALL}
 
 
-def write_suite_reports(directory: Path, judgement: "Judgement") -> None:
+def write_suite_reports(directory: Path, judgement: "ScenarioResult") -> None:
     """Write the reports that the suite's specification requires. Do nothing for a plain scenario."""
     for name, content in _reports(judgement).items():
         (directory / name).write_bytes(content)
 
 
-def suite_reports_differ(directory: Path, judgement: "Judgement") -> str | None:
+def suite_reports_differ(directory: Path, judgement: "ScenarioResult") -> str | None:
     """Return the first difference between a suite's stored reports and the evidence, or None."""
     for name, content in _reports(judgement).items():
         if not name.endswith(".json"):
@@ -101,17 +101,17 @@ def suite_reports_differ(directory: Path, judgement: "Judgement") -> str | None:
     return None
 
 
-def is_of_vms(result: "Judgement") -> bool:
+def is_of_vms(result: "ScenarioResult") -> bool:
     """Return whether the outages in the result are VM outages."""
     return result.scenario in SUITES and SUITES[result.scenario].of_vms
 
 
-def headlines(results: Iterable["Judgement"]) -> list[tuple[str, "Judgement"]]:
+def headlines(results: Iterable["ScenarioResult"]) -> list[tuple[str, "ScenarioResult"]]:
     """Return the headline sentences for the top of the report, each with its result."""
     said = ((SUITES[result.scenario].headline(result), result) for result in results if result.scenario in SUITES)
     return [(text, result) for text, result in said if text]
 
 
-def _reports(judgement: "Judgement") -> dict[str, bytes]:
+def _reports(judgement: "ScenarioResult") -> dict[str, bytes]:
     suite = SUITES.get(judgement.scenario)
     return suite.reports(judgement) if suite is not None else {}

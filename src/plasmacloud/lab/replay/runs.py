@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.live_display import PlainDisplay
 from plasmacloud.lab.runner import prepare_directory, run_plans
 from plasmacloud.lab.scenarios.storm.planned_schedule import with_schedule
@@ -19,7 +19,7 @@ class Interrupted(Exception):
     """The user interrupted a run, so no further runs should start."""
 
 
-def failed_checks(result: Judgement) -> frozenset[str]:
+def failed_checks(result: ScenarioResult) -> frozenset[str]:
     """Return the names of the checks that failed."""
     return frozenset(check.name for check in result.checks if check.verdict is Verdict.FAIL)
 

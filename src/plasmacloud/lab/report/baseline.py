@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.lab.engine.evidence import BASELINE, REPORT_JSON, RunInfo, manifest_sha256, verify_manifest
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 
@@ -19,7 +19,7 @@ class Baseline(msgspec.Struct, frozen=True):
     manifest_sha256: str
     run: RunInfo
     verdict: Verdict
-    results: list[Judgement]
+    results: list[ScenarioResult]
 
     @property
     def described(self) -> str:
@@ -33,7 +33,7 @@ class _Earlier(msgspec.Struct, frozen=True):
 
     run: RunInfo
     verdict: Verdict
-    results: list[Judgement]
+    results: list[ScenarioResult]
 
 
 def read_baseline(root: Path) -> Baseline:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.lab.report.metrics import OF_FAULT, PARTS, in_order, metric_words
+from plasmacloud.lab.report.metrics import OF_FAULT, PARTS, in_order, metric_label
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.statistics import summarize
@@ -177,7 +177,7 @@ def render_faults(report: RunReport) -> str:
             if metric:
                 faults.setdefault(fault, {}).setdefault(metric, []).extend(values)
     metrics = in_order(metric for times in faults.values() for metric in times)
-    rows = [["fault", "trials", *map(metric_words, metrics)], ["---"] * (2 + len(metrics))]
+    rows = [["fault", "trials", *map(metric_label, metrics)], ["---"] * (2 + len(metrics))]
     for fault, times in faults.items():
         cells = {metric: f"{summarize(each).p50:.0f} / {max(each):.0f}" for metric, each in times.items()}
         rows.append([f"`{_plain(fault)}`", str(max(map(len, times.values()))), *(cells.get(it, "-") for it in metrics)])
@@ -208,7 +208,7 @@ def _times(result: Result) -> str:
     for name in _main(result):
         summary = summarize(result.distributions[name])
         most = f", at most {_seconds(summary.maximum)}" if summary.n > 1 else ""
-        said.append(f"{metric_words(name)} {_seconds(summary.p50)}{most} ({summary.n})")
+        said.append(f"{metric_label(name)} {_seconds(summary.p50)}{most} ({summary.n})")
     return "; ".join(said) or "-"
 
 

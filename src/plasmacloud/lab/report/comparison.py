@@ -14,7 +14,7 @@ from enum import Enum
 import msgspec
 
 from plasmacloud.lab.engine.evidence import RunInfo
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import Summary, summarize
 
@@ -66,7 +66,7 @@ class Comparison(msgspec.Struct, frozen=True):
     only_after: list[str] = []
 
 
-def slower_failovers(comparison: Comparison, results: Sequence[Judgement]) -> list[str]:
+def slower_failovers(comparison: Comparison, results: Sequence[ScenarioResult]) -> list[str]:
     """Return the scenarios whose outages have become longer, excluding reference runs."""
     counting = {f"{result.target}/{result.scenario}" for result in results if not result.reference}
     slower = (each for each in comparison.times if each.change is Change.SLOWER and each.metric.startswith(OUTAGES))
@@ -74,7 +74,7 @@ def slower_failovers(comparison: Comparison, results: Sequence[Judgement]) -> li
 
 
 def compare(
-    before: Sequence[Judgement], after: Sequence[Judgement], run_before: RunInfo, run_after: RunInfo
+    before: Sequence[ScenarioResult], after: Sequence[ScenarioResult], run_before: RunInfo, run_after: RunInfo
 ) -> Comparison:
     """Return the differences between two runs, in the order of the later run."""
     old = {f"{result.target}/{result.scenario}": result for result in before}
@@ -89,7 +89,7 @@ def compare(
     )
 
 
-def _verdict_changes(name: str, before: Judgement, after: Judgement) -> list[VerdictChange]:
+def _verdict_changes(name: str, before: ScenarioResult, after: ScenarioResult) -> list[VerdictChange]:
     changes = []
     if before.verdict is not after.verdict:
         changes.append(VerdictChange(name, "", before.verdict, after.verdict))
@@ -103,7 +103,7 @@ def _verdict_changes(name: str, before: Judgement, after: Judgement) -> list[Ver
     return changes
 
 
-def _time_changes(name: str, before: Judgement, after: Judgement) -> list[TimeChange]:
+def _time_changes(name: str, before: ScenarioResult, after: ScenarioResult) -> list[TimeChange]:
     old, new = before.distributions, after.distributions
     return [
         compare_samples(name, metric, old.get(metric, []), new.get(metric, []))

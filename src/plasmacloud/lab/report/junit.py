@@ -7,11 +7,11 @@ import xml.etree.ElementTree as ET
 from collections.abc import Sequence
 
 from plasmacloud.base.printable import without_commands
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Check, Verdict
 
 
-def junit_xml(results: Sequence[Judgement], started: str) -> str:
+def junit_xml(results: Sequence[ScenarioResult], started: str) -> str:
     """Render the results as a JUnit XML document."""
     root = ET.Element("testsuites", name="plasma lab")
     totals = {"tests": 0, "failures": 0, "errors": 0}

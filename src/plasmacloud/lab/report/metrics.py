@@ -57,7 +57,7 @@ OF_FAULT = ":_"
 """The separator between a fault name and a metric name, for distributions that cover only that fault."""
 
 
-def metric_words(metric: str) -> str:
+def metric_label(metric: str) -> str:
     """Return the display name of a distribution, derived from its key if it is unknown."""
     return _WORDS.get(metric, metric.removesuffix("_ms").replace("_", " "))
 

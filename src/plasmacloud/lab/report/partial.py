@@ -6,7 +6,7 @@ import msgspec
 
 from plasmacloud.lab.engine.evidence import load_run, scenario_directories
 from plasmacloud.lab.engine.recorder import Record, load_record
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.evaluation import judge_directory, judge_record
 from plasmacloud.lab.registry.suites import SUITES
 from plasmacloud.lab.report.html.page import Facts, render_page
@@ -35,7 +35,7 @@ def page_so_far(root: Path) -> str:
     """
     run = load_run(root)
     begun = scenario_directories(root, run)
-    results: list[Judgement] = [judge_directory(directory) for directory in begun[:-1]]
+    results: list[ScenarioResult] = [judge_directory(directory) for directory in begun[:-1]]
     doing = ""
     if begun:
         doing = str(begun[-1].relative_to(root))

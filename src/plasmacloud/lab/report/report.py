@@ -22,7 +22,7 @@ from plasmacloud.lab.engine.evidence import (
     scenario_directories,
     verify_manifest,
 )
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.registry.suites import suite_reports_differ
 from plasmacloud.lab.report.baseline import Baseline, kept_baseline
@@ -45,14 +45,14 @@ class Report(msgspec.Struct, frozen=True):
     verdict: Verdict
     interrupted: bool
     not_run: list[str]
-    results: list[Judgement]
+    results: list[ScenarioResult]
 
 
-def build_report(root: Path, judged: Mapping[Path, Judgement] | None = None) -> tuple[Report, list[str]]:
+def build_report(root: Path, judged: Mapping[Path, ScenarioResult] | None = None) -> tuple[Report, list[str]]:
     """Evaluate each scenario that is not already in ``judged``. Return the report and any read errors."""
     judged = judged or {}
     run = load_run(root)
-    results: list[Judgement] = []
+    results: list[ScenarioResult] = []
     unreadable: list[str] = []
     directories = scenario_directories(root, run)
     for directory in directories:

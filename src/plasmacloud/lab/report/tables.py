@@ -11,10 +11,10 @@ from rich.text import Text
 
 from plasmacloud.base.printable import without_commands
 from plasmacloud.lab.engine.evidence import RunInfo
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.report.comparison import Change, Comparison
-from plasmacloud.lab.report.metrics import PARTS, in_order, metric_words
+from plasmacloud.lab.report.metrics import PARTS, in_order, metric_label
 from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import max_coverage, summarize
@@ -42,7 +42,7 @@ def verdict_text(verdict: Verdict) -> Text:
     return Text(verdict.value, style=f"bold {STYLES[verdict]}")
 
 
-def banner(verdict: Verdict, interrupted: bool, results: Sequence[Judgement]) -> RenderableType:
+def banner(verdict: Verdict, interrupted: bool, results: Sequence[ScenarioResult]) -> RenderableType:
     """Render the overall result in a box, excluding reference results."""
     results = [result for result in results if not result.reference]
     acknowledged = sum(result.acknowledged for result in results)
@@ -66,7 +66,7 @@ _LEFT_OUT = ((), ("trials", "p99"), ("trials", "p99", "acked", "outage p50"))
 class SummaryTable:
     """A table with one row per scenario, grouped by target. Below 80 terminal columns it drops some columns."""
 
-    def __init__(self, results: Sequence[Judgement]) -> None:
+    def __init__(self, results: Sequence[ScenarioResult]) -> None:
         self._results = results
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -92,7 +92,7 @@ class SummaryTable:
         return table
 
 
-def _cells(result: Judgement) -> dict[str, RenderableType]:
+def _cells(result: ScenarioResult) -> dict[str, RenderableType]:
     times = result.distributions.get("rto_ms")
     summary = summarize(times) if times else None
     return {
@@ -105,9 +105,9 @@ def _cells(result: Judgement) -> dict[str, RenderableType]:
     }
 
 
-def comparison_table(results: Sequence[Judgement]) -> Table | None:
+def comparison_table(results: Sequence[ScenarioResult]) -> Table | None:
     """Render the targets side by side, for the scenarios that ran on more than one."""
-    by_scenario: dict[str, dict[str, Judgement]] = {}
+    by_scenario: dict[str, dict[str, ScenarioResult]] = {}
     for result in results:
         by_scenario.setdefault(result.scenario, {})[result.target] = result
     shared = {name: each for name, each in by_scenario.items() if len(each) > 1}
@@ -131,13 +131,13 @@ def comparison_table(results: Sequence[Judgement]) -> Table | None:
         for key in in_order(key for result in each.values() for key in result.distributions):
             cells = [_p50_and_maximum(each[target], key) if target in each else "" for target in targets]
             if any(cells):
-                label = f"  {metric_words(key)}" if key in PARTS else metric_words(key)
+                label = f"  {metric_label(key)}" if key in PARTS else metric_label(key)
                 table.add_row(scenario if first else "", label, *cells)
                 first = False
     return table
 
 
-def _p50_and_maximum(result: Judgement, key: str) -> str:
+def _p50_and_maximum(result: ScenarioResult, key: str) -> str:
     values = result.distributions.get(key)
     if not values:
         return ""
@@ -172,7 +172,7 @@ def render_comparison(comparison: Comparison, earlier: str) -> RenderableType:
     return Group(*lines)
 
 
-def findings(results: Sequence[Judgement], limit: int = _SHOWN_FINDINGS) -> list[RenderableType]:
+def findings(results: Sequence[ScenarioResult], limit: int = _SHOWN_FINDINGS) -> list[RenderableType]:
     """List every check that did not pass, with its findings."""
     lines: list[RenderableType] = []
     for result in results:
@@ -193,7 +193,7 @@ def findings(results: Sequence[Judgement], limit: int = _SHOWN_FINDINGS) -> list
     return lines
 
 
-def footnotes(results: Sequence[Judgement], not_run: Sequence[str]) -> list[RenderableType]:
+def footnotes(results: Sequence[ScenarioResult], not_run: Sequence[str]) -> list[RenderableType]:
     """Return the notes that explain the limits of the measurements."""
     notes: list[str] = []
     sizes = {len(result.distributions["rto_ms"]) for result in results if result.distributions.get("rto_ms")}
@@ -235,7 +235,7 @@ def environment(run: RunInfo) -> list[RenderableType]:
 
 
 def render_summary(
-    verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[Judgement]
+    verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[ScenarioResult]
 ) -> RenderableType:
     """Render the summary that is printed at the end of a run."""
     parts: list[RenderableType] = [banner(verdict, interrupted, results), SummaryTable(results)]
@@ -249,7 +249,7 @@ def render_summary(
 
 
 def render_full(
-    run: RunInfo, verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[Judgement]
+    run: RunInfo, verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[ScenarioResult]
 ) -> RenderableType:
     """Render report.txt: the summary, the environment, and every check of every scenario."""
     parts: list[RenderableType] = [
@@ -268,7 +268,7 @@ def render_full(
     return Group(*parts)
 
 
-def _scenario_section(result: Judgement) -> list[RenderableType]:
+def _scenario_section(result: ScenarioResult) -> list[RenderableType]:
     parts: list[RenderableType] = [
         Text(f"{result.target} / {result.scenario}: {result.verdict.value}", style="bold"),
         Text(f"  {result.must_hold}"),

@@ -47,7 +47,7 @@ class Scenario(ABC):
 
     @abstractmethod
     async def drive(self, rig: Rig) -> None:
-        """Execute the scenario's steps. Raises `WaitedTooLong` if the target does not reach a required state."""
+        """Execute the scenario's steps. Raises `WaitTimeout` if the target does not reach a required state."""
 
     @abstractmethod
     def judge(self, case: Case) -> list[Check]:

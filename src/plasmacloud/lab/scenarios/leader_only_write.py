@@ -20,7 +20,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.leadership import MoveLeader
 from plasmacloud.lab.scenarios.base import Scenario
@@ -51,7 +51,7 @@ class LeaderOnlyWrite(Scenario):
             fault = MoveLeader(leadership, rig.rng.choice(rig.cluster.others(leadership.node)))
             moved_ns = await fault.inject(rig)
             if not await rig.resumed(moved_ns):
-                raise WaitedTooLong("writes did not succeed again", hint=rig.watcher.describe())
+                raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
             await rig.aftermath()
             await rig.end_trial(fault)
         await rig.finish(KEY_PREFIX)

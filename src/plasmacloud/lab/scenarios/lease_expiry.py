@@ -22,7 +22,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.pause import Freeze
@@ -86,7 +86,7 @@ class LeaseExpiry(Scenario):
         fault_ns = await fault.inject(rig)
         rig.doing("waiting for writes to succeed again")
         if not await rig.resumed(fault_ns):
-            raise WaitedTooLong("writes did not succeed again after the fault", hint=rig.watcher.describe())
+            raise WaitTimeout("writes did not succeed again after the fault", hint=rig.watcher.describe())
         await rig.aftermath()
         if isinstance(fault, Freeze):
             rig.doing("waiting until the leader has been frozen for longer than any TTL")

@@ -6,14 +6,14 @@ from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.impairment import Flapping, ImpairLinks
 from plasmacloud.lab.sandbox.network.impairment import Impairment
-from plasmacloud.lab.scenarios.sustained_fault import HeldFaultScenario
+from plasmacloud.lab.scenarios.sustained_fault import SustainedFaultScenario
 
 LATE: Final = Impairment(delay_ms=25, jitter_ms=10)
 LOSSY: Final = Impairment(loss=0.1)
 NARROW: Final = Impairment(bytes_per_s=125_000)
 
 
-class _ImpairmentScenario(HeldFaultScenario):
+class _ImpairmentScenario(SustainedFaultScenario):
     """Applies the same impairment to all links between the nodes."""
 
     impairment: Impairment
@@ -49,7 +49,7 @@ class Rate(_ImpairmentScenario):
     must_hold = "1 Mbit/s between the nodes: service continues, nothing is lost"
 
 
-class FlappingLink(HeldFaultScenario):
+class FlappingLink(SustainedFaultScenario):
     """Flaps the link of the leader and of a follower in alternate trials."""
 
     name = "flapping"

@@ -10,8 +10,8 @@ from enum import StrEnum
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutLinks
-from plasmacloud.lab.sandbox.network.base import Way, both, isolate
-from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
+from plasmacloud.lab.sandbox.network.base import DirectedLink, both, isolate
+from plasmacloud.lab.scenarios.sustained_fault import HELD_S, SustainedFaultScenario
 
 
 class Shape(StrEnum):
@@ -38,7 +38,7 @@ def victim(shape: Shape, leader: str, nodes: Sequence[str]) -> str:
     return followers[0] if shape.startswith("follower") else leader
 
 
-def links_to_cut(shape: Shape, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
+def links_to_cut(shape: Shape, leader: str, nodes: Sequence[str]) -> tuple[DirectedLink, ...]:
     """Return the links that a shape cuts in a cluster of at least three nodes.
 
     The smaller half contains the leader. A bridge is one node that both halves can reach. A mute node cannot send, and
@@ -59,7 +59,7 @@ def links_to_cut(shape: Shape, leader: str, nodes: Sequence[str]) -> tuple[Way, 
             return tuple(way for one in ordered[:middle] for other in larger for way in both(one, other))
 
 
-class Partition(HeldFaultScenario):
+class Partition(SustainedFaultScenario):
     """Applies each partition shape in turn."""
 
     name = "partition"

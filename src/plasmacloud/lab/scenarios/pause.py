@@ -24,7 +24,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import AFTERMATH_OPS, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.pause import Freeze
@@ -66,7 +66,7 @@ class Pause(Scenario):
             fault_ns = await fault.inject(rig)
             rig.doing("waiting for a new leader to serve")
             if not await rig.resumed(fault_ns):
-                raise WaitedTooLong("writes did not succeed while the leader was frozen", hint=rig.watcher.describe())
+                raise WaitTimeout("writes did not succeed while the leader was frozen", hint=rig.watcher.describe())
             await rig.traffic(AFTERMATH_OPS)
             frozen_for = (time.monotonic_ns() - fault_ns) / 1e9
             await asyncio.sleep(max(0.0, frozen_s - PROBE_LEAD_S - frozen_for))

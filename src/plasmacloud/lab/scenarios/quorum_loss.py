@@ -26,7 +26,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Leadership, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.process import EndProcess
@@ -73,7 +73,7 @@ class QuorumLoss(Scenario):
                 await fault.undo(rig)
                 rig.doing("waiting for writes to succeed again")
                 if not await rig.resumed(back_ns):
-                    raise WaitedTooLong("writes did not succeed again", hint=rig.watcher.describe())
+                    raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
                 await rig.aftermath()
             await rig.end_trial(fault)
         await rig.finish(KEY_PREFIX)

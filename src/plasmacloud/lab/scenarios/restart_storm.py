@@ -26,7 +26,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.process import EndProcess, kill
 from plasmacloud.lab.scenarios.base import Scenario
@@ -78,7 +78,7 @@ class RestartStorm(Scenario):
         last_ns = await storm(rig, draw_storm(rig.rng, rig.cluster.names, rig.plan.storm_s))
         rig.doing("the storm is over: waiting for writes to succeed again")
         if not await rig.resumed(last_ns):
-            raise WaitedTooLong("writes did not succeed again after the storm", hint=rig.watcher.describe())
+            raise WaitTimeout("writes did not succeed again after the storm", hint=rig.watcher.describe())
         await rig.stable(timeout=START_DEADLINE_S)
         await rig.aftermath()
         await rig.end_trial(kill(*rig.cluster.names))

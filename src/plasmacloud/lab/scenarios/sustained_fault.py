@@ -17,7 +17,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Leadership, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.scenarios.base import Scenario
@@ -30,7 +30,7 @@ HELD_ELECTION_TIMEOUTS = 4
 """A silent node is detected only if the silence lasts longer than an election timeout."""
 
 
-class HeldFaultScenario(Scenario):
+class SustainedFaultScenario(Scenario):
     """A scenario that holds a fault provided by the subclass. ``rto_max_ms`` limits the outage during the fault."""
 
     default_trials = 4
@@ -61,7 +61,7 @@ class HeldFaultScenario(Scenario):
             await asyncio.sleep(ALONE_S)
             await fault.undo(rig)
         if not await rig.resumed(fault_ns):
-            raise WaitedTooLong("writes did not succeed during the fault", hint=rig.watcher.describe())
+            raise WaitTimeout("writes did not succeed during the fault", hint=rig.watcher.describe())
         await asyncio.sleep(held_s - (time.monotonic_ns() - fault_ns) / 1e9)
         await rig.aftermath()
         await rig.end_trial(fault)
@@ -86,7 +86,7 @@ class HeldFaultScenario(Scenario):
         return {name: each for name, each in values.items() if each}
 
 
-class OneNodeScenario(HeldFaultScenario):
+class OneNodeScenario(SustainedFaultScenario):
     """A scenario whose fault hits the leader in odd trials and a follower in even ones."""
 
     def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:

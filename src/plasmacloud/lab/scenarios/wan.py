@@ -7,7 +7,7 @@ from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.sandbox.network.base import isolate
 from plasmacloud.lab.sandbox.network.impairment import Impairment
-from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
+from plasmacloud.lab.scenarios.sustained_fault import HELD_S, SustainedFaultScenario
 
 FAR: Final = Impairment(delay_ms=50, jitter_ms=5, loss=0.01)
 """The impairment of a WAN link, in each direction."""
@@ -24,7 +24,7 @@ class SiteCutOff(CutLinks):
         return landed and packets > 0, f"{said}; between the sites ({FAR}) {packets} delivered, {lost} lost"
 
 
-class Wan(HeldFaultScenario):
+class Wan(SustainedFaultScenario):
     """Impairs the links from the start, so that the cluster forms, fails over and catches up under WAN conditions."""
 
     name = "wan"

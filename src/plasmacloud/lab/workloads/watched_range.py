@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections import deque
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known, NodeApi
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome, NodeApi
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.verify.events import Compacted
 from plasmacloud.verify.history import Outcome
@@ -92,7 +92,7 @@ class WatchedRange:
             outcome, problem, answered = Outcome.OK, "", True
             self.newest_revision = max(self.newest_revision, revision)
         except AttemptFailed as error:
-            outcome = Outcome.INFO if error.known is Known.UNKNOWN else Outcome.FAIL
+            outcome = Outcome.INFO if error.known is AttemptOutcome.UNKNOWN else Outcome.FAIL
             problem, answered = str(error), error.answered
         finally:
             self._rig.recorder.transaction(

@@ -15,10 +15,10 @@ from types import TracebackType
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.client.endpoints import Endpoint
 from plasmacloud.client.link import Link, LinkStream
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.proto.kv_pb2 import Event
 from plasmacloud.rpc.status import RpcError, StatusCode
@@ -185,7 +185,7 @@ class WatchReaders:
         self.prefix = prefix
         self.oldest = oldest
         self.finishing = False
-        self.changes = Changes()
+        self.changes = ChangeSignal()
         self.readers = [WatchReader(self, number, habit) for number, habit in enumerate(habits)]
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -204,10 +204,10 @@ class WatchReaders:
                 raise result
 
     async def all_watch(self, *, timeout: float) -> None:
-        """Wait until every watcher has received an event. Raises `WaitedTooLong` on timeout."""
+        """Wait until every watcher has received an event. Raises `WaitTimeout` on timeout."""
         if not await self.changes.until(lambda: all(reader.last for reader in self.readers), timeout=timeout):
             late = ", ".join(str(reader.number) for reader in self.readers if not reader.last)
-            raise WaitedTooLong(f"watchers {late} received no event within {timeout:g} s")
+            raise WaitTimeout(f"watchers {late} received no event within {timeout:g} s")
 
     async def sleepers_came_late(self, *, timeout: float) -> bool:
         """Wait until every sleeper has resumed at a compacted revision once. Return False on timeout."""

@@ -16,12 +16,12 @@ from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
-from plasmacloud.operations.backup.destinations import BackupPlace
+from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import seal, unseal
 from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.backup.records import Backup, Trial
 from plasmacloud.operations.backup.retention import find_expired
-from plasmacloud.operations.backup.sources import BackupSubject
+from plasmacloud.operations.backup.sources import BackupSource
 
 _READ_BYTES: Final = 1 << 20
 
@@ -30,8 +30,8 @@ log = get_logger("backup")
 
 async def take_backup(
     client: Client,
-    place: BackupPlace,
-    subject: BackupSubject,
+    place: BackupDestination,
+    subject: BackupSource,
     *,
     machine: str,
     key: bytes | None,
@@ -65,14 +65,14 @@ async def take_backup(
         )
         await place.finish(backup, draft)
         if trial:
-            backup = await prove(place, subject, backup, key)
+            backup = await verify_backup(place, subject, backup, key)
         for old in find_expired(await place.backups(), keep):
             await place.remove(old)
             log.info("removed old backup", backup=old.name)
     return backup
 
 
-async def prove(place: BackupPlace, subject: BackupSubject, backup: Backup, key: bytes | None) -> Backup:
+async def verify_backup(place: BackupDestination, subject: BackupSource, backup: Backup, key: bytes | None) -> Backup:
     """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`."""
     began_s, problem = time.monotonic(), ""
     try:
@@ -86,7 +86,7 @@ async def prove(place: BackupPlace, subject: BackupSubject, backup: Backup, key:
 
 
 @asynccontextmanager
-async def fetched(place: BackupPlace, backup: Backup, key: bytes | None) -> AsyncIterator[Path]:
+async def fetched(place: BackupDestination, backup: Backup, key: bytes | None) -> AsyncIterator[Path]:
     """Fetch, check and decrypt a backup into a temporary directory, and yield the file. Raises `PlasmaError`."""
     if backup.sealed and key is None:
         raise StorageError(f"{backup.name} is encrypted", hint="pass its key with --key-file")

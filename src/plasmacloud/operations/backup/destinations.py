@@ -19,10 +19,10 @@ from plasmacloud.operations.backup.records import NAME, Backup, name_at
 _LOCKS = "/plasmacloud/backup/v1/locks/"
 
 
-class BackupPlace(Protocol):
+class BackupDestination(Protocol):
     """A location that stores backups. All methods raise `PlasmaError`."""
 
-    def below(self, name: str) -> "BackupPlace":
+    def below(self, name: str) -> "BackupDestination":
         """Return the sub-location for one backup source. The store's backups are at the top level."""
 
     async def backups(self) -> list[Backup]:
@@ -46,12 +46,14 @@ class BackupPlace(Protocol):
         """Yield a backup's data as a local file."""
 
 
-def open_place(text: str, credentials: Path | None = None) -> BackupPlace:
+def open_destination(text: str, credentials: Path | None = None) -> BackupDestination:
     """Open a destination given as a path or as ``s3://BUCKET/PREFIX``. Raises `ConfigError`."""
-    return BucketDestination(find_account(credentials), parse_path(text)) if is_s3(text) else FolderPlace(Path(text))
+    return (
+        BucketDestination(find_account(credentials), parse_path(text)) if is_s3(text) else FolderDestination(Path(text))
+    )
 
 
-class FolderPlace:
+class FolderDestination:
     """A backup destination in a local or shared folder."""
 
     def __init__(self, path: Path) -> None:
@@ -60,8 +62,8 @@ class FolderPlace:
     def __str__(self) -> str:
         return str(self._folder.path)
 
-    def below(self, name: str) -> BackupPlace:
-        return FolderPlace(self._folder.path / name)
+    def below(self, name: str) -> BackupDestination:
+        return FolderDestination(self._folder.path / name)
 
     async def backups(self) -> list[Backup]:
         return self._folder.backups()
@@ -95,7 +97,7 @@ class BucketDestination:
     def __str__(self) -> str:
         return str(self._path).rstrip("/")
 
-    def below(self, name: str) -> BackupPlace:
+    def below(self, name: str) -> BackupDestination:
         return BucketDestination(self._account, self._path.below(name))
 
     async def backups(self) -> list[Backup]:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.operations.backup.creation import fetched
-from plasmacloud.operations.backup.destinations import BackupPlace
+from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.plasma_command import run_plasma_json
 from plasmacloud.operations.backup.records import Backup
 
@@ -15,7 +15,7 @@ REVISION_BUMP: Final = 1_000_000_000
 _LONGEST_S: Final = 3600.0
 
 
-async def choose(place: BackupPlace, name: str | None) -> Backup:
+async def choose(place: BackupDestination, name: str | None) -> Backup:
     """Return the named backup, or by default the newest verified one. Raises `ConfigError`."""
     found = await place.backups()
     if name is not None:
@@ -35,7 +35,7 @@ async def choose(place: BackupPlace, name: str | None) -> Backup:
 
 
 async def restore(
-    place: BackupPlace, backup: Backup, key: bytes | None, *, member: str, data_dir: Path, listen_peer: str
+    place: BackupDestination, backup: Backup, key: bytes | None, *, member: str, data_dir: Path, listen_peer: str
 ) -> dict[str, Any]:
     """Create the member's data directory, and return the output of `plasma chainfire snapshot restore`.
 

@@ -11,10 +11,10 @@ from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.operations.backup.creation import take_backup
-from plasmacloud.operations.backup.destinations import BackupPlace
+from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.folder import Busy
 from plasmacloud.operations.backup.records import REPORTS, Backup, Report
-from plasmacloud.operations.backup.sources import BackupSubject, StoreSubject
+from plasmacloud.operations.backup.sources import BackupSource, StoreSource
 
 _AGAIN_S: Final = 600.0
 _LEAST_S: Final = 10.0
@@ -40,8 +40,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     of backups to retain per source.
     """
 
-    place: BackupPlace
-    subjects: Callable[[Client], Awaitable[Sequence[BackupSubject]]]
+    place: BackupDestination
+    subjects: Callable[[Client], Awaitable[Sequence[BackupSource]]]
     machine: str
     key: bytes | None
     keep: int
@@ -51,7 +51,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     async def run(self, client: Client) -> None:
         """Take backups as they become due, until cancelled."""
 
-        def tell(subject: BackupSubject, backup: Backup) -> None:
+        def tell(subject: BackupSource, backup: Backup) -> None:
             log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
 
         while True:
@@ -59,10 +59,10 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 log.error("backup failed", reason=str(problem))
             await asyncio.sleep(max(_LEAST_S, min(_AGAIN_S, self.every_s / 10)))
 
-    async def take_due(self, client: Client, tell: Callable[[BackupSubject, Backup], None]) -> list[PlasmaError]:
+    async def take_due(self, client: Client, tell: Callable[[BackupSource, Backup], None]) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
         subjects, problems, found = (
-            list[BackupSubject]([StoreSubject()]),
+            list[BackupSource]([StoreSource()]),
             list[PlasmaError](),
             dict[str, list[Backup]](),
         )

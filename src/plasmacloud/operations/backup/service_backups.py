@@ -23,7 +23,7 @@ from plasmacloud.postgres.sessions import SESSION_FAILURES
 _WORK_S: Final = 120.0
 
 
-class ElectionSubject:
+class ElectionSource:
     """Backs up the election tables. The test restore uses a temporary local PostgreSQL server."""
 
     kind = below = "election"
@@ -66,7 +66,7 @@ class ElectionSubject:
             raise StorageError("an election is missing or has a lower epoch after the test restore")
 
 
-class MetricsSubject:
+class MetricsSource:
     """Backs up a tenant's metrics. The test restore reads every sample as an import would, but writes nothing."""
 
     kind = "metrics"

@@ -13,7 +13,7 @@ from plasmacloud.operations.backup.verification import try_restore
 _CHECK_S: Final = 600.0
 
 
-class BackupSubject(Protocol):
+class BackupSource(Protocol):
     """Something that can be backed up. Methods raise `PlasmaError`.
 
     ``kind`` is the prefix of its backups' names, and ``below`` their path within a destination.
@@ -29,7 +29,7 @@ class BackupSubject(Protocol):
         """Verify that ``file`` can be fully restored. Its directory may be used as scratch space."""
 
 
-class StoreSubject:
+class StoreSource:
     """Backs up the store with a snapshot from the first member that can send one, preferring followers."""
 
     kind, below = "store", ""

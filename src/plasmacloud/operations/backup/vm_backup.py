@@ -32,7 +32,7 @@ class SavedVm(msgspec.Struct, frozen=True):
     seed: CloudInit | None
 
 
-class VmSubject:
+class VmSource:
     """Backs up a VM. The test restore creates a disk from the backup, as a pool would, but does not boot the guest."""
 
     kind = "vm"

@@ -50,7 +50,7 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     backups: tuple[Report, ...] = ()
 
 
-def find_troubles(facts: DoctorInputs) -> list[Advice]:
+def run_checks(facts: DoctorInputs) -> list[Advice]:
     """Run all checks, and return their warnings, most urgent first."""
     return [
         *_of_backups(facts),

@@ -9,7 +9,7 @@ from plasmacloud.operations.health.advice import Advice, advise
 from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
 from plasmacloud.operations.health.risks import Risk, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
-from plasmacloud.operations.health.verdict import Verdict, clock, is_down, judge
+from plasmacloud.operations.health.verdict import Verdict, format_elapsed, is_down, judge
 from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
@@ -53,7 +53,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     """Descriptions of the last drill and the last verified backup. A key is missing if there has been none."""
 
 
-def look(snapshot: Snapshot) -> Overview:
+def build_overview(snapshot: Snapshot) -> Overview:
     """Assess a snapshot."""
     dangers, incidents, protections = find_risks(snapshot), find_incidents(snapshot), _protections(snapshot)
     return Overview(
@@ -72,12 +72,14 @@ def look(snapshot: Snapshot) -> Overview:
 def _last_tried(snapshot: Snapshot) -> dict[str, str]:
     found = {}
     for drill in snapshot.drills[:1]:
-        found["drill"] = f"{clock(snapshot.now_ns - drill.at_ns)} ago, {drill.problem or clock(drill.took_ns)}"
+        found["drill"] = (
+            f"{format_elapsed(snapshot.now_ns - drill.at_ns)} ago, {drill.problem or format_elapsed(drill.took_ns)}"
+        )
     if proven_ns := max((report.proven_ns for report in snapshot.backups), default=0):
-        found["backup"] = f"{clock(snapshot.now_ns - proven_ns)} ago, verified by a test restore"
+        found["backup"] = f"{format_elapsed(snapshot.now_ns - proven_ns)} ago, verified by a test restore"
         if others := dict(sorted(each for report in snapshot.backups for each in report.others.items())):
             name, at_ns = min(others.items(), key=lambda each: each[1])
-            age = f"{clock(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
+            age = f"{format_elapsed(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
             found["backup"] += f"; the oldest of {len(others)} more is {name}: {age}"
     return found
 

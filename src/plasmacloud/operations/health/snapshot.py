@@ -18,7 +18,7 @@ from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, Move
-from plasmacloud.vmc.model.replica_status import DiskPlaces
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service import vms
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     inventory: Inventory
-    disks: DiskPlaces
+    disks: ReplicaStatus
     moves: Mapping[str, tuple[Move, ...]]
     store: StoreHealth | None
     now_ns: int
@@ -130,7 +130,7 @@ class SnapshotReader:
         of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
         return Snapshot(
             inventory=self._inventory.read(view),
-            disks=DiskPlaces(servers, copies),
+            disks=ReplicaStatus(servers, copies),
             moves={vm: tuple(found) for vm, found in moves.items()},
             store=store,
             now_ns=now_ns,

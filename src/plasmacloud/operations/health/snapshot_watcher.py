@@ -93,7 +93,7 @@ async def follow(client: "Client") -> AsyncIterator[SnapshotWatcher]:
             await asyncio.wait([asking])
 
 
-async def look_once(client: "Client") -> Snapshot:
+async def read_snapshot(client: "Client") -> Snapshot:
     """Take a single snapshot. Raises `ClientError`.
 
     This also works without quorum: nothing can have changed since it was lost, so any member's state will do.

@@ -8,7 +8,7 @@ import msgspec
 
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.flaredb.health import judge_metrics
-from plasmacloud.lightningstor.health import judge_objects
+from plasmacloud.lightningstor.health import object_health
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
@@ -59,7 +59,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     def sentence(self, now_ns: int) -> str:
         """Return the headline and reason as one sentence."""
-        ago = f" {clock(now_ns - self.since_ns)} ago" if self.since_ns else ""
+        ago = f" {format_elapsed(now_ns - self.since_ns)} ago" if self.since_ns else ""
         why = self.why or (f"{self.up} of {self.wanted} VMs up" if self.up < self.wanted else "")
         return f"{self.headline}{ago}" + (f": {why}" if why else "")
 
@@ -112,7 +112,7 @@ def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:
     """
     objects, metrics = snapshot.objects, snapshot.metrics
     used = (
-        ("s3", judge_objects(objects), objects.disks),
+        ("s3", object_health(objects), objects.disks),
         ("flaredb", judge_metrics(metrics), metrics.tenants),
         ("network", judge_networks(snapshot.networks), True),
     )
@@ -184,7 +184,7 @@ def _of_failovers(incidents: list[Incident]) -> Figure:
     if not done:
         return Figure("no", "failover on record; run a drill to measure the recovery time")
     which = "the last failover" if len(done) == 1 else f"the longest of the last {len(done)} failovers"
-    return Figure(clock(max(done)), f"until a lost host's VMs are back: {which}")
+    return Figure(format_elapsed(max(done)), f"until a lost host's VMs are back: {which}")
 
 
 def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
@@ -205,7 +205,7 @@ def _of_protection(protections: Mapping[str, Protection]) -> Figure:
     )
 
 
-def clock(took_ns: int) -> str:
+def format_elapsed(took_ns: int) -> str:
     """Format a duration as ``3.4 s``, ``2 min``, ``5 h`` or ``6 days``."""
     seconds = max(0.0, took_ns / 1e9)
     if seconds < 60:

@@ -13,7 +13,7 @@ from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.records import MAINTENANCE
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.releases import release_in_force
-from plasmacloud.operations.health.overview import look
+from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.risks import Kind, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
@@ -73,7 +73,7 @@ class Site:
 
     def why_needed(self) -> str:
         """Return why the machine cannot be taken down now, or "" if it is healthy and the cluster can do without it."""
-        now = look(self.cloud.look())
+        now = build_overview(self.cloud.look())
         host = self.cloud.look().inventory.hosts.get(self.name)
         emptied = host is not None and host.closed and not self.guests()  # its capacity is already excluded
         return self.why_unhealthy() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))

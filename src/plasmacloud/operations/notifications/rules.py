@@ -13,7 +13,7 @@ import msgspec
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.overview import Overview
-from plasmacloud.operations.health.verdict import clock
+from plasmacloud.operations.health.verdict import format_elapsed
 
 LASTS_S: Final = 10.0
 AWAY_S: Final = 30.0
@@ -103,13 +103,13 @@ class NotificationRules:
 
 def _during(incident: Incident, now_ns: int) -> Notice:
     moving = sum(each.way in (RecoveryState.MOVING, RecoveryState.BACK) for each in incident.returns)
-    text = f"{incident.what} {clock(now_ns - incident.began_ns)} ago: {_vms(moving)} restarting elsewhere"
+    text = f"{incident.what} {format_elapsed(now_ns - incident.began_ns)} ago: {_vms(moving)} restarting elsewhere"
     return Notice(kind="down", subject=incident.host, text=text, command="plasma status --watch")
 
 
 def _after(incident: Incident) -> Notice:
     waiting = sum(each.way is RecoveryState.WAITS for each in incident.returns)
-    text = f"{incident.what}: {_vms(incident.back)} ran elsewhere after {clock(incident.took_ns)}"
+    text = f"{incident.what}: {_vms(incident.back)} ran elsewhere after {format_elapsed(incident.took_ns)}"
     if waiting:
         text += f"; {waiting} could not be placed"
     return Notice(kind="down" if waiting else "over", subject=incident.host, text=text, command="plasma status")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from plasmacloud.chainfire.membership.peer_identity import UNKNOWN, DamagedMemory, PeerIdentities, PeerRegister
+from plasmacloud.chainfire.membership.peer_identity import UNKNOWN, DamagedPeerFile, PeerIdentities, PeerRegistry
 from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.violation import Violation
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 _MOMENT_S = 1e-6
 
 
-class WatchedRegister(PeerRegister):
-    """A `PeerRegister` that reports each peer that it admits."""
+class WatchedRegister(PeerRegistry):
+    """A `PeerRegistry` that reports each peer that it admits."""
 
     on_admitted: Callable[[PeerClaim], None] | None = None
 
@@ -51,7 +51,7 @@ def check_remembered(member: "RunningMember", claim: PeerClaim) -> None:
     try:
         memory = PeerIdentities.decode(disk.durable_bytes(member.data.peers) or b"", member.config.cluster.cluster_id)
         known = memory.known(claim.member_id)
-    except DamagedMemory:
+    except DamagedPeerFile:
         pass
     if known.store_id != claim.store_id or known.incarnation < claim.incarnation:
         raise Violation(

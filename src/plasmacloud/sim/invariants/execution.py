@@ -42,8 +42,8 @@ class WatchedMachine(StateMachine):
         self._begun = (entry, local_origin) if entry.index > self.applied_index else None
         return super().begin(entry, local_origin=local_origin)  # calls go_on()
 
-    def go_on(self) -> Results | None:
-        results = super().go_on()
+    def resume(self) -> Results | None:
+        results = super().resume()
         if results is not None and self._begun is not None:
             (entry, local_origin), self._begun = self._begun, None
             self.on_executed(self, entry, local_origin, results)

@@ -11,7 +11,7 @@ from litestar.params import QueryParameter
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration
 from plasmacloud.client import Client
-from plasmacloud.common.http_api.idempotency import Replies
+from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import INVALID, Problem
 from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
 from plasmacloud.vmc.api.waits import Waits
@@ -43,7 +43,7 @@ class VmActions:
     def __init__(self, client: Client, waits: Waits) -> None:
         self._client = client
         self._waits = waits
-        self._replies = Replies()
+        self._replies = IdempotencyCache()
 
     async def once(
         self, key: str, what: str, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 
-class DiskPlaces(msgspec.Struct, frozen=True):
+class ReplicaStatus(msgspec.Struct, frozen=True):
     """The live storage servers by name, and the replica records of all undeleted disks by disk name."""
 
     servers: Mapping[str, DiskServer]
@@ -55,20 +55,20 @@ class DiskPlaces(msgspec.Struct, frozen=True):
         return {"server": copies.server, "replica": replica, "in_sync": copies.in_sync, "says": self.say(copies)}
 
 
-async def read_places(client: "Client") -> DiskPlaces:
+async def read_replica_status(client: "Client") -> ReplicaStatus:
     """Read the servers and replicas at one revision, skipping undecodable records."""
     answer = await client.txn(Txn().then(get(SERVERS, prefix=True), get(COPIES, prefix=True)))
     found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
-    return places_in({kv.key.decode(errors="replace"): kv for kv in found})
+    return replica_status_in({kv.key.decode(errors="replace"): kv for kv in found})
 
 
-def places_in(view: Mapping[str, KeyValue]) -> DiskPlaces:
+def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
     """Extract the servers and replicas from a view, skipping undecodable records."""
     servers = [it for key, kv in view.items() if key.startswith(SERVERS) and (it := _read(kv.value, DiskServer))]
     copies = [
         it for key, kv in view.items() if key.startswith(COPIES) and (it := _read(kv.value, Copies)) and not it.deleted
     ]
-    return DiskPlaces(
+    return ReplicaStatus(
         {server.name: server for server in servers}, {disk_name(each.vm, each.uuid): each for each in copies}
     )
 

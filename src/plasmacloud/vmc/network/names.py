@@ -2,7 +2,7 @@
 
 A name is ``none``, ``user``, a network's name, or ``bridge:NAME``. Records keep the first two in ``network`` and the
 others in ``segment``, so that hosts without network support can still read them. For a network defined in the store,
-``segment`` holds the VM's `Card` instead of the name.
+``segment`` holds the VM's `Nic` instead of the name.
 """
 
 import re
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.common.network_model.nics import card_of, is_on_ovn, vm_interface
+from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic, vm_interface
 from plasmacloud.common.network_model.nics import mac_address as mac_address
 from plasmacloud.vmc.network.dhcp import address_of
 
@@ -64,7 +64,7 @@ def wanted_network(spec: "VmSpec") -> str:
 
 def network_of(segment: str) -> str:
     """Return the network name in a segment, without the VM's address."""
-    return card.network if (card := card_of(segment)) else segment
+    return card.network if (card := parse_nic(segment)) else segment
 
 
 def is_switched(segment: str) -> bool:
@@ -74,7 +74,7 @@ def is_switched(segment: str) -> bool:
 
 def ip_address(spec: "VmSpec | GuestView") -> str:
     """Return the address that the guest gets by DHCP, or "" if it is not on a VM network."""
-    if card := card_of(spec.segment):
+    if card := parse_nic(spec.segment):
         return card.address
     if not is_switched(spec.segment):
         return ""

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from plasmacloud.vmc.model.records import HostRecord
-from plasmacloud.vmc.model.replica_status import read_places
+from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
 from plasmacloud.vmc.service.vms import no_such_host, read_inventory
 from plasmacloud.vmc.service.what_if import Destination, outlook
@@ -41,7 +41,7 @@ async def read_host(client: "Client", name: str) -> HostDetails:
     if record is not None and inventory.hosts[name].ready:
         pools = [
             PoolWay(pool=server.pool, address=server.address, reached=record.reaches.get(server.address, True))
-            for server in (await read_places(client)).servers.values()
+            for server in (await read_replica_status(client)).servers.values()
             if not server.stands_in_for
         ]
     return HostDetails(

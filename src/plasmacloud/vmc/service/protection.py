@@ -17,7 +17,7 @@ from plasmacloud.vmc.controller.next_step import HostState, NeedHost, Rules, nex
 from plasmacloud.vmc.controller.placement import Choice, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase, disk_name
-from plasmacloud.vmc.model.replica_status import DiskPlaces, read_places
+from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.what_if import missing_members
 
@@ -40,8 +40,8 @@ class Protections:
     ``silent`` lists the missing members of a store that cannot lose another (see `missing_members`).
     """
 
-    def __init__(self, inventory: Inventory, silent: Iterable[str] = (), disks: DiskPlaces | None = None) -> None:
-        self._disks = disks or DiskPlaces({}, {})
+    def __init__(self, inventory: Inventory, silent: Iterable[str] = (), disks: ReplicaStatus | None = None) -> None:
+        self._disks = disks or ReplicaStatus({}, {})
         self.inventory = inventory
         self._silent = tuple(silent)
         self._elsewhere: dict[str, Mapping[str, Choice]] = {}
@@ -71,7 +71,9 @@ class Protections:
 
 async def read_protections(client: "Client") -> Protections:
     """Read the inventory, the store's health and the disk replicas, and return the protection of all VMs."""
-    return Protections(*await asyncio.gather(read_inventory(client), missing_members(client), read_places(client)))
+    return Protections(
+        *await asyncio.gather(read_inventory(client), missing_members(client), read_replica_status(client))
+    )
 
 
 def vms_without_failover(inventory: Inventory) -> dict[str, list[str]]:

@@ -12,7 +12,7 @@ import msgspec
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause
-from plasmacloud.vmc.model.replica_status import DiskPlaces, read_places
+from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
 from plasmacloud.vmc.service import hosts, vms
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
@@ -42,7 +42,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     cancellable: bool
 
 
-def find_tasks(inventory: Inventory, disks: DiskPlaces) -> list[Task]:
+def find_tasks(inventory: Inventory, disks: ReplicaStatus) -> list[Task]:
     """Return all running tasks, sorted by ID."""
     return sorted((*_of_vms(inventory), *_of_hosts(inventory), *_of_disks(disks)), key=lambda task: task.id)
 
@@ -69,7 +69,7 @@ def _of_hosts(inventory: Inventory) -> Iterator[Task]:
                 yield _task("drain", host.name, f"VMs still to move: {', '.join(left)}", cancellable=True)
 
 
-def _of_disks(disks: DiskPlaces) -> Iterator[Task]:
+def _of_disks(disks: ReplicaStatus) -> Iterator[Task]:
     for copies in disks.copies.values():
         if not copies.in_sync and {copies.server, copies.replica} <= disks.servers.keys():
             yield _task("copy", copies.vm, disks.say(copies))
@@ -77,7 +77,7 @@ def _of_disks(disks: DiskPlaces) -> Iterator[Task]:
 
 async def read_tasks(client: "Client") -> list[Task]:
     """Read the running tasks. Raises `ClientError`."""
-    return find_tasks(await vms.read_inventory(client), await read_places(client))
+    return find_tasks(await vms.read_inventory(client), await read_replica_status(client))
 
 
 async def cancel(client: "Client", task: Task) -> None:

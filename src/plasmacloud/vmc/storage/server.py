@@ -37,14 +37,14 @@ from plasmacloud.vmc.model.records import (
     disk_name,
     encode_record,
 )
-from plasmacloud.vmc.model.replica_status import places_in
+from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.daemon import DaemonError, StorageDaemon
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk, Pool
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.registration import Registration
-from plasmacloud.vmc.storage.replication.peer_probe import Links
+from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
 from plasmacloud.vmc.storage.replication.relocation import DiskMoves
 from plasmacloud.vmc.storage.replication.steps import Commit, PoolView, Step, next_step
 from plasmacloud.vmc.storage.shared_directory import watch_lock
@@ -89,7 +89,7 @@ class PoolServer:
             client, name, self._server, address, files, tls=daemon.tls.required, host=host
         )
         self._servers = f"{SERVERS}{name}/"
-        self._probes = Links(self._link_changed, daemon.tls)
+        self._probes = PeerProbes(self._link_changed, daemon.tls)
         self._errors = ErrorThrottle("read the store")
         self._disks = self._pool.disks
         self._mirror: Mirror | None = None
@@ -100,7 +100,7 @@ class PoolServer:
         self._deleted: dict[str, list[str]] = {}  # by VM: keys of deleted disks that still have replicas
         self._looked_at: Mapping[str, KeyValue] = {}
         self._reader = InventoryReader()
-        self._moves = DiskMoves(self._reader.read({}), places_in({}))
+        self._moves = DiskMoves(self._reader.read({}), replica_status_in({}))
         self._moving = ""  # the disk that may move now
         self._moves_at = 0.0  # when to move it even if its guest has not paused
         self._all_at = 0.0  # when to check all VMs again
@@ -254,7 +254,7 @@ class PoolServer:
             self._due.update(_vm_of(key) for key, kv in view.items() if self._looked_at.get(key) is not kv)
         if view is not self._looked_at:
             self._deleted = _deleted(view)
-            self._moves = DiskMoves(self._reader.read(view), places_in(view))
+            self._moves = DiskMoves(self._reader.read(view), replica_status_in(view))
             if (turn := self._moves.turn(self._name)) != self._moving:
                 self._due.update(_vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
                 self._moving, self._moves_at = turn, now + _PAUSE_WITHIN_S

@@ -10,7 +10,7 @@ from test_election_rig import HOST, Stub, failed
 from val13x_handmade import plan
 
 from plasmacloud.base.process import free_ports
-from plasmacloud.lab.engine.etcd_connection import Known, Seen
+from plasmacloud.lab.engine.etcd_connection import AttemptOutcome, KeyState
 from plasmacloud.lab.engine.recorder import Recorder, load_record
 from plasmacloud.lab.targets.election.api import ServerApi
 from plasmacloud.lab.targets.election.contended_keys import PREFIX, ContendedKeys, put, read_key
@@ -71,8 +71,8 @@ def test_a_write_to_nobody_was_certainly_not_executed() -> None:
 def test_what_an_answer_to_a_read_means() -> None:
     async def life() -> None:
         for handler, seen in (
-            (says(200, {"key": "k", "value": "v", "epoch": "1.7", "version": 3}), Seen("v", 3)),
-            (says(404, {"type": "urn:plasma:problem:not-found"}), Seen()),
+            (says(200, {"key": "k", "value": "v", "epoch": "1.7", "version": 3}), KeyState("v", 3)),
+            (says(404, {"type": "urn:plasma:problem:not-found"}), KeyState()),
         ):
             async with Stub(handler) as stub:
                 api = ServerApi(HOST, stub.port)
@@ -81,7 +81,7 @@ def test_what_an_answer_to_a_read_means() -> None:
         for status, document in ((404, {"type": "about:blank"}), (503, {"detail": "no database"})):
             async with Stub(says(status, document)) as stub:
                 api = ServerApi(HOST, stub.port)
-                assert (await failed(read_key(api, "k", timeout=5))).known is Known.NOT_EXECUTED
+                assert (await failed(read_key(api, "k", timeout=5))).known is AttemptOutcome.NOT_EXECUTED
                 api.close()
 
     asyncio.run(life())

@@ -11,7 +11,7 @@ from val13_handmade import plan
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.lab import planner
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.engine.plan import DEMO, FULL, RESILIENCE, Preset
 from plasmacloud.lab.engine.ports import holder_of
@@ -85,7 +85,7 @@ def test_requests_share_one_connection() -> None:
 def test_nobody_there_means_not_executed() -> None:
     async def life() -> None:
         error = await failed(HttpLink(HOST, free_ports(1)[0]).request("PUT", "/x", {}, timeout=5))
-        assert (error.known, error.answered) == (Known.NOT_EXECUTED, False)
+        assert (error.known, error.answered) == (AttemptOutcome.NOT_EXECUTED, False)
 
     asyncio.run(life())
 
@@ -98,7 +98,7 @@ def test_a_connection_that_dies_after_the_request_proves_nothing() -> None:
         async with Stub(hang_up) as stub:
             link = HttpLink(HOST, stub.port)
             error = await failed(link.request("PUT", "/x", {}, timeout=5))
-            assert error.known is Known.UNKNOWN
+            assert error.known is AttemptOutcome.UNKNOWN
 
     asyncio.run(life())
 
@@ -112,7 +112,7 @@ def test_no_answer_in_time_proves_nothing() -> None:
         async with Stub(late) as stub:
             link = HttpLink(HOST, stub.port)
             error = await failed(link.request("PUT", "/x", {}, timeout=0.1))
-            assert error.known is Known.UNKNOWN
+            assert error.known is AttemptOutcome.UNKNOWN
             assert "no answer within 0.1 s" in str(error)
 
     asyncio.run(life())

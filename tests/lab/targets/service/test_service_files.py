@@ -18,10 +18,10 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.cli.lab.commands import lab
 from plasmacloud.lab import examples
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import FULL
 from plasmacloud.lab.engine.run_request import RunRequest
-from plasmacloud.lab.engine.server_logs import last_words, shorten
+from plasmacloud.lab.engine.server_logs import last_log_line, shorten
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.planner import make_plans
 from plasmacloud.lab.targets.service import processes
@@ -250,7 +250,7 @@ def test_a_node_gets_its_own_ports_and_those_of_others(tmp_path: Path) -> None:
     assert target.argv(nodes[0], nodes)[1:] == ["1002", "n2=1002", "n1=1001,n2=1002", "{json:", "1}"]
 
 
-def known(write: Write, reply: Reply) -> Known | None:
+def known(write: Write, reply: Reply) -> AttemptOutcome | None:
     """What is known of a write after that answer; None: acknowledged."""
     try:
         check_written(write, reply)
@@ -262,10 +262,10 @@ def known(write: Write, reply: Reply) -> Known | None:
 def test_only_what_promises_it_was_not_executed() -> None:
     write = Write(http="PUT /", refused=(409,))
     assert known(write, Reply(201, "")) is None
-    assert known(write, Reply(409, "")) is Known.NOT_EXECUTED
-    assert known(write, Reply(500, "")) is Known.UNKNOWN
-    assert known(Write(http="PUT /", ok=(202,)), Reply(200, "")) is Known.UNKNOWN
-    assert known(Write(redis="WAIT", match="[1-9]"), Reply(0, "0")) is Known.UNKNOWN
+    assert known(write, Reply(409, "")) is AttemptOutcome.NOT_EXECUTED
+    assert known(write, Reply(500, "")) is AttemptOutcome.UNKNOWN
+    assert known(Write(http="PUT /", ok=(202,)), Reply(200, "")) is AttemptOutcome.UNKNOWN
+    assert known(Write(redis="WAIT", match="[1-9]"), Reply(0, "0")) is AttemptOutcome.UNKNOWN
 
 
 def test_a_value_is_the_answer_or_a_part_of_it() -> None:
@@ -290,8 +290,8 @@ class Client:
 """)
     client = PythonClient(load_class("client.py:Client", tmp_path), "127.0.0.1", 1)
 
-    async def outcomes() -> dict[str, Known | None]:
-        found: dict[str, Known | None] = {}
+    async def outcomes() -> dict[str, AttemptOutcome | None]:
+        found: dict[str, AttemptOutcome | None] = {}
         for key in ("good", "refuse", "hang", "break"):
             try:
                 found[key] = await client.write(key, "v", 0.2)
@@ -302,9 +302,9 @@ class Client:
 
     assert asyncio.run(outcomes()) == {
         "good": None,
-        "refuse": Known.NOT_EXECUTED,
-        "hang": Known.UNKNOWN,
-        "break": Known.UNKNOWN,
+        "refuse": AttemptOutcome.NOT_EXECUTED,
+        "hang": AttemptOutcome.UNKNOWN,
+        "break": AttemptOutcome.UNKNOWN,
     }
 
 
@@ -380,7 +380,7 @@ def test_a_log_keeps_its_beginning_and_the_server_writes_on(tmp_path: Path) -> N
         assert shorten(log, kept=7, limit=50) == 100
         server.write(b"ends\n")
     assert log.read_text() == "begins\n\n[the lab removed 100 bytes from this log]\nends\n"
-    assert last_words(log) == "ends"
+    assert last_log_line(log) == "ends"
     assert shorten(log, kept=7, limit=1000) == 0
 
 

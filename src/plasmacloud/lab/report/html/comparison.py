@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.report.comparison import LEAST_VALUES, Change, Comparison, TimeChange, VerdictChange
 from plasmacloud.lab.report.html.labels import badge, scroll, table
 from plasmacloud.lab.report.html.scales import duration
-from plasmacloud.lab.report.metrics import in_order, metric_words
+from plasmacloud.lab.report.metrics import in_order, metric_label
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import Summary, summarize
 
@@ -100,7 +100,7 @@ def _time(change: TimeChange) -> Markup:
     class_ = _CLASSES.get(change.change)
     return el(
         "tr",
-        el("th", metric_words(change.metric), scope="row"),
+        el("th", metric_label(change.metric), scope="row"),
         el("td", _numbers(change.before), class_="num"),
         el("td", _numbers(change.after), class_="num"),
         el("td", _difference(change), class_="num"),
@@ -128,10 +128,10 @@ def _chance(chance: float | None) -> str:
     return "< 0.001" if chance < 0.001 else f"{chance:.3f}"
 
 
-def side_by_side(results: Sequence[Judgement]) -> Markup | None:
+def side_by_side(results: Sequence[ScenarioResult]) -> Markup | None:
     """Render a table of the times of scenarios that ran on more than one target."""
     targets = list(dict.fromkeys(result.target for result in results))
-    by_scenario: dict[str, dict[str, Judgement]] = {}
+    by_scenario: dict[str, dict[str, ScenarioResult]] = {}
     for result in results:
         by_scenario.setdefault(result.scenario, {})[result.target] = result
     rows: list[Markup] = []
@@ -143,7 +143,7 @@ def side_by_side(results: Sequence[Judgement]) -> Markup | None:
             cells = [_cell(each.get(target), metric) for target in targets]
             if sum(cell != "–" for cell in cells) > 1:
                 rows.append(
-                    el("tr", el("th", metric_words(metric), scope="row"), [el("td", c, class_="num") for c in cells])
+                    el("tr", el("th", metric_label(metric), scope="row"), [el("td", c, class_="num") for c in cells])
                 )
     if not rows:
         return None
@@ -151,6 +151,6 @@ def side_by_side(results: Sequence[Judgement]) -> Markup | None:
     return scroll(table(head, rows, numeric=range(1, len(head))), "Targets side by side")
 
 
-def _cell(result: Judgement | None, metric: str) -> str:
+def _cell(result: ScenarioResult | None, metric: str) -> str:
     values = result.distributions.get(metric) if result else None
     return _numbers(summarize(values)) if values else "–"

@@ -5,7 +5,7 @@ from pathlib import Path
 from plasmacloud.base.markup import Markup, trusted
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.recorder import load_record
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.report.html.labels import name_of
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
@@ -14,7 +14,7 @@ from plasmacloud.verify.linearizability_html import fragment
 CHECK = "linearizable"
 
 
-def counterexample(directory: Path, result: Judgement) -> Markup | None:
+def counterexample(directory: Path, result: ScenarioResult) -> Markup | None:
     """Render the counterexample if the check failed. This repeats the search, which has a step limit."""
     if not any(check.name == CHECK and check.verdict is Verdict.FAIL for check in result.checks):
         return None

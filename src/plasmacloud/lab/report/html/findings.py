@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.report.html.counterexample import CHECK as COUNTEREXAMPLE_CHECK
 from plasmacloud.lab.report.html.frame import Scene
 from plasmacloud.lab.report.html.labels import anchor, badge, name_of
@@ -47,7 +47,7 @@ def _linked(finding: str, name: str, detailed: set[int]) -> Iterator[Child]:
 
 
 def failed_checks_section(
-    results: Sequence[Judgement],
+    results: Sequence[ScenarioResult],
     scenes: Mapping[str, Scene],
     detailed: Mapping[str, set[int]],
     counterexamples: Mapping[str, Markup],
@@ -64,7 +64,7 @@ def failed_checks_section(
     return join(parts) if parts else None
 
 
-def _problem(result: Judgement, check: Check, scene: Scene | None, detailed: set[int]) -> Markup:
+def _problem(result: ScenarioResult, check: Check, scene: Scene | None, detailed: set[int]) -> Markup:
     name = name_of(result)
     head = el(
         "h3",

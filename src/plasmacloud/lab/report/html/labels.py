@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, hidden, join
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Verdict
 
 _SIGNS = {"PASS": "✓", "FAIL": "✕", "INCONCLUSIVE": "?", "VOID": "∅", "PARTIAL": "◐"}
@@ -17,7 +17,7 @@ MEANINGS = {
 }
 
 
-def name_of(result: Judgement) -> str:
+def name_of(result: ScenarioResult) -> str:
     """Return the name of a result as TARGET/SCENARIO."""
     return f"{result.target}/{result.scenario}"
 

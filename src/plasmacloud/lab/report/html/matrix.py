@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.report.html.labels import MEANINGS, anchor, in_words, name_of, scroll, sign
 from plasmacloud.verify.checks import Check, Verdict
 
 
-def matrix(results: Sequence[Judgement]) -> Markup:
+def matrix(results: Sequence[ScenarioResult]) -> Markup:
     """Render the matrix with its legend."""
     names = dict.fromkeys(check.name for result in results for check in result.checks)
     body = el(
@@ -30,11 +30,11 @@ def matrix(results: Sequence[Judgement]) -> Markup:
     return join([intro, el("div", scroll(body, "Scenarios and checks"), class_="matrix"), el("ul", key, class_="key")])
 
 
-def _first(results: Sequence[Judgement], index: int) -> bool:
+def _first(results: Sequence[ScenarioResult], index: int) -> bool:
     return index > 0 and results[index].target != results[index - 1].target
 
 
-def _targets(results: Sequence[Judgement]) -> Markup | None:
+def _targets(results: Sequence[ScenarioResult]) -> Markup | None:
     groups: list[tuple[str, int]] = []
     for index, result in enumerate(results):
         if index == 0 or _first(results, index):
@@ -46,7 +46,7 @@ def _targets(results: Sequence[Judgement]) -> Markup | None:
     return el("tr", el("td"), wide)
 
 
-def _column(results: Sequence[Judgement], index: int) -> Markup:
+def _column(results: Sequence[ScenarioResult], index: int) -> Markup:
     result = results[index]
     # A narrow group has no space for a heading, so the column label includes the target.
     alone = sum(other.target == result.target for other in results) <= 2
@@ -57,7 +57,7 @@ def _column(results: Sequence[Judgement], index: int) -> Markup:
     )
 
 
-def _totals(results: Sequence[Judgement]) -> Markup:
+def _totals(results: Sequence[ScenarioResult]) -> Markup:
     cells = [
         _cell(
             result.verdict, f"#{anchor('s', name_of(result))}", f"{name_of(result)}: {result.verdict.value}", i, results
@@ -67,7 +67,7 @@ def _totals(results: Sequence[Judgement]) -> Markup:
     return el("tr", el("th", el("strong", "verdict"), scope="row"), cells)
 
 
-def _row(name: str, results: Sequence[Judgement]) -> Markup:
+def _row(name: str, results: Sequence[ScenarioResult]) -> Markup:
     cells: list[Child] = []
     for index, result in enumerate(results):
         found = next((check for check in result.checks if check.name == name), None)
@@ -80,10 +80,10 @@ def _row(name: str, results: Sequence[Judgement]) -> Markup:
     return el("tr", el("th", name, scope="row"), cells)
 
 
-def _says(result: Judgement, check: Check) -> str:
+def _says(result: ScenarioResult, check: Check) -> str:
     return f"{result.target} {result.scenario}, {check.name}: {check.verdict.value}. {check.measured}"
 
 
-def _cell(verdict: Verdict, target: str, title: str, index: int, results: Sequence[Judgement]) -> Markup:
+def _cell(verdict: Verdict, target: str, title: str, index: int, results: Sequence[ScenarioResult]) -> Markup:
     link = el("a", in_words(verdict), href=target, title=title, class_=verdict.value)
     return el("td", link, class_="first" if _first(results, index) else None)

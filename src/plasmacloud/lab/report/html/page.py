@@ -11,7 +11,7 @@ import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el, join, trusted
 from plasmacloud.lab.engine.evidence import MANIFEST, RunInfo
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.report.comparison import Comparison
 from plasmacloud.lab.report.html.comparison import baseline as baseline_section
@@ -34,7 +34,7 @@ from plasmacloud.lab.report.html.source import load_view
 from plasmacloud.lab.report.html.strips import Strip, draw_strips, standalone
 from plasmacloud.lab.report.html.style import PAGE_STYLE, SCRIPT, policy
 from plasmacloud.lab.report.html.tiles import OUTAGE, tiles
-from plasmacloud.lab.report.metrics import metric_words
+from plasmacloud.lab.report.metrics import metric_label
 from plasmacloud.verify.checks import Verdict
 
 TRIAL_BYTES = 1_900_000
@@ -49,7 +49,7 @@ class Facts(msgspec.Struct, frozen=True):
     verdict: Verdict
     interrupted: bool
     not_run: Sequence[str]
-    results: Sequence[Judgement]
+    results: Sequence[ScenarioResult]
     comparison: Comparison | None = None
     earlier: str = ""
     under_way: str = ""
@@ -83,18 +83,18 @@ def render_page(root: Path, facts: Facts) -> str:
     return "<!DOCTYPE html>\n" + el("html", head, el("body", body), lang="en") + "\n"
 
 
-def load_scenes(root: Path, run: RunInfo, results: Sequence[Judgement]) -> dict[str, Scene]:
+def load_scenes(root: Path, run: RunInfo, results: Sequence[ScenarioResult]) -> dict[str, Scene]:
     """Load the chart data of every result, keyed by TARGET/SCENARIO."""
     return {name_of(r): scene_of(load_view(directory_of(root, r), name_of(r), run)) for r in results}
 
 
-def directory_of(root: Path, result: Judgement) -> Path:
+def directory_of(root: Path, result: ScenarioResult) -> Path:
     """Return the evidence directory of a result: TARGET/SCENARIO for a scenario, or the name of a suite."""
     own = root / name_of(result)
     return own if own.is_dir() else root / result.scenario
 
 
-def render_figure(root: Path, run: RunInfo, results: Sequence[Judgement]) -> str:
+def render_figure(root: Path, run: RunInfo, results: Sequence[ScenarioResult]) -> str:
     """Render all outages as a standalone SVG figure."""
     targets: dict[str, set[str]] = {}
     for result in results:
@@ -109,7 +109,7 @@ def render_figure(root: Path, run: RunInfo, results: Sequence[Judgement]) -> str
     return standalone(strips, title="Longest time without an acknowledged write around each fault", subtitle=subtitle)
 
 
-def render_trials(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> dict[str, list[TrialDetail]]:
+def render_trials(results: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> dict[str, list[TrialDetail]]:
     """Render as many trial details as fit the size limit, starting with each scenario's most interesting."""
     waiting = {name_of(r): in_order_of_interest(scenes[name_of(r)], r)[:MOST_TRIALS] for r in results}
     told: dict[str, list[TrialDetail]] = {name: [] for name in waiting}
@@ -206,7 +206,7 @@ def _remarks(facts: Facts) -> Markup | None:
     return el("p", " ".join(notes), class_="note") if notes else None
 
 
-def strips_of(results: Sequence[Judgement], scenes: Mapping[str, Scene], metric: str = OUTAGE) -> list[Strip]:
+def strips_of(results: Sequence[ScenarioResult], scenes: Mapping[str, Scene], metric: str = OUTAGE) -> list[Strip]:
     """Return one strip for every scenario that measured ``metric``."""
     several = len({result.target for result in results}) > 1
     return [
@@ -222,7 +222,7 @@ def strips_of(results: Sequence[Judgement], scenes: Mapping[str, Scene], metric:
     ]
 
 
-def _outages(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Markup:
+def _outages(results: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> Markup:
     strips = strips_of(results, scenes)
     if not strips:
         return el("p", "No scenario of this run measured how long writing was interrupted.", class_="empty")
@@ -230,7 +230,7 @@ def _outages(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Marku
         "Longest time without an acknowledged write around each fault, one dot per fault, on a logarithmic axis. The "
         "vertical line is the median, the red bracket the limit. Numbers: median · longest (number of faults)."
     )
-    title = f"{metric_words(OUTAGE)} by scenario"
+    title = f"{metric_label(OUTAGE)} by scenario"
     both = drawing(draw_strips(strips, title=title), draw_strips(strips, title=title, narrow=True), title)
     return el("figure", both, el("figcaption", caption))
 

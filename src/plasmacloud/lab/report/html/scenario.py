@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el, join, trusted
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.report.html.chart import Chart, draw
 from plasmacloud.lab.report.html.findings import finding_list, trials_named
 from plasmacloud.lab.report.html.frame import NARROW, WIDTH, Scene, TimeRange
@@ -15,7 +15,7 @@ from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import View
 from plasmacloud.lab.report.html.timeline import TrialSpan, leader_spans, notable_events, process_spans, rounds, windows
 from plasmacloud.lab.report.html.trial_events import event_list, expandable, moment_anchor
-from plasmacloud.lab.report.metrics import in_order, metric_words
+from plasmacloud.lab.report.metrics import in_order, metric_label
 from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
@@ -36,7 +36,7 @@ class TrialDetail(msgspec.Struct, frozen=True):
     html: Markup
 
 
-def in_order_of_interest(scene: Scene, result: Judgement) -> list[TrialSpan]:
+def in_order_of_interest(scene: Scene, result: ScenarioResult) -> list[TrialSpan]:
     """Order the trials: those mentioned in findings, the longest, median and shortest outage, then the rest."""
     named = {trial for check in result.checks if check.verdict is not Verdict.PASS for trial in trials_named(check)}
     by_length = sorted(scene.rounds, key=lambda shown: (shown.gap.length_ms if shown.gap else 0.0, shown.number))
@@ -86,7 +86,7 @@ def _untold(shown: TrialSpan) -> Markup:
     return el("div", _line(shown), class_="untold")
 
 
-def section(result: Judgement, scene: Scene | None, trials: Sequence[TrialDetail]) -> Markup:
+def section(result: ScenarioResult, scene: Scene | None, trials: Sequence[TrialDetail]) -> Markup:
     """Render the section of one scenario."""
     name = name_of(result)
     detailed = {trial.number for trial in trials}
@@ -111,7 +111,7 @@ def section(result: Judgement, scene: Scene | None, trials: Sequence[TrialDetail
     )
 
 
-def _counts(result: Judgement) -> str:
+def _counts(result: ScenarioResult) -> str:
     trials = f"{result.trials} trial{'s' if result.trials != 1 else ''}; " if result.trials else ""
     text = (
         f"{trials}{result.acknowledged:,} writes acknowledged, {result.refused:,} certainly not executed, "
@@ -125,7 +125,7 @@ def _counts(result: Judgement) -> str:
     return text
 
 
-def _checks(result: Judgement, detailed: set[int]) -> Markup:
+def _checks(result: ScenarioResult, detailed: set[int]) -> Markup:
     name = name_of(result)
     rows = [_check(check, name, detailed) for check in result.checks]
     return join(
@@ -152,7 +152,7 @@ def _check(check: Check, name: str, detailed: set[int]) -> Markup:
     )
 
 
-def _times(result: Judgement, scene: Scene | None) -> Markup | None:
+def _times(result: ScenarioResult, scene: Scene | None) -> Markup | None:
     measured = {metric: result.distributions[metric] for metric in in_order(result.distributions)}
     measured = {metric: values for metric, values in measured.items() if values}
     if not measured:
@@ -167,7 +167,7 @@ def _times(result: Judgement, scene: Scene | None) -> Markup | None:
         cells = (*cells, duration(limit) if limit is not None else "–")
         named = zip(head[1:], cells, strict=True)
         columns = [el("td", cell, class_="num", data_l=column) for column, cell in named]
-        rows.append(el("tr", el("th", metric_words(metric), scope="row"), columns))
+        rows.append(el("tr", el("th", metric_label(metric), scope="row"), columns))
     star = any(summarize(values).p99_is_maximum for values in measured.values())
     return join(
         [

@@ -6,7 +6,7 @@ from itertools import pairwise
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import SUITES, is_of_vms
 from plasmacloud.lab.report.html.frame import Scene
 from plasmacloud.lab.report.html.labels import name_of, sign
@@ -14,7 +14,7 @@ from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import Attempt
 from plasmacloud.lab.report.html.timeline import acknowledged_ns
-from plasmacloud.lab.report.metrics import PARTS, metric_words
+from plasmacloud.lab.report.metrics import PARTS, metric_label
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.statistics import max_coverage, summarize
 
@@ -33,7 +33,7 @@ class Tile(msgspec.Struct, frozen=True):
     verdict: Verdict | None = None
 
 
-def tiles(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Markup:
+def tiles(results: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> Markup:
     """Render all tiles, excluding reference results."""
     subjects = [result for result in results if not result.reference]
     vms = [result for result in subjects if is_of_vms(result)]
@@ -71,7 +71,7 @@ def _render(tile: Tile) -> Markup:
     )
 
 
-def _hosts(result: Judgement, scenes: Mapping[str, Scene]) -> Tile:
+def _hosts(result: ScenarioResult, scenes: Mapping[str, Scene]) -> Tile:
     """Return the tile with the outage of VMs whose host failed, split into phases."""
     title = f"{result.scenario}: until {SUITES[result.scenario].outage_ends}"
     times = result.distributions.get(OUTAGE)
@@ -79,13 +79,13 @@ def _hosts(result: Judgement, scenes: Mapping[str, Scene]) -> Tile:
         return Tile(title, [("median", "–"), ("longest", "–")], "no VM came back", "", result.verdict)
     summary = summarize(times)
     parts = [(part, result.distributions[part]) for part in PARTS if result.distributions.get(part)]
-    split = ", ".join(f"{metric_words(part)} {duration(summarize(values).p50)}" for part, values in parts)
+    split = ", ".join(f"{metric_label(part)} {duration(summarize(values).p50)}" for part, values in parts)
     sub = f"over {_faults(summary.n)}" + (f"; median of each phase: {split}" if split else "")
     big = [("median", duration(summary.p50)), ("longest", duration(summary.maximum))]
     return Tile(title, big, sub, _closest([result], scenes), result.verdict)
 
 
-def _outage(subjects: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Tile:
+def _outage(subjects: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> Tile:
     title = "Outage (RTO): longest time without an acknowledged write"
     measured = [result for result in subjects if result.distributions.get(OUTAGE)]
     values = [value for result in measured for value in result.distributions[OUTAGE]]
@@ -112,7 +112,7 @@ def _faults(count: int) -> str:
     return f"{count:,} fault{'s' if count != 1 else ''}"
 
 
-def _closest(measured: Sequence[Judgement], scenes: Mapping[str, Scene]) -> str:
+def _closest(measured: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> str:
     """Describe the result that came closest to its outage limit."""
     shares = []
     for result in measured:
@@ -126,7 +126,7 @@ def _closest(measured: Sequence[Judgement], scenes: Mapping[str, Scene]) -> str:
     return f"{'over' if share > 1 else 'nearest to'} its limit: {words}"
 
 
-def _loss(subjects: Sequence[Judgement]) -> Tile:
+def _loss(subjects: Sequence[ScenarioResult]) -> Tile:
     acknowledged = sum(result.acknowledged for result in subjects)
     lost = sum(result.lost for result in subjects)
     read_back = sum(result.read_back for result in subjects)
@@ -137,7 +137,7 @@ def _loss(subjects: Sequence[Judgement]) -> Tile:
     return Tile("Data loss (RPO)", f"{lost:,} lost", sub, "limit: none lost", verdict)
 
 
-def _availability(subjects: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Tile:
+def _availability(subjects: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> Tile:
     title = "Availability for writes"
     tried = sum(result.acknowledged + result.refused + result.unknown for result in subjects)
     ok = sum(result.acknowledged for result in subjects)
@@ -187,7 +187,7 @@ def interruptions_ms(attempts: Sequence[Attempt], least_ms: float) -> tuple[floa
     return down / 1e6, (end_ns - begin_ns - idle) / 1e6
 
 
-def _checks(subjects: Sequence[Judgement]) -> Tile:
+def _checks(subjects: Sequence[ScenarioResult]) -> Tile:
     checks = [check for result in subjects for check in result.checks]
     passed = sum(check.verdict is Verdict.PASS for check in checks)
     worst: dict[str, int] = {}
@@ -202,7 +202,7 @@ def _checks(subjects: Sequence[Judgement]) -> Tile:
     return Tile("Checks passed", big, f"{sub}; {other}" if other else sub, "limit: all", verdict)
 
 
-def _leadership(subjects: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Tile:
+def _leadership(subjects: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> Tile:
     reigns = [
         {(reign.leader, reign.term) for reign in scenes[name_of(r)].reigns} for r in subjects if name_of(r) in scenes
     ]
@@ -224,6 +224,6 @@ def _is_leadership(name: str) -> bool:
     return name.startswith("one-leader-per-")
 
 
-def _of_checks(subjects: Sequence[Judgement], wanted: Callable[[str], bool]) -> Verdict | None:
+def _of_checks(subjects: Sequence[ScenarioResult], wanted: Callable[[str], bool]) -> Verdict | None:
     found: list[Check] = [check for result in subjects for check in result.checks if wanted(check.name)]
     return combine(check.verdict for check in found) if found else None

@@ -5,7 +5,7 @@ from enum import StrEnum
 import msgspec
 
 
-class Do(StrEnum):
+class SyncAction(StrEnum):
     """The action that the supervisor applies to a node's syncs from now on."""
 
     PASS = "pass"
@@ -46,7 +46,7 @@ class SyncRequest(msgspec.Struct, frozen=True):
     """A request to the supervisor about the disk of one node."""
 
     node: str
-    do: Do
+    do: SyncAction
     delay_ms: float = 0.0
 
 
@@ -55,7 +55,7 @@ class Syncs(msgspec.Struct):
 
     ``error`` says why the supervisor cannot apply the action. ``arrived`` and ``lost`` count sectors (pages, for a
     failed sync) after the power cut. ``running`` is true while any process of the node is alive. ``dropped`` is the
-    result of `Do.POWER_OFF`.
+    result of `SyncAction.POWER_OFF`.
     """
 
     seen: int = 0

@@ -21,7 +21,7 @@ import msgspec
 
 from plasmacloud.lab.sandbox.disks import dirty_pages
 from plasmacloud.lab.sandbox.disks.calls import Call, receive, switch_directly
-from plasmacloud.lab.sandbox.disks.protocol import Do, Registration, SyncRequest, Syncs
+from plasmacloud.lab.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
 from plasmacloud.lab.sandbox.disks.unsynced import SECTOR_BYTES, Content, Patch, changed, lost_pages, torn
 from plasmacloud.lab.sandbox.disks.write_tracker import WriteTracker
 
@@ -69,7 +69,7 @@ class Node:
 
     def __init__(self) -> None:
         self.listeners: set[int] = set()
-        self.order = SyncRequest("", Do.PASS)
+        self.order = SyncRequest("", SyncAction.PASS)
         self.syncs = Syncs()
         self.files: dict[tuple[int, int], File] = {}
         self.waiting: list[tuple[float, Call]] = []  # delayed syncs, each with the time at which it is due
@@ -85,10 +85,10 @@ class Node:
         match self.order.do:
             case _ if self.syncs.caught:
                 pass  # Never answer: the power is about to be cut.
-            case Do.DELAY:
+            case SyncAction.DELAY:
                 self.syncs.delayed += 1
                 heapq.heappush(self.waiting, (time.monotonic() + self.order.delay_ms / 1e3, call))
-            case Do.FAIL | Do.TEAR:
+            case SyncAction.FAIL | SyncAction.TEAR:
                 self._fail(call, call.link(0))
             case _:
                 call.answer()
@@ -114,14 +114,14 @@ class Node:
             return
         written = file.read()
         news = [] if file.synced is None else [*changed(file.synced, written, SECTOR_BYTES)]
-        if len(news) < (_SECTORS_TO_TEAR if self.order.do is Do.TEAR else 1):
+        if len(news) < (_SECTORS_TO_TEAR if self.order.do is SyncAction.TEAR else 1):
             file.sync(written, news)
             call.answer(0)
             return
         assert file.synced is not None
         self.syncs.file = os.path.basename(file.path)
         file.failed = True
-        if self.order.do is Do.TEAR:
+        if self.order.do is SyncAction.TEAR:
             self.syncs.caught = True
             return
         file.lost = lost_pages(file.synced, written)
@@ -146,7 +146,7 @@ class Node:
             self.tracker.give_up("some processes of the node survived")
         self.syncs.dropped = self.tracker.cut_power()
         for file in self.files.values():
-            if self.order.do is Do.TEAR and file.failed and file.synced is not None:
+            if self.order.do is SyncAction.TEAR and file.failed and file.synced is not None:
                 old, self.syncs.arrived, self.syncs.lost = torn(file.synced, file.read())
                 for patch in old:
                     os.pwrite(file.fd, patch.data, patch.at)
@@ -219,10 +219,10 @@ class Supervisor:
             return False
         order = msgspec.json.decode(said, type=SyncRequest)
         node = self._nodes.setdefault(order.node, Node())
-        if order.do is Do.POWER_OFF:
+        if order.do is SyncAction.POWER_OFF:
             node.power_off()
-            node.order = msgspec.structs.replace(order, do=Do.PASS)
-        elif order.do is not Do.LOOK:
+            node.order = msgspec.structs.replace(order, do=SyncAction.PASS)
+        elif order.do is not SyncAction.LOOK:
             node.forget()
             node.order, node.syncs = order, Syncs()
         node.syncs.running = bool(node.listeners)

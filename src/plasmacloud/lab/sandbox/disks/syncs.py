@@ -15,7 +15,7 @@ import msgspec
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES
-from plasmacloud.lab.sandbox.disks.protocol import Do, Registration, SyncRequest, Syncs
+from plasmacloud.lab.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
 
 _LAUNCH: Final = Path(__file__).with_name("launch.py")
 _ANSWER_S: Final = 20.0
@@ -59,11 +59,11 @@ class SupervisedSyncs:
     async def power_off(self, node: str) -> Syncs:
         """Wait until the killed processes of a node have ended, then remove what never reached its disk."""
         deadline = time.monotonic() + _END_S
-        while (await self.tell(node, Do.LOOK)).running and time.monotonic() < deadline:  # noqa: ASYNC110
+        while (await self.tell(node, SyncAction.LOOK)).running and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
-        return await self.tell(node, Do.POWER_OFF)
+        return await self.tell(node, SyncAction.POWER_OFF)
 
-    async def tell(self, node: str, do: Do, *, delay_ms: float = 0.0) -> Syncs:
+    async def tell(self, node: str, do: SyncAction, *, delay_ms: float = 0.0) -> Syncs:
         """Send a request to the supervisor, and return the node's sync counters."""
         loop = asyncio.get_running_loop()
         async with self._turn, asyncio.timeout(_ANSWER_S):

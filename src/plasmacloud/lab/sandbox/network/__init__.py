@@ -3,16 +3,16 @@
 Both implement `Network`, so a scenario specifies what to cut without knowing the mechanism.
 """
 
-from plasmacloud.lab.sandbox.network.base import Network, Stopped, Way, both, isolate
+from plasmacloud.lab.sandbox.network.base import DirectedLink, Network, Stopped, both, isolate
 from plasmacloud.lab.sandbox.network.selection import MECHANISMS, NAMESPACES, PROXIES, choose, make_network
 
 __all__ = [
     "MECHANISMS",
     "NAMESPACES",
     "PROXIES",
+    "DirectedLink",
     "Network",
     "Stopped",
-    "Way",
     "both",
     "choose",
     "isolate",

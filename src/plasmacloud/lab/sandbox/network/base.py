@@ -16,7 +16,7 @@ from plasmacloud.lab.sandbox.network.impairment import Carried, Impairment
 LOOPBACK = "127.0.0.1"
 
 
-class Way(msgspec.Struct, frozen=True, order=True):
+class DirectedLink(msgspec.Struct, frozen=True, order=True):
     """A directed link from one host to another."""
 
     src: str
@@ -26,12 +26,12 @@ class Way(msgspec.Struct, frozen=True, order=True):
         return f"{self.src} -> {self.dst}"
 
 
-def both(one: str, other: str) -> tuple[Way, Way]:
+def both(one: str, other: str) -> tuple[DirectedLink, DirectedLink]:
     """Return the links in both directions between two hosts."""
-    return Way(one, other), Way(other, one)
+    return DirectedLink(one, other), DirectedLink(other, one)
 
 
-def isolate(host: str, others: Iterable[str]) -> tuple[Way, ...]:
+def isolate(host: str, others: Iterable[str]) -> tuple[DirectedLink, ...]:
     """Return the links in both directions between one host and all others."""
     return tuple(way for other in others if other != host for way in both(host, other))
 
@@ -57,9 +57,9 @@ class Network(ABC):
     def __init__(self, services: Mapping[str, Sequence[int]]) -> None:
         self.hosts = tuple(services)
         self.services = {host: tuple(ports) for host, ports in services.items()}
-        self.ways: frozenset[Way] = frozenset()
+        self.ways: frozenset[DirectedLink] = frozenset()
         """The links that are currently cut."""
-        self.impaired: dict[Way, Impairment] = {}
+        self.impaired: dict[DirectedLink, Impairment] = {}
         """The current impairment of each link. A link that is also cut carries nothing."""
         self._changing = asyncio.Lock()  # so that the newest rules are the last to be applied
 
@@ -82,7 +82,7 @@ class Network(ABC):
     def reach(self, src: str, dst: str, port: int) -> tuple[str, int]:
         """Return the address at which ``src`` reaches a port of ``dst``. The lab itself uses 127.0.0.1:``port``."""
 
-    async def cut(self, ways: Iterable[Way]) -> None:
+    async def cut(self, ways: Iterable[DirectedLink]) -> None:
         """Block these links in addition to those already cut, and reset the counters."""
         self._check(ways := frozenset(ways))
         async with self._changing:
@@ -95,21 +95,21 @@ class Network(ABC):
             self.ways = frozenset()
             await self._apply()
 
-    async def mend(self, ways: Iterable[Way]) -> None:
+    async def mend(self, ways: Iterable[DirectedLink]) -> None:
         """Unblock these links, leaving other cuts in place, and reset the counters."""
         self._check(ways := frozenset(ways))
         async with self._changing:
             self.ways -= ways
             await self._apply()
 
-    async def impair(self, ways: Iterable[Way], impairment: Impairment) -> None:
+    async def impair(self, ways: Iterable[DirectedLink], impairment: Impairment) -> None:
         """Apply an impairment to these links. The `carried` counters of a new impairment start at zero."""
         self._check(ways := frozenset(ways))
         async with self._changing:
             self.impaired |= dict.fromkeys(ways, impairment)
             await self._apply()
 
-    async def repair(self, ways: Iterable[Way]) -> None:
+    async def repair(self, ways: Iterable[DirectedLink]) -> None:
         """Remove the impairment from these links."""
         async with self._changing:
             self.impaired = {way: each for way, each in self.impaired.items() if way not in {*ways}}
@@ -120,11 +120,11 @@ class Network(ABC):
         """Apply the current cuts and impairments."""
 
     @abstractmethod
-    async def carried(self) -> dict[Way, Carried]:
+    async def carried(self) -> dict[DirectedLink, Carried]:
         """Return the delivered and lost traffic of each impaired link, as proof of the impairment."""
 
     @abstractmethod
-    async def stopped(self) -> dict[Way, Stopped]:
+    async def stopped(self) -> dict[DirectedLink, Stopped]:
         """Return the blocked traffic of each cut link, as proof of the cut."""
 
     @abstractmethod
@@ -139,6 +139,6 @@ class Network(ABC):
         )
         return bool(found) and all(each.packets for each in found.values()), f"{self.kind}: {said or 'nothing is cut'}"
 
-    def _check(self, ways: Iterable[Way]) -> None:
+    def _check(self, ways: Iterable[DirectedLink]) -> None:
         unknown = {host for way in ways for host in (way.src, way.dst)} - set(self.hosts)
         assert not unknown, f"no such hosts: {unknown}"

@@ -20,7 +20,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.lab.sandbox.network.base import LOOPBACK, Network, Stopped, Way
+from plasmacloud.lab.sandbox.network.base import LOOPBACK, DirectedLink, Network, Stopped
 from plasmacloud.lab.sandbox.network.impairment import Carried, RelayConfig
 from plasmacloud.lab.sandbox.tools import environment
 from plasmacloud.postgres.privileges import NAMESPACE
@@ -185,19 +185,19 @@ class NamespaceNetwork(Network):
             self._end_relay()
         await self._nft("-f", "-", script=script)
 
-    async def stopped(self) -> dict[Way, Stopped]:
+    async def stopped(self) -> dict[DirectedLink, Stopped]:
         if not self.ways:
             return {}
         counters = read_counters(await self._nft("-j", "list", "table", "bridge", _TABLE))
         return {way: each for way, each in counters.items() if way in self.ways}
 
-    async def carried(self) -> dict[Way, Carried]:
+    async def carried(self) -> dict[DirectedLink, Carried]:
         if not self.impaired:
             return {}
         async with self._changing:
             return await self._tell_relay()
 
-    async def _tell_relay(self) -> dict[Way, Carried]:
+    async def _tell_relay(self) -> dict[DirectedLink, Carried]:
         """Send the impaired links to the relay and return its counters. Raises `ConfigError` if it has exited."""
         if self._relay is None:
             self._relay = await asyncio.create_subprocess_exec(
@@ -293,14 +293,14 @@ class _Listing(msgspec.Struct):
     nftables: list[_Entry]
 
 
-def read_counters(listing: bytes) -> dict[Way, Stopped]:
+def read_counters(listing: bytes) -> dict[DirectedLink, Stopped]:
     """Parse the counters from the output of ``nft -j list table`` (see libnftables-json(5))."""
-    found: dict[Way, Stopped] = {}
+    found: dict[DirectedLink, Stopped] = {}
     for entry in msgspec.json.decode(listing, type=_Listing).nftables:
         for expression in entry.rule.expr if entry.rule is not None else ():
             if entry.rule is not None and expression.counter is not None:
                 src, _, dst = entry.rule.comment.partition(">")
-                found[Way(src, dst)] = Stopped(expression.counter.packets, expression.counter.bytes)
+                found[DirectedLink(src, dst)] = Stopped(expression.counter.packets, expression.counter.bytes)
     return found
 
 

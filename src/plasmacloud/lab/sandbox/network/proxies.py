@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from plasmacloud.base.process import free_ports
-from plasmacloud.lab.sandbox.network.base import LOOPBACK, Network, Stopped, Way
+from plasmacloud.lab.sandbox.network.base import LOOPBACK, DirectedLink, Network, Stopped
 from plasmacloud.lab.sandbox.network.impairment import Carried, ImpairedLink, impaired_links
 
 _CHUNK_BYTES = 65_536
@@ -40,8 +40,8 @@ class ProxyNetwork(Network):
         self._servers: list[asyncio.Server] = []
         self._carrying: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
-        self._held: dict[Way, list[int]] = defaultdict(lambda: [0, 0])
-        self._lines: dict[Way, ImpairedLink] = {}
+        self._held: dict[DirectedLink, list[int]] = defaultdict(lambda: [0, 0])
+        self._lines: dict[DirectedLink, ImpairedLink] = {}
         self._rng = random.Random()
 
     def open(self) -> None:
@@ -73,10 +73,10 @@ class ProxyNetwork(Network):
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def stopped(self) -> dict[Way, Stopped]:
+    async def stopped(self) -> dict[DirectedLink, Stopped]:
         return {way: Stopped(*self._held[way]) for way in self.ways}
 
-    async def carried(self) -> dict[Way, Carried]:
+    async def carried(self) -> dict[DirectedLink, Carried]:
         return {way: line.carried for way, line in self._lines.items()}
 
     def close(self) -> None:
@@ -97,13 +97,15 @@ class ProxyNetwork(Network):
             assert task is not None
             self._carrying.add(task)
             task.add_done_callback(self._carrying.discard)
-            await self._carry(Way(src, dst), port, reader, writer)
+            await self._carry(DirectedLink(src, dst), port, reader, writer)
 
         return serve
 
-    async def _carry(self, way: Way, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _carry(
+        self, way: DirectedLink, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         """Forward one connection until both sides have closed or one fails."""
-        back = Way(way.dst, way.src)
+        back = DirectedLink(way.dst, way.src)
         other: asyncio.StreamWriter | None = None
         try:
             early = await self._opened(way, back, reader)
@@ -121,7 +123,7 @@ class ProxyNetwork(Network):
                 if each is not None:
                     each.transport.abort()
 
-    async def _opened(self, way: Way, back: Way, reader: asyncio.StreamReader) -> bytes | None:
+    async def _opened(self, way: DirectedLink, back: DirectedLink, reader: asyncio.StreamReader) -> bytes | None:
         """Wait until both directions are open. Return the data received so far, or None if the client gave up."""
 
         async def pass_both() -> None:
@@ -148,7 +150,7 @@ class ProxyNetwork(Network):
                 reading.cancel()
                 await asyncio.wait({reading})  # A stream allows only one reader at a time.
 
-    async def _pump(self, way: Way, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _pump(self, way: DirectedLink, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward each chunk at its arrival time, then forward the end of the stream."""
         coming: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_UNDER_WAY)
 
@@ -176,7 +178,7 @@ class ProxyNetwork(Network):
             raise ConnectionError(str(broken)) from broken
         writer.write_eof()
 
-    def _arrival_s(self, way: Way, size: int) -> float:
+    def _arrival_s(self, way: DirectedLink, size: int) -> float:
         """Return the arrival time of a chunk that is sent now."""
         now_s = time.monotonic()
         line = self._lines.get(way)
@@ -184,7 +186,7 @@ class ProxyNetwork(Network):
             return now_s
         return line.arrival_s(now_s, size) + _SENT_AGAIN_S * line.loses(now_s)
 
-    async def _pass(self, way: Way, size: int) -> None:
+    async def _pass(self, way: DirectedLink, size: int) -> None:
         """Wait until the link is open, counting held chunks. Size 0 stands for opening or closing a connection."""
         counted = False
         while way in self.ways:

@@ -25,7 +25,7 @@ from plasmacloud.lab.engine.checks import (
 )
 from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
@@ -115,7 +115,7 @@ async def disturb(rig: Rig, number: int, *faults: Fault) -> None:
     for fault in faults:
         began_ns = await fault.inject(rig)
     if not await rig.resumed(began_ns):
-        raise WaitedTooLong("writes did not succeed", hint=rig.watcher.describe())
+        raise WaitTimeout("writes did not succeed", hint=rig.watcher.describe())
     await rig.aftermath()
     await rig.end_trial(faults[-1])
     for fault in reversed(faults[:-1]):

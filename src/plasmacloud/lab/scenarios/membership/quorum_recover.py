@@ -26,7 +26,7 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.membership import JOIN_DEADLINE_S
 from plasmacloud.lab.faults.process import EndProcess, terminate
@@ -61,7 +61,7 @@ class QuorumRecover(Scenario):
             began_ns = await recover(rig, survivor)
             rig.doing("waiting for writes to succeed again")
             if not await rig.resumed(began_ns):
-                raise WaitedTooLong("writes did not succeed after the recovery", hint=rig.watcher.describe())
+                raise WaitTimeout("writes did not succeed after the recovery", hint=rig.watcher.describe())
             rig.doing("rejoining the destroyed nodes")
             async with Membership(rig) as roster:
                 await roster.join(victims, timeout=JOIN_DEADLINE_S)
@@ -118,7 +118,7 @@ async def recover(rig: Rig, survivor: str) -> int:
     spec = cluster[survivor].spec
     rig.workload.pause()
     if not await rig.workload.wait(lambda: not rig.workload.under_way.total(), timeout=QUIET_DEADLINE_S):
-        raise WaitedTooLong("in-flight writes did not finish after the loss of quorum")
+        raise WaitTimeout("in-flight writes did not finish after the loss of quorum")
     began_ns = time.monotonic_ns()
     await terminate(survivor).inject(rig)
     command, told = target.recovery_command(spec), ""
@@ -144,26 +144,26 @@ async def _revision(rig: Rig, node: str) -> int:
     try:
         revision, _ = await api.read("lab/none", timeout=5.0)
     except AttemptFailed as error:
-        raise WaitedTooLong(f"cannot read from the survivor: {error}") from error
+        raise WaitTimeout(f"cannot read from the survivor: {error}") from error
     finally:
         await api.close()
     return revision
 
 
 async def run(command: list[str], output: Path) -> str:
-    """Run a recovery command and return its output. Raises `WaitedTooLong` if it fails or times out."""
+    """Run a recovery command and return its output. Raises `WaitTimeout` if it fails or times out."""
     process = ManagedProcess("recover", command, log_path=output)
     process.start()
     try:
         status = await process.wait_async(COMMAND_DEADLINE_S)
     except ProcessError as error:
-        raise WaitedTooLong(str(error)) from None
+        raise WaitTimeout(str(error)) from None
     finally:
         process.kill()
     told = _printed(output)
     if status != 0:
         last = " ".join(told.strip().splitlines()[-1:])
-        raise WaitedTooLong(f"{' '.join(command)} exited with status {status}: {last}")
+        raise WaitTimeout(f"{' '.join(command)} exited with status {status}: {last}")
     return told
 
 

@@ -19,7 +19,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
@@ -53,7 +53,7 @@ class Storm(Scenario):
             over_ns = await run_round(rig, faults, name_nodes(leadership.node, rig.cluster.names))
             rig.doing("waiting for recovery")
             if not await rig.resumed(over_ns):
-                raise WaitedTooLong("writes did not succeed again after the faults", hint=rig.watcher.describe())
+                raise WaitTimeout("writes did not succeed again after the faults", hint=rig.watcher.describe())
             await rig.aftermath()
             await rig.end_trial()
             self.after_round(rig)

@@ -10,7 +10,7 @@ from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.faults.pause import Freeze
 from plasmacloud.lab.faults.process import kill, terminate
-from plasmacloud.lab.sandbox.network.base import Way, both, isolate
+from plasmacloud.lab.sandbox.network.base import DirectedLink, both, isolate
 from plasmacloud.lab.scenarios.storm.schedule import CUTS, LEADER, Kind, PlannedFault, roles
 
 
@@ -20,7 +20,7 @@ def name_nodes(leader: str, nodes: Sequence[str]) -> dict[str, str]:
     return dict(zip(roles(len(nodes)), [first, *(node for node in nodes if node != first)], strict=True))
 
 
-def links_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
+def links_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[DirectedLink, ...]:
     """Return the links that a network fault cuts. A deaf node cannot receive, and a mute node cannot send."""
     match kind:
         case Kind.DEAF:
@@ -40,7 +40,7 @@ async def run_round(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str
     killed again before its restart.
     """
     began = time.monotonic()
-    present: list[frozenset[Way]] = []
+    present: list[frozenset[DirectedLink]] = []
 
     async def in_order(course: Sequence[PlannedFault]) -> None:
         for planned in course:
@@ -64,7 +64,7 @@ async def run_round(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str
     return time.monotonic_ns()
 
 
-def _fault(rig: Rig, planned: PlannedFault, named: Mapping[str, str], present: list[frozenset[Way]]) -> Fault:
+def _fault(rig: Rig, planned: PlannedFault, named: Mapping[str, str], present: list[frozenset[DirectedLink]]) -> Fault:
     node = named[planned.node]
     match planned.fault:
         case Kind.KILL:

@@ -19,7 +19,7 @@ RELEASE = "0.1.0"
 _COMMIT = "41c2026aac8b5c86ecaa7e075d02538df20f21b2"
 _LIBRARIES = ("structlog",)  # required by the previous release, but not by the current one
 _GIT_S = 30.0
-NAME_IT = f"pass --released with the `plasma` executable of {RELEASE} or its source directory"
+RELEASED_HINT = f"pass --released with the `plasma` executable of {RELEASE} or its source directory"
 
 
 def why_missing(named: Path | None) -> str | None:
@@ -48,7 +48,7 @@ def released_command(named: Path | None, folder: Path) -> list[str]:
     """
     problem = why_missing(named)
     if problem is not None:
-        raise ConfigError(f"no previous release to upgrade from: {problem}", hint=NAME_IT)
+        raise ConfigError(f"no previous release to upgrade from: {problem}", hint=RELEASED_HINT)
     if named is not None and (source := _source_below(named)) is None:
         return [str(named.absolute())]
     if named is None:

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from plasmacloud.base.checksum import crc32
 from plasmacloud.common.s3_protocol.documents import document, fields, parse
 from plasmacloud.common.s3_protocol.signing import TIME_FORMAT, Signer
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import Answer, HttpLink
 
 ACCESS_KEY: Final = "lab"
@@ -31,7 +31,7 @@ class _Connected:
             return await self._link.send(method, target, others, body, timeout=_SLOWEST_S)
         except BaseException as error:
             self._link.drop()
-            if isinstance(error, AttemptFailed) and error.known is Known.NOT_EXECUTED:
+            if isinstance(error, AttemptFailed) and error.known is AttemptOutcome.NOT_EXECUTED:
                 raise ConnectionRefusedError(str(error)) from error
             raise
 

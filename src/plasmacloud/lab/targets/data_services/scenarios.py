@@ -10,7 +10,7 @@ from plasmacloud.lab.engine.checks import Case, check_completed, data_checks
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.recorder import LOGS
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.power import PowerCut
 from plasmacloud.lab.scenarios.base import Scenario
@@ -39,7 +39,7 @@ class _MachineFailure(FailoverScenario):
             fault = PowerCut([victim])
             fault_ns = await fault.inject(rig)
             if not await rig.resumed(fault_ns):
-                raise WaitedTooLong("writes did not resume after the fault", hint=rig.watcher.describe())
+                raise WaitTimeout("writes did not resume after the fault", hint=rig.watcher.describe())
             await self.meanwhile(rig, victim, fault_ns)
             await rig.aftermath()
             await rig.end_trial(fault)
@@ -218,7 +218,7 @@ async def _wait_for_gauge(rig: Rig, gauge: str, holds: Callable[[float], bool]) 
             if holds(await _target(rig).gauge(rig.cluster[name].spec, gauge)):
                 return name
         await asyncio.sleep(0.1)
-    raise WaitedTooLong(f"metric {gauge} did not reach the expected value on any node")
+    raise WaitTimeout(f"metric {gauge} did not reach the expected value on any node")
 
 
 def _since_ms(at_ns: int) -> float:

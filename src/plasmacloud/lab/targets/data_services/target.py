@@ -14,7 +14,7 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.engine.plan import ScenarioPlan
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.targets.chainfire.target import PROGRAM
 from plasmacloud.lab.targets.data_services.clients import (
@@ -110,13 +110,13 @@ class DataService(ServiceTarget):
         return float(found[1] if found else "nan")
 
     async def operate(self, nodes: Sequence[NodeSpec], log: Path, *words: str) -> None:
-        """Run an operator command of the service. Raises `WaitedTooLong` if it fails."""
+        """Run an operator command of the service. Raises `WaitTimeout` if it fails."""
         endpoints = ",".join(self._store(node)[0] for node in nodes)
         child = ManagedProcess("plasma", [*PROGRAM, self.command, *words, "--endpoints", endpoints], log_path=log)
         child.start()
         try:
             if await child.wait_async(60):
-                raise WaitedTooLong(f"plasma {self.command} {' '.join(words)} failed: see {log}")
+                raise WaitTimeout(f"plasma {self.command} {' '.join(words)} failed: see {log}")
         finally:
             child.kill()
 

@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import Answer, HttpLink
 
 T = TypeVar("T")
@@ -95,13 +95,13 @@ class ServerApi:
 def _decode(answer: Answer, kind: type[T]) -> T:
     if not 200 <= answer.status < 300:
         problem = _problem(answer)
-        known = Known.NOT_EXECUTED if problem.outcome == NOT_EXECUTED else Known.UNKNOWN
+        known = AttemptOutcome.NOT_EXECUTED if problem.outcome == NOT_EXECUTED else AttemptOutcome.UNKNOWN
         said = problem.detail or problem.title or "no reason given"
         raise AttemptFailed(f"status {answer.status}: {said}", known, answered=True)
     try:
         return msgspec.json.decode(answer.body, type=kind)
     except msgspec.DecodeError as error:
-        raise AttemptFailed(f"cannot parse the response: {error}", Known.UNKNOWN, answered=True) from error
+        raise AttemptFailed(f"cannot parse the response: {error}", AttemptOutcome.UNKNOWN, answered=True) from error
 
 
 def _problem(answer: Answer) -> Problem:

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known, Seen
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome, KeyState
 from plasmacloud.lab.engine.http_connection import Answer
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
@@ -56,7 +56,7 @@ async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
     try:
         answer = await api.link.request("PUT", path, {"value": value}, timeout=timeout)
     except AttemptFailed as error:
-        outcome = Outcome.FAIL if error.known is Known.NOT_EXECUTED else Outcome.INFO
+        outcome = Outcome.FAIL if error.known is AttemptOutcome.NOT_EXECUTED else Outcome.INFO
         return Put(outcome, said=str(error), answered=error.answered)
     if 200 <= answer.status < 300:
         try:
@@ -70,19 +70,19 @@ async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
     return Put(outcome, kind=kind, said=f"status {answer.status}: {problem.detail or problem.title}")
 
 
-async def read_key(api: ServerApi, key: str, *, timeout: float) -> Seen:
+async def read_key(api: ServerApi, key: str, *, timeout: float) -> KeyState:
     """Return the committed value and version of a key. Raises `AttemptFailed`."""
     answer = await api.get(f"/v1/probe/{quote(key, safe='')}", timeout=timeout)
     if answer.status == 404 and _decode(answer, _Document, _Document()).type == _NOT_FOUND:
-        return Seen()
+        return KeyState()
     if answer.status != 200:
         problem = _decode(answer, Problem, Problem())
-        raise AttemptFailed(f"status {answer.status}: {problem.detail}", Known.NOT_EXECUTED, answered=True)
+        raise AttemptFailed(f"status {answer.status}: {problem.detail}", AttemptOutcome.NOT_EXECUTED, answered=True)
     try:
         written = msgspec.json.decode(answer.body, type=Written)
     except msgspec.DecodeError as error:
-        raise AttemptFailed(f"cannot parse the response: {error}", Known.UNKNOWN, answered=True) from error
-    return Seen(written.value, written.version)
+        raise AttemptFailed(f"cannot parse the response: {error}", AttemptOutcome.UNKNOWN, answered=True) from error
+    return KeyState(written.value, written.version)
 
 
 class ContendedKeys:
@@ -161,7 +161,7 @@ class ContendedKeys:
         trial = self.trial
         value = f"{number}.{seq}" if kind is Kind.WRITE else None
         done = Put(Outcome.INFO if value is not None else Outcome.FAIL, said="cancelled", answered=False)
-        seen = Seen()
+        seen = KeyState()
         invoke_ns = time.monotonic_ns()
         try:
             if value is not None:

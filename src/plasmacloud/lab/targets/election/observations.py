@@ -4,10 +4,10 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.api import ServerApi, Status
 from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.verify.observations import StatusSample
@@ -27,7 +27,7 @@ class StatusWatcher:
         self._servers = servers
         self._recorder = recorder
         self._numbers = {server.name: server.number for server in servers.values()}
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._tasks: list[asyncio.Task[None]] = []
         self.latest: dict[str, tuple[int, Status]] = {}  # request time (ns) and response
 
@@ -45,9 +45,9 @@ class StatusWatcher:
         return [status for status in running if status.leads]
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitedTooLong`."""
+        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitTimeout`."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
 
     def describe(self) -> str:
         """Return a one-line summary of every server's latest status."""

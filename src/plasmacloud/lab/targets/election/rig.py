@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.lab.engine.base_rig import ObservedLoad
+from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.api import ServerApi
 from plasmacloud.lab.targets.election.observations import StatusWatcher
 from plasmacloud.lab.targets.election.servers import PLASMA, ElectionServer
@@ -47,7 +47,7 @@ _POLL_S = 0.05
 _LEDGER = "SELECT key, value, epoch, version FROM ha_probe WHERE starts_with(key, $1) ORDER BY key"
 
 
-class ElectionRig(ObservedLoad):
+class ElectionRig(BaseRig):
     """One PostgreSQL and its election servers, with a fenced write load and a status watcher.
 
     The caller creates the servers. Nothing runs until `start_postgres` and `start_server` are called.
@@ -109,12 +109,12 @@ class ElectionRig(ObservedLoad):
         await self.watcher.until(answers, timeout=START_DEADLINE_S, what=f"{name} responds")
 
     def check_running(self, *names: str) -> None:
-        """Raise `WaitedTooLong` if one of these servers has exited, since waiting for it is then pointless."""
+        """Raise `WaitTimeout` if one of these servers has exited, since waiting for it is then pointless."""
         for name in names:
             server = self.servers[name]
             if not server.running:
                 status = server.process.returncode
-                raise WaitedTooLong(f"{name} exited with status {status}", hint=f"see {server.log_path}")
+                raise WaitTimeout(f"{name} exited with status {status}", hint=f"see {server.log_path}")
 
     async def stop(self) -> None:
         """Stop observers, writes and processes, and remove the database, whatever state they are in."""

@@ -12,7 +12,7 @@ from plasmacloud.verify.checks import Check
 from plasmacloud.verify.statistics import Summary
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 WRITES_PER_S = 100
@@ -64,7 +64,7 @@ class ElectionSuite(Suite):
         )
 
 
-def count_writes(judgement: "Judgement") -> dict[str, int]:
+def count_writes(judgement: "ScenarioResult") -> dict[str, int]:
     """Return the number of writes by outcome."""
     return {
         "acknowledged": judgement.acknowledged,

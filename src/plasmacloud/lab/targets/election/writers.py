@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.lab.engine.change_signal import Changes
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.change_signal import ChangeSignal
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.election.api import ServerApi
@@ -72,7 +72,7 @@ class FencedWrites:
         self._waiting_since: dict[int, tuple[str, float]] = {}  # operations in flight at the target, by client
         self._turn = 0
         self._resting = asyncio.Event()
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._broken: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._pace: asyncio.Task[None] | None = None
@@ -161,7 +161,7 @@ class FencedWrites:
             written = await writer.apis[server].write(key, value, timeout=self._timeout_s)
             outcome, epoch, problem, answered = Outcome.OK, written.epoch_number, "", True
         except AttemptFailed as error:
-            outcome = Outcome.FAIL if error.known is Known.NOT_EXECUTED else Outcome.INFO
+            outcome = Outcome.FAIL if error.known is AttemptOutcome.NOT_EXECUTED else Outcome.INFO
             problem, answered = str(error), error.answered
         finally:
             return_ns = time.monotonic_ns()

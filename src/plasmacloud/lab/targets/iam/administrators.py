@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from plasmacloud.lab.engine.change_signal import Changes
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.change_signal import ChangeSignal
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.iam.servers import UNAUTHENTICATED, IdentityServers, Login, Refused
@@ -65,7 +65,7 @@ class Administrators:
         self._recorder = recorder
         self._period_s = plan.clients / plan.rate_per_s
         self._seed = plan.seed
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -140,4 +140,4 @@ class Administrators:
 
 def outcome_of(failed: AttemptFailed) -> Outcome:
     """Return the outcome of a failed change: FAIL if it was certainly not executed, otherwise INFO."""
-    return Outcome.FAIL if failed.known is Known.NOT_EXECUTED else Outcome.INFO
+    return Outcome.FAIL if failed.known is AttemptOutcome.NOT_EXECUTED else Outcome.INFO

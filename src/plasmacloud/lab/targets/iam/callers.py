@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.targets.iam.observations import Entry, ServiceRequest
@@ -70,7 +70,7 @@ class Callers:
         self._port = port
         self._period_s = period_s
         self._record = record
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def add(self, caller: Caller, period_s: float | None = None) -> None:

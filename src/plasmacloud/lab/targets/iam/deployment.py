@@ -13,7 +13,7 @@ from typing import Final
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.cluster import Cluster
-from plasmacloud.lab.sandbox.network.base import Network, Way, both
+from plasmacloud.lab.sandbox.network.base import DirectedLink, Network, both
 from plasmacloud.lab.targets.chainfire.target import PROGRAM, ChainFire
 from plasmacloud.lab.targets.iam.administrators import NAME
 from plasmacloud.lab.targets.iam.servers import IdentityServers
@@ -57,7 +57,7 @@ class Site:
         """Return all processes by name."""
         return {**{name: node.process for name, node in self.store.nodes.items()}, **self.programs}
 
-    def ways_to_store(self, hosts: Sequence[str]) -> tuple[Way, ...]:
+    def ways_to_store(self, hosts: Sequence[str]) -> tuple[DirectedLink, ...]:
         """Return the network paths between ``hosts`` and the store members, in both directions."""
         return tuple(way for host in hosts for member in self.store.names for way in both(host, member))
 

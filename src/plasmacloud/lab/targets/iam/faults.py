@@ -9,7 +9,7 @@ from typing import Final
 
 from plasmacloud.lab.faults.resources import ShiftedClock
 from plasmacloud.lab.sandbox.clocks.wall_clock import clocks_problem
-from plasmacloud.lab.sandbox.network.base import Way, isolate
+from plasmacloud.lab.sandbox.network.base import DirectedLink, isolate
 from plasmacloud.lab.targets.iam.deployment import SERVERS, SERVICE
 from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof, ProcessEnded
@@ -119,7 +119,7 @@ class CutOff(IamFault):
     def __init__(self) -> None:
         self._since_ns = 0
 
-    def ways(self, rig: IamRig) -> tuple[Way, ...]:
+    def ways(self, rig: IamRig) -> tuple[DirectedLink, ...]:
         """Return the network paths to cut."""
         return rig.site.ways_to_store(self.hosts)
 
@@ -172,7 +172,7 @@ class ServiceCutOff(CutOff):
     service_deaf = True
     hosts = (SERVICE,)
 
-    def ways(self, rig: IamRig) -> tuple[Way, ...]:
+    def ways(self, rig: IamRig) -> tuple[DirectedLink, ...]:
         return isolate(SERVICE, (*rig.site.store.names, *SERVERS))
 
 

@@ -10,13 +10,13 @@ import msgspec
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client, Txn, mod_revision, put
-from plasmacloud.lab.engine.base_rig import ObservedLoad
+from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.server_logs import last_words
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.server_logs import last_log_line
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.iam.administrators import KEY_PREFIX, NAME, Administrator, Administrators, outcome_of
 from plasmacloud.lab.targets.iam.callers import Caller, Callers
 from plasmacloud.lab.targets.iam.deployment import SERVERS, SERVICE, Site
@@ -53,7 +53,7 @@ _ASK_S: Final = 5.0
 _POLL_S: Final = 0.05
 
 
-class IamRig(ObservedLoad):
+class IamRig(BaseRig):
     """Runs the IAM deployment under load. Nothing runs until `start_all` is called."""
 
     def __init__(self, plan: ScenarioPlan, recorder: Recorder, site: Site) -> None:
@@ -137,13 +137,13 @@ class IamRig(ObservedLoad):
 
     def _record_end(self, name: str, process: ManagedProcess) -> None:
         if process.returncode is not None and process.pid not in self.killed:
-            words = last_words(process.log_path)
+            words = last_log_line(process.log_path)
             self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode, words=words)
 
     def _must(self, done: tuple[int, str]) -> None:
         status, printed = done
         if status:
-            raise WaitedTooLong(f"an administrator command exited with status {status}: {printed}")
+            raise WaitTimeout(f"an administrator command exited with status {status}: {printed}")
 
     # -- observations ------------------------------------------------------------------------------------------
 
@@ -248,7 +248,7 @@ class IamRig(ObservedLoad):
     # -- conditions --------------------------------------------------------------------------------------------
 
     async def store_leader(self) -> str:
-        """Wait for the store to have a leader and return its name. Raises `WaitedTooLong`."""
+        """Wait for the store to have a leader and return its name. Raises `WaitTimeout`."""
         found = ""
 
         async def led() -> bool:
@@ -293,7 +293,7 @@ class IamRig(ObservedLoad):
             return answered and logged_in and self.workload.newest_invoke_acknowledged_ns > since_ns
 
         if not await self.callers.wait(well, timeout=self.plan.recovery_deadline_s):
-            raise WaitedTooLong(
+            raise WaitTimeout(
                 f"requests, logins and changes did not all recover within {self.plan.recovery_deadline_s:g} s",
                 hint=self._problems(since_ns),
             )
@@ -307,11 +307,11 @@ class IamRig(ObservedLoad):
         return "; ".join(found)
 
     async def poll(self, condition: Callable[[], Awaitable[bool]], *, what: str) -> None:
-        """Poll until ``condition`` holds. Raises `WaitedTooLong`."""
+        """Poll until ``condition`` holds. Raises `WaitTimeout`."""
         deadline = time.monotonic() + START_S
         while not await condition():
             if time.monotonic() > deadline:
-                raise WaitedTooLong(f"timed out after {START_S:g} s waiting for: {what}")
+                raise WaitTimeout(f"timed out after {START_S:g} s waiting for: {what}")
             await asyncio.sleep(_POLL_S)
 
 

@@ -39,7 +39,7 @@ from plasmacloud.lab.targets.iam.table import render_states
 from plasmacloud.verify.checks import Check, Verdict, combine
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import DegradedState, Judgement
+    from plasmacloud.lab.engine.result import DegradedState, ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 STATES_TEXT = "states.md"
@@ -141,7 +141,7 @@ class IamFailover(Suite):
     def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:
         return degraded_states(case, load(directory))
 
-    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         """Return a Markdown table of what worked during each fault."""
         return {STATES_TEXT: render_states(judgement.degraded).encode()}
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import Answer, HttpLink
 
 PROBLEM: Final = "urn:plasma:problem:"
@@ -59,7 +59,7 @@ class IdentityServers:
                 return await self._ask(name, method, path, body, token, timeout)
             except AttemptFailed as failed:
                 problem = failed
-                if failed.known is Known.UNKNOWN or isinstance(failed, Refused):
+                if failed.known is AttemptOutcome.UNKNOWN or isinstance(failed, Refused):
                     raise
         assert problem is not None, "at least one server is configured"
         raise problem
@@ -73,17 +73,17 @@ class IdentityServers:
             headers["content-type"] = "application/json"
             payload = msgspec.json.encode(body)
         if name not in self._listening:
-            raise AttemptFailed(f"{name}: connection refused", Known.NOT_EXECUTED, answered=False)
+            raise AttemptFailed(f"{name}: connection refused", AttemptOutcome.NOT_EXECUTED, answered=False)
         answer = await self._links[name].send(method, path, headers, payload, timeout=timeout)
         if answer.status < 400:
             return answer
         said = read_refusal(answer)
         words = f"{name}: {said.kind}: {said.detail}"
         if said.kind == STORE_AWAY:
-            raise AttemptFailed(words, Known.NOT_EXECUTED, answered=True)
+            raise AttemptFailed(words, AttemptOutcome.NOT_EXECUTED, answered=True)
         if said.outcome == "not-executed":
             raise Refused(words, answer.status)
-        raise AttemptFailed(words, Known.UNKNOWN, answered=True)
+        raise AttemptFailed(words, AttemptOutcome.UNKNOWN, answered=True)
 
     def close(self) -> None:
         for link in self._links.values():
@@ -94,7 +94,7 @@ class Refused(AttemptFailed):
     """A server rejected the request, and the other servers would too."""
 
     def __init__(self, words: str, status: int) -> None:
-        super().__init__(words, Known.NOT_EXECUTED, answered=True)
+        super().__init__(words, AttemptOutcome.NOT_EXECUTED, answered=True)
         self.status = status
 
 

@@ -4,7 +4,7 @@ import asyncio
 import time
 from typing import Final
 
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.iam.callers import Caller
 from plasmacloud.lab.targets.iam.faults import supported_faults
 from plasmacloud.lab.targets.iam.observations import Entry, State
@@ -16,7 +16,7 @@ _OFTEN_S: Final = 0.05
 
 
 async def drive(rig: IamRig) -> None:
-    """Run all trials. Raises `WaitedTooLong` if the system does not recover in time."""
+    """Run all trials. Raises `WaitTimeout` if the system does not recover in time."""
     await rig.start_all()
     outsider = await rig.add_machine("disabled-long-ago")
     rig.callers.add(outsider)
@@ -64,7 +64,7 @@ async def _trial(rig: IamRig, number: int) -> None:
 
 async def _disable(rig: IamRig, caller: Caller) -> None:
     if not await rig.disable(caller):
-        raise WaitedTooLong(f"cannot disable {caller.name}, although no fault is active")
+        raise WaitTimeout(f"cannot disable {caller.name}, although no fault is active")
     await _wait_for_entry(rig, caller, Entry.REFUSED)
 
 
@@ -76,4 +76,4 @@ async def _wait_for_entry(rig: IamRig, caller: Caller, entry: Entry) -> None:
         return caller.newest is not None and caller.newest.sent_ns > since_ns and caller.newest.entry is entry
 
     if not await rig.callers.wait(taken, timeout=rig.plan.recovery_deadline_s):
-        raise WaitedTooLong(f"no request of {caller.name} had the result {entry.value!r} before the deadline")
+        raise WaitTimeout(f"no request of {caller.name} had the result {entry.value!r} before the deadline")

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.patroni.workload import TIMELINE
 from plasmacloud.postgres.errors import PostgresError
 from plasmacloud.postgres.sessions import ask, open_session
@@ -35,7 +35,7 @@ class Primaries:
         self._urls = dict(urls)
         self._passfile = str(passfile)
         self._recorder = recorder
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -64,9 +64,9 @@ class Primaries:
         return everybody and primary is not None and self.replicas.get(primary.node) == len(self._urls) - 1
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitedTooLong`."""
+        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitTimeout`."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
 
     def describe(self) -> str:
         """Return a one-line summary of every node's role."""

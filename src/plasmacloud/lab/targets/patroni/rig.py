@@ -10,11 +10,11 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.engine.base_rig import ObservedLoad
+from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.sandbox.network.pid_namespace import kill_all
 from plasmacloud.lab.targets.patroni.node import HOST, SCOPE, NodePlan, PatroniNode
 from plasmacloud.lab.targets.patroni.observations import Primaries
@@ -35,7 +35,7 @@ _POLL_S = 0.05
 _READ_S = 20.0
 
 
-class PatroniRig(ObservedLoad):
+class PatroniRig(BaseRig):
     """Runs a Patroni cluster under load. Nothing runs until `start_all` is called."""
 
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> None:
@@ -133,13 +133,13 @@ class PatroniRig(ObservedLoad):
     # -- conditions --------------------------------------------------------------------------------------------
 
     async def store_leader(self) -> str:
-        """Wait for the store to have a leader and return its name. Raises `WaitedTooLong`."""
+        """Wait for the store to have a leader and return its name. Raises `WaitTimeout`."""
         deadline = time.monotonic() + _STORE_S
         while time.monotonic() < deadline:
             if leader := await find_leader(self.store):
                 return leader[0]
             await asyncio.sleep(_POLL_S)
-        raise WaitedTooLong(f"the store did not elect a leader within {_STORE_S:g} s")
+        raise WaitTimeout(f"the store did not elect a leader within {_STORE_S:g} s")
 
     async def settled(self, *, timeout: float | None = None) -> str:
         """Wait until all replicas stream from one primary, and return its name."""

@@ -27,7 +27,7 @@ from plasmacloud.postgres import find_usable
 from plasmacloud.verify.checks import Check, Verdict, combine
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 NODES = 3
@@ -122,7 +122,7 @@ class PatroniSuite(Suite):
         }
         return {name: each for name, each in values.items() if each}
 
-    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         return {}
 
 

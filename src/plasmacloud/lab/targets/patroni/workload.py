@@ -16,7 +16,7 @@ from typing import Any
 
 import asyncpg
 
-from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.postgres.errors import PostgresError
@@ -52,7 +52,7 @@ class RowWriters:
         self._seed = plan.seed
         self._stopping = False
         self._under_way: Counter[int] = Counter()
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:

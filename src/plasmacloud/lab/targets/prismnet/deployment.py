@@ -11,7 +11,7 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.state import NetworkState, read_state
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.chainfire.target import PROGRAM, ChainFire
 from plasmacloud.lab.targets.prismnet.machines import OUTSIDE, Site
 from plasmacloud.lab.targets.vmc import names
@@ -71,7 +71,7 @@ class Cloud(Hosts):
 
 
 async def settled(client: Client, also: Callable[[NetworkState], object] = lambda _: True) -> NetworkState:
-    """Wait until no problem is reported and every host has applied the configuration. Raises `WaitedTooLong`."""
+    """Wait until no problem is reported and every host has applied the configuration. Raises `WaitTimeout`."""
     deadline_s, said = time.monotonic() + _SETTLE_S, "the store does not respond"
     while time.monotonic() < deadline_s:
         with contextlib.suppress(ClientError):
@@ -81,4 +81,4 @@ async def settled(client: Client, also: Callable[[NetworkState], object] = lambd
             if state.hosts and not said and also(state):
                 return state
         await asyncio.sleep(0.1)
-    raise WaitedTooLong(f"the networks did not settle within {_SETTLE_S:g} s: {said or 'no host reports a problem'}")
+    raise WaitTimeout(f"the networks did not settle within {_SETTLE_S:g} s: {said or 'no host reports a problem'}")

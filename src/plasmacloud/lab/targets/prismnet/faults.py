@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from plasmacloud.common.network_model.health import gateways, votes
 from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.lab.sandbox.network.base import Way, both
+from plasmacloud.lab.sandbox.network.base import DirectedLink, both
 from plasmacloud.lab.sandbox.network.processes import none_runs, thread_states
 from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
@@ -106,8 +106,8 @@ class Cut(NetworkFault):
 
     async def inject(self, rig: NetworkRig, host: str) -> None:
         others = [other for other in GUESTS if other != host]
-        ways = [Way(host, other) for other in others if self._ways != "in"]
-        ways += [Way(other, host) for other in others if self._ways != "out"]
+        ways = [DirectedLink(host, other) for other in others if self._ways != "in"]
+        ways += [DirectedLink(other, host) for other in others if self._ways != "out"]
         await (rig.site.cut_data if self.stops_packets else rig.site.cut)(ways)
 
     async def proof(self, rig: NetworkRig) -> tuple[bool, str]:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from plasmacloud.common.network_model.state import Member
-from plasmacloud.lab.sandbox.network.base import Way
+from plasmacloud.lab.sandbox.network.base import DirectedLink
 from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.lab.sandbox.network.namespaces import COMMAND_S, SWITCH, read_counters
 from plasmacloud.lab.sandbox.tools import environment
@@ -47,7 +47,7 @@ class Site(Machines):
             f"ip address add {member.address}/24 dev eth0; {route}",
         )
 
-    async def cut_data(self, ways: Iterable[Way]) -> None:
+    async def cut_data(self, ways: Iterable[DirectedLink]) -> None:
         """Cut exactly these paths on the tunnel network, replacing any earlier cut."""
         rules = "".join(
             f'iifname "{self._port(way.src)}.1" oifname "{self._port(way.dst)}.1" counter drop '

@@ -16,7 +16,7 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import FloatingAddress, SecurityGroup
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.prismnet import stream
 from plasmacloud.lab.targets.prismnet.deployment import settled
@@ -55,11 +55,11 @@ class MigrationRig(CloudRig):
     more = ("a", names.STORAGE)
 
     async def plasma(self, *words: str) -> None:
-        """Run a `plasma` command. Raises `WaitedTooLong` if it fails."""
+        """Run a `plasma` command. Raises `WaitTimeout` if it fails."""
         said = await self.cloud.plasma(*words, "--endpoints", ",".join(self.cloud.endpoints))
         self.record(Note, text=said)
         if not said.endswith("exit status 0"):
-            raise WaitedTooLong(said)
+            raise WaitTimeout(said)
 
     async def start_all(self) -> NetworkState:
         """Start the hosts and the guest, and wait until all three connections carry traffic."""
@@ -81,7 +81,7 @@ class MigrationRig(CloudRig):
             await self.workload.start(flow, self.site.inside(machine), (stream.__file__, flow, address))
         if not await self.workload.carry(FLOWS, 0, timeout=_BOOT_S):
             console = self.cloud.console(state.members[VM].hosts[0], VM)[-500:].decode(errors="replace")
-            raise WaitedTooLong(
+            raise WaitTimeout(
                 f"only the guest connections {[*self.workload.heard_ns]} carry traffic; console output: {console}"
             )
         return state

@@ -13,10 +13,10 @@ from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.health import gateways
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Port, Router, SecurityGroup, Topology
-from plasmacloud.lab.engine.base_rig import ObservedLoad
+from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.prismnet.deployment import Cloud, settled
 from plasmacloud.lab.targets.prismnet.flows import Flows
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, OUTSIDE_ADDRESS
@@ -36,7 +36,7 @@ OUTWARDS: Final = {f"{guest}>{OUTSIDE}": OUTSIDE_ADDRESS for guest in GUESTS.val
 STEADY: Final = {flow: (address, PORTS[0]) for flow, address in (BETWEEN | OUTWARDS).items()}
 
 
-class CloudRig(ObservedLoad):
+class CloudRig(BaseRig):
     """Base class of the PrismNet rigs. The machines exist, but nothing runs on them until `start_hosts`."""
 
     more: tuple[str, ...] = tuple(GUESTS.values())
@@ -107,11 +107,11 @@ class NetworkRig(CloudRig):
                     await change(client, lambda _: TOPOLOGY.with_one("group", "guests", group))
                     return
                 await asyncio.sleep(0.05)
-        raise WaitedTooLong(f"the store member on {through} did not accept the change before the deadline")
+        raise WaitTimeout(f"the store member on {through} did not accept the change before the deadline")
 
     async def whole(self, quiet_s: float = 1.0) -> NetworkState:
-        """Wait until the networks are healthy and every flow still works ``quiet_s`` later. Raises `WaitedTooLong`."""
+        """Wait until the networks are healthy and every flow still works ``quiet_s`` later. Raises `WaitTimeout`."""
         await settled(self.client)
         if not await self.workload.carry([*STEADY], time.monotonic_ns() + int(quiet_s * 1e9), timeout=30.0):
-            raise WaitedTooLong("some flows carry no traffic, although no host reports a problem")
+            raise WaitTimeout("some flows carry no traffic, although no host reports a problem")
         return await settled(self.client, lambda state: ROUTER in gateways(state))

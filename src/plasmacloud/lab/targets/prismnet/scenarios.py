@@ -12,7 +12,7 @@ from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_lan
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
-from plasmacloud.lab.report.metrics import OF_FAULT, metric_words
+from plasmacloud.lab.report.metrics import OF_FAULT, metric_label
 from plasmacloud.lab.targets.prismnet.checks import check_flows, time_checks
 from plasmacloud.lab.targets.prismnet.faults import Cut, CutLink, HitProcess, LoseQuorum, NetworkFault, PowerCut, Role
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, ovn_version, site_problem
@@ -23,7 +23,7 @@ from plasmacloud.lab.targets.prismnet.steps import drive
 from plasmacloud.verify.checks import Check, Verdict, combine
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 
@@ -96,10 +96,10 @@ class NetworkSuite(Suite):
                 values[f"{each.fault}{OF_FAULT}{name}_ms"].append(value)
         return dict(values)
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         metrics = [threshold.replace("_max_", "_") for threshold in self.thresholds]
         worst = [
-            f"{metric_words(it)} {max(times):.0f} ms" for it in metrics if (times := judgement.distributions.get(it))
+            f"{metric_label(it)} {max(times):.0f} ms" for it in metrics if (times := judgement.distributions.get(it))
         ]
         return f"{self.name}, at worst: {', '.join(worst)}" if worst else ""
 
@@ -107,7 +107,7 @@ class NetworkSuite(Suite):
         """Return zero counts, because packets are not durable writes."""
         return WriteCounts(0, 0, 0, 0, 0)
 
-    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         return {}
 
 

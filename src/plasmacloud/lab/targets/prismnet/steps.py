@@ -18,7 +18,7 @@ _HELD_NS: Final = 4_000_000_000
 
 
 async def drive(rig: NetworkRig, faults: Sequence[NetworkFault]) -> None:
-    """Run the trials, cycling through ``faults``. Raises `WaitedTooLong` if the networks do not recover."""
+    """Run the trials, cycling through ``faults``. Raises `WaitTimeout` if the networks do not recover."""
     await rig.start_all()
     await rig.whole()
     for number in range(1, rig.plan.trials + 1):

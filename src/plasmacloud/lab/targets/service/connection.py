@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.targets.service.definition import Definition, NodeRequest
 from plasmacloud.lab.targets.service.placeholders import fill
@@ -106,7 +106,7 @@ class ServiceConnection:
         if ready.transports:
             reply = await self._ask("ready", timeout)
             if not is_success(ready, reply):
-                raise AttemptFailed(f"not ready: {reply}", Known.NOT_EXECUTED, answered=True)
+                raise AttemptFailed(f"not ready: {reply}", AttemptOutcome.NOT_EXECUTED, answered=True)
         elif leader is None:
             await self._accepts(timeout)
         leads = False
@@ -184,5 +184,7 @@ class ServiceConnection:
             async with asyncio.timeout(timeout):
                 _, writer = await asyncio.open_connection(self._node.client.host, self._node.client.port)
         except (OSError, TimeoutError) as error:
-            raise AttemptFailed(str(error) or "connection timed out", Known.NOT_EXECUTED, answered=False) from error
+            raise AttemptFailed(
+                str(error) or "connection timed out", AttemptOutcome.NOT_EXECUTED, answered=False
+            ) from error
         writer.close()

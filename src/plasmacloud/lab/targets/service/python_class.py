@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 
 NEEDED: Final = ("write", "read")
 _NOT_EXECUTED: Final = "NotExecuted"
@@ -92,12 +92,12 @@ class PythonClient:
         self._object = None
 
     async def _call(self, method: str, arguments: tuple[str, ...], timeout: float) -> Any:
-        known = Known.NOT_EXECUTED
+        known = AttemptOutcome.NOT_EXECUTED
         try:
             async with asyncio.timeout(timeout):
                 if self._object is None:
                     self._object = await _on_a_thread(lambda: self.made_by(*self._place, timeout))
-                known = Known.UNKNOWN
+                known = AttemptOutcome.UNKNOWN
                 call = getattr(self._object, method)
                 if inspect.iscoroutinefunction(call):
                     return await call(*arguments)
@@ -113,7 +113,9 @@ class PythonClient:
             if not refused:
                 self._object = None
             raise AttemptFailed(
-                f"{method}: {type(error).__name__}: {error}", Known.NOT_EXECUTED if refused else known, answered=refused
+                f"{method}: {type(error).__name__}: {error}",
+                AttemptOutcome.NOT_EXECUTED if refused else known,
+                answered=refused,
             ) from error
 
 

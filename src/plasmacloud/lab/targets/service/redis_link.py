@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 
 
 class _NotRedis(Exception):
@@ -23,13 +23,13 @@ class RedisLink:
 
         An array reply becomes one line per element, and nil becomes None.
         """
-        known, done = Known.NOT_EXECUTED, False
+        known, done = AttemptOutcome.NOT_EXECUTED, False
         error, text, answers = False, None, 0
         try:
             async with asyncio.timeout(timeout):
                 reader, writer = await self._connected()
                 for command in commands:
-                    known = Known.UNKNOWN
+                    known = AttemptOutcome.UNKNOWN
                     writer.write(_encoded(command))
                     error, text = await _answer(reader)
                     answers += 1

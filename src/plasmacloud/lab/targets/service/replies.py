@@ -5,7 +5,7 @@ import re
 import msgspec
 
 from plasmacloud.base.printable import without_commands
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.targets.service.definition import LocalRead, NodeRequest, Write
 
 _SHOWN = 200
@@ -36,7 +36,9 @@ def check_written(write: Write, reply: Reply) -> None:
     """Raise `AttemptFailed` unless the write was acknowledged."""
     if not is_success(write, reply):
         refused = reply.refused or reply.status in write.refused
-        raise AttemptFailed(str(reply), Known.NOT_EXECUTED if refused else Known.UNKNOWN, answered=True)
+        raise AttemptFailed(
+            str(reply), AttemptOutcome.NOT_EXECUTED if refused else AttemptOutcome.UNKNOWN, answered=True
+        )
 
 
 def value_in(read: LocalRead, reply: Reply) -> str | None:
@@ -44,7 +46,7 @@ def value_in(read: LocalRead, reply: Reply) -> str | None:
     if reply.text is None or (reply.status in read.absent and reply.status not in read.ok):
         return None
     if not is_success(msgspec.structs.replace(read, match=""), reply):
-        raise AttemptFailed(str(reply), Known.NOT_EXECUTED, answered=True)
+        raise AttemptFailed(str(reply), AttemptOutcome.NOT_EXECUTED, answered=True)
     if not read.match:
         return reply.text.strip()
     found = re.search(read.match, reply.text)

@@ -14,7 +14,7 @@ from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.engine.server_logs import shorten
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.processes import Orphans
 from plasmacloud.lab.targets.service.setup_step import run_setup
@@ -55,7 +55,7 @@ class ServiceRig(Rig):
             if gone:
                 left = self._orphans.find()
                 stay = [f"it left process {left[0]} behind: run the service in the foreground"] if left else []
-                raise WaitedTooLong("; ".join([*gone, *stay]))
+                raise WaitTimeout("; ".join([*gone, *stay]))
             return all(name in self.watcher.latest for name in self.cluster.names)
 
         within_s = milliseconds(self._target.definition.ready.within) / 1000

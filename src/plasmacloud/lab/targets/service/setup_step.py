@@ -7,7 +7,7 @@ from typing import Final
 
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.replies import is_success
@@ -22,7 +22,7 @@ async def run_setup(target: ServiceTarget, cluster: Cluster) -> str:
     """Wait until every node listens, retry the setup step until it succeeds, and return a summary.
 
     The step cannot wait for ``[ready]``, because many services are not ready before they have been set up. Raises
-    `WaitedTooLong` if a node exits or the step does not succeed in time.
+    `WaitTimeout` if a node exits or the step does not succeed in time.
     """
     setup = target.definition.setup_step
     assert setup is not None
@@ -51,7 +51,7 @@ async def run_setup(target: ServiceTarget, cluster: Cluster) -> str:
         await transport.close()
     # The first failure is often the cause, and the later ones its consequence ("already initialized").
     said = "; later: ".join(dict.fromkeys((failures[0], failures[-1])))
-    raise WaitedTooLong(f"the setup step did not succeed on {first} within {within_s:g} s: {said}")
+    raise WaitTimeout(f"the setup step did not succeed on {first} within {within_s:g} s: {said}")
 
 
 async def _wait_until_listening(cluster: Cluster, within_s: float) -> None:
@@ -60,7 +60,7 @@ async def _wait_until_listening(cluster: Cluster, within_s: float) -> None:
         while not await _listens(cluster[name].spec, forwarded=cluster.network is not None):
             _check_running(cluster)
             if time.monotonic() > deadline:
-                raise WaitedTooLong(f"the setup step was not run: {name} accepted no connection within {within_s:g} s")
+                raise WaitTimeout(f"the setup step was not run: {name} accepted no connection within {within_s:g} s")
             await asyncio.sleep(_POLL_S)
 
 
@@ -79,4 +79,4 @@ async def _listens(node: NodeSpec, *, forwarded: bool) -> bool:
 
 def _check_running(cluster: Cluster) -> None:
     if ended := cluster.ended():
-        raise WaitedTooLong("; ".join(ended))
+        raise WaitTimeout("; ".join(ended))

@@ -18,9 +18,9 @@ import msgspec
 from plasmacloud.base.process import ProcessError
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.lab.engine.cluster import Cluster
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
-from plasmacloud.lab.engine.server_logs import last_words
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
+from plasmacloud.lab.engine.server_logs import last_log_line
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.service.connection import ServiceConnection
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.processes import Orphans
@@ -115,7 +115,7 @@ class SmokeTest:
             return
         try:
             step = Step("setup", True, await run_setup(self._target, self._cluster))
-        except WaitedTooLong as error:
+        except WaitTimeout as error:
             step = Step("start", False, self._ended()) if self._cluster.ended() else Step("setup", False, str(error))
         yield step
 
@@ -142,7 +142,7 @@ class SmokeTest:
         return f"{name} exited with status {status}{self._last_words(name)}{stay}"
 
     def _last_words(self, name: str) -> str:
-        words = last_words(self._cluster[name].process.log_path)
+        words = last_log_line(self._cluster[name].process.log_path)
         return f"; its last output: {words}" if words else "; it printed nothing"
 
     async def _leader(self) -> AsyncIterator[Step]:
@@ -269,5 +269,5 @@ def _expect_value(value: str | None, node: ServiceConnection) -> bool:
         shown = repr(value) if value else "nothing"
         heard = f" (full reply: {node.last_reply})" if node.last_reply is not None else ""
         problem = f"the read returned {shown} instead of {_VALUE!r}{heard}"
-        raise AttemptFailed(problem, Known.NOT_EXECUTED, answered=True)
+        raise AttemptFailed(problem, AttemptOutcome.NOT_EXECUTED, answered=True)
     return True

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import asyncpg
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.targets.service.replies import Reply
 
 _ROLLED_BACK: Final = ("22", "23", "25", "42", "40001", "40P01")
@@ -27,18 +27,18 @@ class SqlLink:
 
     async def run(self, statement: str, *, timeout: float) -> Reply:
         """Run a statement and return the first column of its first row, if any. Raises `AttemptFailed`."""
-        known = Known.NOT_EXECUTED
+        known = AttemptOutcome.NOT_EXECUTED
         try:
             async with asyncio.timeout(timeout):
                 if self._connection is None or self._connection.is_closed():
                     self._connection = await asyncpg.connect(self._url, statement_cache_size=0)
-                known = Known.UNKNOWN
+                known = AttemptOutcome.UNKNOWN
                 return Reply(0, _text(await self._fetch(statement)))
         except _BROKEN as error:
             self.drop()
             raise AttemptFailed(str(error) or f"no response within {timeout:g} s", known, answered=False) from None
         except asyncpg.PostgresError as error:
-            refused = known is Known.NOT_EXECUTED or error.sqlstate.startswith(_ROLLED_BACK)
+            refused = known is AttemptOutcome.NOT_EXECUTED or error.sqlstate.startswith(_ROLLED_BACK)
             return Reply(1, f"{error.sqlstate} {error}", refused=refused)
         except asyncio.CancelledError:
             self.drop()

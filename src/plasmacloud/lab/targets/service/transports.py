@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.targets.service.definition import NodeRequest, words
@@ -86,7 +86,9 @@ class CommandTransport(Transport):
                 start_new_session=True,
             )
         except OSError as error:
-            raise AttemptFailed(f"cannot run {argv[0]}: {error.strerror}", Known.NOT_EXECUTED, answered=False) from None
+            raise AttemptFailed(
+                f"cannot run {argv[0]}: {error.strerror}", AttemptOutcome.NOT_EXECUTED, answered=False
+            ) from None
         self._started(child.pid)
         assert child.stdout is not None
         try:
@@ -95,7 +97,7 @@ class CommandTransport(Transport):
                 status = await child.wait()
         except TimeoutError:
             raise AttemptFailed(
-                f"{argv[0]}: did not finish within {timeout:g} s", Known.UNKNOWN, answered=False
+                f"{argv[0]}: did not finish within {timeout:g} s", AttemptOutcome.UNKNOWN, answered=False
             ) from None
         finally:
             if child.returncode is None:

@@ -20,7 +20,7 @@ from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 
@@ -58,7 +58,7 @@ class VmStoragelessMigration(VmLiveMigration):
     def fault(self) -> HostFault:
         return _MoveWithDisks()
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return ""
 
 
@@ -117,7 +117,7 @@ class VmStorageLost(VmHostDeath):
     def fault(self) -> HostFault:
         return _LoseStorage()
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "storage lost")
 
 

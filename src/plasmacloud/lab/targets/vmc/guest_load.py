@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.lab.engine.change_signal import Changes, going_on
+from plasmacloud.lab.engine.change_signal import ChangeSignal, observer_started
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.vmc.names import OTHER_TICKS
 from plasmacloud.verify.files import encode_lines
@@ -43,7 +43,7 @@ class GuestLoad(ABC):
         self.newest_invoke_acknowledged_ns = 0
         self.trial = 0
         self._recorder = recorder
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._kept: list[tuple[str, Op]] = []
         self._task: asyncio.Task[None] | None = None
 
@@ -68,7 +68,7 @@ class GuestLoad(ABC):
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
         """Wait until ``condition`` holds, evaluating it after every record. Returns False on timeout."""
-        return await self._changes.until(lambda: going_on(self._task) and condition(), timeout=timeout)
+        return await self._changes.until(lambda: observer_started(self._task) and condition(), timeout=timeout)
 
     def keep_disk(self, vm: str, file: Path) -> None:  # noqa: B027 - only a tiny disk fits into the evidence
         """Copy a VM's disk into the evidence. Raises `OSError`."""

@@ -16,7 +16,7 @@ from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import ServiceResumed
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
 
 
 class _NoRestartSuite(VmHostDeath):
@@ -42,7 +42,7 @@ class _NoRestartSuite(VmHostDeath):
         gaps = [gap_ms for _, gap_ms in tick_gaps_ms(case, self.load(case, directory))]
         return {"gap_ms": gaps} if gaps else {}
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return ""
 
 

@@ -31,7 +31,7 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
 
 
 class _MigrationSuite(VmHostDeath):
@@ -77,7 +77,7 @@ class VmLiveMigration(_MigrationSuite):
             check_completed(case, case.plan.trials),
         ]
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         gaps = judgement.distributions.get("gap_ms")
         if not gaps or any(check.verdict is not Verdict.PASS for check in judgement.checks):
             return ""
@@ -125,7 +125,7 @@ class VmMigrationFaults(_MigrationSuite):
             check_completed(case, case.plan.trials),
         ]
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return ""
 
 

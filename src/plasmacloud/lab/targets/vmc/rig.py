@@ -8,11 +8,11 @@ from pathlib import Path
 
 from plasmacloud.client import Client
 from plasmacloud.client.errors import ClientError
-from plasmacloud.lab.engine.base_rig import ObservedLoad
+from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.sandbox.network.machines import Machines
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import Hosts
@@ -39,7 +39,7 @@ _NEAR = 100
 _CONTROLLER = "vmc-controller"
 
 
-class VmRig(ObservedLoad):
+class VmRig(BaseRig):
     """Runs `Hosts` with guests observed by `Ticks`. The machines exist, but nothing runs until `start_all`."""
 
     image = names.IMAGE
@@ -138,7 +138,7 @@ class VmRig(ObservedLoad):
         return [server.host for server in servers if server is not None and server.host]
 
     async def store_leader(self, *, timeout: float = START_S) -> str:
-        """Wait for the store to have a leader and return its host. Raises `WaitedTooLong`."""
+        """Wait for the store to have a leader and return its host. Raises `WaitTimeout`."""
         found = ""
 
         async def led() -> bool:
@@ -228,14 +228,14 @@ class VmRig(ObservedLoad):
         )
 
     async def until(self, condition: Callable[[], bool], *, timeout: float = START_S, what: str) -> None:
-        """Wait until a condition on the store's records holds. Raises `WaitedTooLong`."""
+        """Wait until a condition on the store's records holds. Raises `WaitTimeout`."""
         if not await self.store.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
 
     async def poll(self, condition: Callable[[], Awaitable[bool]], *, timeout: float, what: str) -> None:
-        """Poll until ``condition`` holds. Raises `WaitedTooLong`."""
+        """Poll until ``condition`` holds. Raises `WaitTimeout`."""
         if not await self.happens(condition, timeout=timeout):
-            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
 
     async def happens(self, condition: Callable[[], Awaitable[bool]], *, timeout: float) -> bool:
         """Poll until ``condition`` holds. Returns False on timeout."""
@@ -267,7 +267,7 @@ class VmRig(ObservedLoad):
         await self.until(settled, timeout=timeout, what="every VM runs")
         timeout += self.boot_s
         if not await self.ticks(2, timeout=timeout):
-            raise WaitedTooLong(f"not every guest was writing within {timeout:g} s", hint=self._programs())
+            raise WaitTimeout(f"not every guest was writing within {timeout:g} s", hint=self._programs())
 
     async def plasma(self, *arguments: str) -> str:
         """Run `plasma` and return its transcript."""

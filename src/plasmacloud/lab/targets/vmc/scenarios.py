@@ -48,7 +48,7 @@ from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
 from plasmacloud.verify.checks import Check, Verdict, combine
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 TICKS_PER_S = 18
@@ -182,10 +182,10 @@ class VmHostDeath(Suite):
         seen = sum(map(len, self.load(case, directory).ticks.values()))
         return WriteCounts(acknowledged=seen, refused=0, unknown=0, lost=0, read_back=seen)
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "host lost")
 
-    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         return {}
 
 
@@ -217,7 +217,7 @@ class VmHostFreeze(_HostComesBack):
     def fault(self) -> HostFault:
         return Freeze()
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "host frozen")
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
@@ -236,7 +236,7 @@ class VmHostCutOff(_HostComesBack):
     def fault(self) -> HostFault:
         return CutOff()
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "host cut off")
 
 
@@ -249,7 +249,7 @@ class VmHostIsolated(_HostComesBack):
     def fault(self) -> HostFault:
         return Isolate()
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "host isolated")
 
 
@@ -262,7 +262,7 @@ class VmKeeperFreeze(_HostComesBack):
     def fault(self) -> HostFault:
         return FreezeKeeper()
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "keeper frozen")
 
 
@@ -277,7 +277,7 @@ class VmKeeperKill(VmHostDeath):
     def fault(self) -> HostFault:
         return KillKeeper()
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "keeper killed")
 
 
@@ -297,7 +297,7 @@ class VmQemuKill(VmHostDeath):
         found = failovers(case, load(case, directory))
         return [check_rto(case, found, elsewhere=False), *super().judge(case, directory)[1:]]
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "QEMU killed", place="again")
 
 
@@ -336,7 +336,7 @@ class VmAgentKill(VmHostDeath):
         times = {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, evidence)], "agent_ms": back}
         return {name: values for name, values in times.items() if values}
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return ""
 
 
@@ -373,7 +373,7 @@ class VmStoreLost(VmHostDeath):
         times = [back.took_ms for back in load(case, directory).store_back if back.took_ms is not None]
         return {"back_ms": times} if times else {}
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return ""
 
 

@@ -14,10 +14,10 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import Answer, HttpLink
 from plasmacloud.lab.engine.recorder import LOGS
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.chainfire.target import PROGRAM
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import MEMBER, POOL
@@ -55,7 +55,7 @@ class RestartServices(HostFault):
             self._servers[name] = ManagedProcess(name, argv, log_path=rig.directory / LOGS / f"{name}.log")
             self._servers[name].start()
         if not await self._works(rig):
-            raise WaitedTooLong("the end-to-end probe failed before any fault was injected")
+            raise WaitTimeout("the end-to-end probe failed before any fault was injected")
 
     def close(self) -> None:
         for server in self._servers.values():
@@ -122,5 +122,7 @@ class RestartServices(HostFault):
         finally:
             link.drop()
         if answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.NO_CONTENT):
-            raise AttemptFailed(f"{server}: {method} {path}: status {answer.status}", Known.UNKNOWN, answered=True)
+            raise AttemptFailed(
+                f"{server}: {method} {path}: status {answer.status}", AttemptOutcome.UNKNOWN, answered=True
+            )
         return answer

@@ -18,7 +18,7 @@ _BACK_S = 60.0
 
 
 async def drive(rig: VmRig, fault: HostFault) -> None:
-    """Run all trials. Raises `WaitedTooLong` if the hosts do not recover enough to start the next one."""
+    """Run all trials. Raises `WaitTimeout` if the hosts do not recover enough to start the next one."""
     await rig.start_all()
     with_leader = draw(rig.plan)
     with contextlib.closing(fault):

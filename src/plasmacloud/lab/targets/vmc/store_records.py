@@ -14,7 +14,7 @@ import msgspec
 
 from plasmacloud.client import Client
 from plasmacloud.client.types import EventKind
-from plasmacloud.lab.engine.change_signal import Changes, going_on
+from plasmacloud.lab.engine.change_signal import ChangeSignal, observer_started
 from plasmacloud.verify.files import encode_lines
 
 PREFIX = "/plasmacloud/vmc/v1/"
@@ -123,7 +123,7 @@ class StoreWatch:
         self._client = client
         self._file = file
         self._newest: dict[str, Change] = {}
-        self._changes = Changes()
+        self._changes = ChangeSignal()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -138,7 +138,7 @@ class StoreWatch:
 
     async def until(self, condition: Callable[[], bool], *, timeout: float) -> bool:
         """Wait until ``condition`` holds, evaluating it after every change. Returns False on timeout."""
-        return await self._changes.until(lambda: going_on(self._task) and condition(), timeout=timeout)
+        return await self._changes.until(lambda: observer_started(self._task) and condition(), timeout=timeout)
 
     def newest(self, kind: str, name: str, record: type[T]) -> T | None:
         """Return the newest version of a record, or None if it does not exist."""

@@ -7,8 +7,8 @@ from typing import Final
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import SERVERS
-from plasmacloud.vmc.model.replica_status import places_in
-from plasmacloud.vmc.storage.replication.peer_probe import Links
+from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
 from plasmacloud.vmc.storage.tls import PoolTls, address_of
 
 _EVERY_S: Final = 2.0
@@ -19,7 +19,7 @@ class DiskReach:
 
     def __init__(self, client: Client, tls: PoolTls) -> None:
         self._client = client
-        self._links = Links(lambda _server, _up: None, tls, every_s=_EVERY_S)
+        self._links = PeerProbes(lambda _server, _up: None, tls, every_s=_EVERY_S)
 
     def answers(self) -> dict[str, bool]:
         """Return the reachability by address, for `HostRecord.reaches`."""
@@ -31,7 +31,7 @@ class DiskReach:
         async with self._client.mirror([SERVERS]) as mirror:
             try:
                 while True:
-                    servers = places_in(mirror.view).servers.values()
+                    servers = replica_status_in(mirror.view).servers.values()
                     self._links.follow({each.address: address_of(each) for each in servers if not each.stands_in_for})
                     await mirror.changed(mirror.revision)
             finally:

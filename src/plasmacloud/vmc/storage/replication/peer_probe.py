@@ -19,7 +19,7 @@ _RETRY_S: Final = 0.5
 log = get_logger("pool")
 
 
-class Links:
+class PeerProbes:
     """The probes of all peers. ``changed`` is called when a server starts or stops responding."""
 
     def __init__(self, changed: Callable[[str, bool], None], tls: PoolTls, every_s: float = _EVERY_S) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Copies, Phase, RunState
-from plasmacloud.vmc.model.replica_status import DiskPlaces
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 
 _ON_ITS_WAY: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
 
@@ -26,7 +26,7 @@ class Rank(IntEnum):
 class DiskMoves:
     """The disk moves that one snapshot of the records calls for."""
 
-    def __init__(self, inventory: Inventory, places: DiskPlaces) -> None:
+    def __init__(self, inventory: Inventory, places: ReplicaStatus) -> None:
         self._vms = inventory.vms
         self._closed = {name for name, host in inventory.hosts.items() if host.closed}
         self._drained = {name for name, host in inventory.hosts.items() if host.drain is not None and host.drain.disks}

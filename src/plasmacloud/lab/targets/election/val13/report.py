@@ -14,7 +14,7 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import Summary, summarize
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
 
 _TIMES = ("failover_term_ms", "failover_kill_ms", "rto_term_ms", "rto_kill_ms")
 
@@ -58,7 +58,7 @@ class Val13Report(msgspec.Struct, frozen=True):
     target_version: str
 
 
-def make_report(judgement: "Judgement") -> Val13Report:
+def make_report(judgement: "ScenarioResult") -> Val13Report:
     by_title = {check.name: check for check in judgement.checks}
     titles = {identifier: names.check_title(identifier) for identifier in names.CHECKS}
     ten = {identifier: by_title[title] for identifier, title in titles.items()}
@@ -109,7 +109,7 @@ def report_text(report: Val13Report) -> str:
     return "\n".join(lines) + "\n"
 
 
-def reports(judgement: "Judgement") -> dict[str, bytes]:
+def reports(judgement: "ScenarioResult") -> dict[str, bytes]:
     """Return the text and JSON reports by file name."""
     report = make_report(judgement)
     return {

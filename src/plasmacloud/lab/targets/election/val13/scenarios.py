@@ -43,7 +43,7 @@ from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.files import read_lines
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 HOST = "127.0.0.1"
@@ -125,7 +125,7 @@ class Val13(ElectionSuite):
         found["resume_ms"] = [event.waited_ms for event in resumptions if event is not None and event.ok]
         return {name: values for name, values in found.items() if values}
 
-    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         return reports(judgement)
 
 

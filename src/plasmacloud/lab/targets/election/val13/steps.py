@@ -7,7 +7,7 @@ import time
 import msgspec
 
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.api import HEALTHY, LOST, ServerApi
 from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.rig import ElectionRig
@@ -28,7 +28,7 @@ GIVE_UP_S = 30.0
 
 
 async def drive(rig: ElectionRig) -> None:
-    """Run all steps. Raises `WaitedTooLong` if the system does not reach a required state."""
+    """Run all steps. Raises `WaitTimeout` if the system does not reach a required state."""
     await _baseline(rig)
     await _planned_failover(rig)
     await _postgres_crash(rig)
@@ -57,7 +57,7 @@ async def _baseline(rig: ElectionRig) -> None:
         await rig.answering(NODE2)
         rig.workload.start()
         await rig.traffic(BASELINE_WRITES)
-    except WaitedTooLong:  # no leader: record the servers' status as evidence
+    except WaitTimeout:  # no leader: record the servers' status as evidence
         await _who_leads(rig)
         raise
     await _who_leads(rig)
@@ -165,7 +165,7 @@ async def _until_acquired(rig: ElectionRig, follower: str, before: int, start_ns
 
 def _reached(took_ms: int, follower: str) -> None:
     if took_ms >= names.NEVER_MS:
-        raise WaitedTooLong(f"{follower} did not acquire leadership within {GIVE_UP_S:g} s")
+        raise WaitTimeout(f"{follower} did not acquire leadership within {GIVE_UP_S:g} s")
 
 
 async def _quorums(rig: ElectionRig, wanted: str, timeout: float, *, since_ns: int) -> str:

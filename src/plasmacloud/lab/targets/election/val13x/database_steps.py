@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.api import HEALTHY, LOST
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.observations import Promoted, Standby
@@ -65,7 +65,7 @@ async def _demand(rig: Val13xRig) -> None:
 
 
 async def streaming(rig: Val13xRig) -> None:
-    """Wait until the primary reports the standby as synchronous. Raises `WaitedTooLong`."""
+    """Wait until the primary reports the standby as synchronous. Raises `WaitTimeout`."""
     deadline = time.monotonic() + _STREAMS_S
     while True:
         found = await _standby(rig)
@@ -73,7 +73,7 @@ async def streaming(rig: Val13xRig) -> None:
             rig.fact(found)
             return
         if time.monotonic() >= deadline:
-            raise WaitedTooLong(f"{rig.standby.name} is not synchronous", hint=f"{found.state} {found.sync_state}")
+            raise WaitTimeout(f"{rig.standby.name} is not synchronous", hint=f"{found.state} {found.sync_state}")
         await asyncio.sleep(_POLL_S)
 
 
@@ -142,7 +142,7 @@ async def sync_failover(rig: Val13xRig) -> None:
     try:
         await rewind_to(old, new)
     except PostgresError as error:
-        raise WaitedTooLong(f"{old.name} cannot follow {new.name}: {error}") from error
+        raise WaitTimeout(f"{old.name} cannot follow {new.name}: {error}") from error
     pid_before = old.process.pid
     pid = await old.start()
     rig.record(NodeRestarted, node=old.name, old_pid=pid_before, new_pid=pid)

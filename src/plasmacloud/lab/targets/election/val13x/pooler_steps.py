@@ -8,7 +8,7 @@ from typing import Any
 
 from plasmacloud.base.process import ProcessError, free_ports
 from plasmacloud.lab.engine.recorder import LOGS
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.pgbouncer import find_pgbouncer, pgbouncer
 from plasmacloud.lab.targets.election.pooler import SharingPooler, shares_sessions
 from plasmacloud.lab.targets.election.servers import ElectionServer
@@ -104,5 +104,5 @@ async def _eventually(holds: Callable[[], Awaitable[Any]], what: str) -> None:
     deadline = time.monotonic() + 10.0
     while not await holds():
         if time.monotonic() >= deadline:
-            raise WaitedTooLong(f"timed out after 10 s waiting for: {what}")
+            raise WaitTimeout(f"timed out after 10 s waiting for: {what}")
         await asyncio.sleep(0.05)

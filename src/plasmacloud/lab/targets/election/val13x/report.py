@@ -10,7 +10,7 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import Summary, summarize
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
 
 
 class Val13xReport(msgspec.Struct, frozen=True):
@@ -33,7 +33,7 @@ class Val13xReport(msgspec.Struct, frozen=True):
     target_version: str
 
 
-def make_report(judgement: "Judgement") -> Val13xReport:
+def make_report(judgement: "ScenarioResult") -> Val13xReport:
     titles = {names.title(name) for name in names.SCENARIOS}
     times = {name: values for name, values in judgement.distributions.items() if values and name != "write_ms"}
     return Val13xReport(
@@ -64,7 +64,7 @@ def report_text(report: Val13xReport) -> str:
     return "\n".join(lines) + "\n"
 
 
-def reports(judgement: "Judgement") -> dict[str, bytes]:
+def reports(judgement: "ScenarioResult") -> dict[str, bytes]:
     """Return the text and JSON reports by file name."""
     report = make_report(judgement)
     return {

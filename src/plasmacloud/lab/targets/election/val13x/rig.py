@@ -15,9 +15,9 @@ from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts, describe
-from plasmacloud.lab.sandbox.network import Network, Way
+from plasmacloud.lab.sandbox.network import DirectedLink, Network
 from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.lab.targets.election.api import HEALTHY, ServerApi
 from plasmacloud.lab.targets.election.contended_keys import ContendedKeys, Put, put
@@ -206,7 +206,7 @@ class Val13xRig(ElectionRig):
                 return ""
             return latest[1].leader_id if latest[1].leader_id != name else ""
 
-        with contextlib.suppress(WaitedTooLong):
+        with contextlib.suppress(WaitTimeout):
             await self.watcher.until(lambda: bool(led_by()), timeout=timeout, what=f"{name} follows the new leader")
         now_ns = time.monotonic_ns()
         after_ms = round((now_ns - since_ns) / 1e6, 1)
@@ -245,7 +245,7 @@ class Val13xRig(ElectionRig):
         )
         return at_ns
 
-    async def cut(self, name: str, ways: Iterable[Way]) -> int:
+    async def cut(self, name: str, ways: Iterable[DirectedLink]) -> int:
         """Cut the given network paths and return the time just before, in ns. `heal` records the proof."""
         at_ns = time.monotonic_ns()
         self.record(FaultInjected, at_ns=at_ns, fault=names.CUT, nodes=(name,))
@@ -328,14 +328,14 @@ class Val13xRig(ElectionRig):
         return f"{STALE_PREFIX}{self.trial:04d}.{self._attempts:04d}"
 
     def epoch_of(self, name: str) -> str:
-        """Return the epoch (TIMELINE.NUMBER) that a server last reported. Raises `WaitedTooLong` if there is none."""
+        """Return the epoch (TIMELINE.NUMBER) that a server last reported. Raises `WaitTimeout` if there is none."""
         latest = self.watcher.latest.get(name)
         if latest is None or not latest[1].epoch:
-            raise WaitedTooLong(f"{name} has not reported an epoch")
+            raise WaitTimeout(f"{name} has not reported an epoch")
         return latest[1].epoch
 
     async def leader_after(self, epoch: str) -> None:
-        """Wait until a server is the leader of an epoch newer than ``epoch``. Raises `WaitedTooLong`."""
+        """Wait until a server is the leader of an epoch newer than ``epoch``. Raises `WaitTimeout`."""
         number = int(epoch.rpartition(".")[2])
         await self.watcher.until(
             lambda: any((status.epoch_number or 0) > number for status in self.watcher.leaders()),
@@ -346,7 +346,7 @@ class Val13xRig(ElectionRig):
     # -- recovery ----------------------------------------------------------------------------------------------
 
     async def restore(self) -> None:
-        """Undo all faults and restart the servers after an aborted scenario. Raises `WaitedTooLong`."""
+        """Undo all faults and restart the servers after an aborted scenario. Raises `WaitTimeout`."""
         self.doing("restoring the cluster")
         for name in list(self._frozen_ns):
             await self.thaw(name)

@@ -46,7 +46,7 @@ from plasmacloud.postgres import PostgresServer, find_usable
 from plasmacloud.verify.checks import Check, Verdict, combine
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 PORTS = 4
@@ -173,7 +173,7 @@ class Val13x(ElectionSuite):
         found["write_ms"] = write_latencies_ms(case)
         return {name: values for name, values in found.items() if values}
 
-    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         return reports(judgement)
 
 

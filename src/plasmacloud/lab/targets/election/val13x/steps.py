@@ -4,7 +4,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.database_steps import (
@@ -48,7 +48,7 @@ _AUDIT = "SELECT at::text, node_id, operator, action, outcome FROM ha_audit ORDE
 
 
 async def drive(rig: Val13xRig) -> None:
-    """Run all planned scenarios. Raises `WaitedTooLong` if the system does not recover after a failed one."""
+    """Run all planned scenarios. Raises `WaitTimeout` if the system does not recover after a failed one."""
     await rig.start_all()
     for name in rig.plan.options["scenarios"].split():
         await _scenario(rig, name)
@@ -72,7 +72,7 @@ async def _scenario(rig: Val13xRig, name: str) -> None:
             rig.progress.trial = number
             await STEPS[name](rig)
     except (PlasmaError, *SESSION_FAILURES) as error:
-        cause = "target" if isinstance(error, WaitedTooLong) else "lab"
+        cause = "target" if isinstance(error, WaitTimeout) else "lab"
         problem = str(error) + (f" ({error.hint})" if isinstance(error, PlasmaError) and error.hint else "")
     rig.fact(
         ScenarioEnded(at_ns=time.monotonic_ns(), scenario=name, last_trial=rig.trial, problem=problem, cause=cause)

@@ -6,13 +6,13 @@ from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import summarize
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
 
 _LINUX = "Linux VM", "SQLite committed", "transaction"
 _TICKER = "ticker VM", "wrote", "write"
 
 
-def headline(judgement: "Judgement", fault: str) -> str:
+def headline(judgement: "ScenarioResult", fault: str) -> str:
     """Describe the result, claiming only what passed."""
     verdicts = {check.name: check.verdict for check in judgement.checks}
     guest, wrote, unit = _LINUX if "e2fsck" in verdicts else _TICKER

@@ -29,7 +29,7 @@ from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 GUEST: Final = "guest"
@@ -144,7 +144,7 @@ class VmPowerCut(VmHostDeath):
         lost = len(checks.lost_transactions(evidence, seen))
         return WriteCounts(acknowledged=checked, refused=0, unknown=0, lost=lost, read_back=checked - lost)
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         cut = "power cut" if _dropped_unsynced_data(judgement) else "processes killed"
         return headline(judgement, f"{cut} under a VM and its primary replica")
 
@@ -176,7 +176,7 @@ class VmPowerCutAll(VmPowerCut):
         """Omit ``rejoin_ms``: it is measured from the first restart, which is part of the outage here."""
         return {name: values for name, values in super().distributions(case, directory).items() if name != "rejoin_ms"}
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         cut = "lost power" if _dropped_unsynced_data(judgement) else "were killed"
         return headline(judgement, f"all machines {cut} and one stayed off")
 
@@ -207,11 +207,11 @@ class VmMigrationUnderLoad(VmPowerCut):
     def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
         return [check_moved(found, evidence), check_live_fence(found, evidence)]
 
-    def headline(self, judgement: "Judgement") -> str:
+    def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "live migration")
 
 
-def _dropped_unsynced_data(judgement: "Judgement") -> bool:
+def _dropped_unsynced_data(judgement: "ScenarioResult") -> bool:
     return judgement.power_cuts is not None and not judgement.power_cuts.problems
 
 
