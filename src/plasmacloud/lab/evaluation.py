@@ -5,12 +5,12 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.power_cut_totals import total_power_cuts
 from plasmacloud.lab.engine.recorder import Record, load_record
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.suite import WriteCounts, count_from
 from plasmacloud.lab.registry.scenarios import find_scenario
 from plasmacloud.lab.registry.suites import SUITES
-from plasmacloud.lab.report.power_cuts import total_power_cuts
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.events import Stopped
 

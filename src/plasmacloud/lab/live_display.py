@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.power_cut_totals import short_summary
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.suite import AnyRig
-from plasmacloud.lab.report.power_cuts import short_summary
 from plasmacloud.lab.report.tables import milliseconds, verdict_text
 from plasmacloud.verify.statistics import summarize
 

@@ -10,7 +10,7 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.common.network_model import records
 from plasmacloud.vmc.model import records as of_vms
-from plasmacloud.vmc.network.names import ip_address
+from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.service import vms
 from served_cluster import PLASMA, ServedCluster, eventually, http
 

@@ -14,7 +14,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.network_model.health import gateways
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.lab.sandbox.network.namespaces import environment
+from plasmacloud.lab.sandbox.tools import environment
 from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR, Cloud, settled
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
 from plasmacloud.prismnet.controller import EPOCH, read_northbound

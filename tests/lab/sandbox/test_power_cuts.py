@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.lab.report.power_cuts import short_summary, summary, total_power_cuts
+from plasmacloud.lab.engine.power_cut_totals import short_summary, summary, total_power_cuts
 from plasmacloud.lab.sandbox.disks import power_cuts
 from plasmacloud.lab.sandbox.disks.launch import call_numbers
 from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts, describe

@@ -15,7 +15,7 @@ from lab_handmade import plan
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine import target as targets_base
-from plasmacloud.lab.engine.plan import UNCUT, Traits
+from plasmacloud.lab.engine.plan import TARGET_FILE, UNCUT, Traits
 from plasmacloud.lab.engine.recorder import PLAN
 from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.replay.plan import replay_plan
@@ -37,7 +37,6 @@ from plasmacloud.lab.scenarios.storm.schedule import (
     roles,
 )
 from plasmacloud.lab.scenarios.storm.steps import links_of, name_nodes
-from plasmacloud.lab.targets.service.target import TEXT
 
 HEADER = '{"target": "canary", "nodes": 3}\n'
 SERVICE = Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=0)
@@ -83,9 +82,9 @@ def test_the_schedule_is_a_function_of_the_plan_and_survives_its_file() -> None:
 
 def test_only_what_a_target_can_take_is_drawn() -> None:
     settings = plan("storm")
-    service = msgspec.structs.replace(settings, options={TEXT: "...", UNCUT: "needs {host}"})
+    service = msgspec.structs.replace(settings, options={TARGET_FILE: "...", UNCUT: "needs {host}"})
     assert possible_kinds(settings) == tuple(Kind)
-    assert possible_kinds(msgspec.structs.replace(settings, options={TEXT: "..."})) == tuple(Kind)
+    assert possible_kinds(msgspec.structs.replace(settings, options={TARGET_FILE: "..."})) == tuple(Kind)
     assert possible_kinds(service) == (Kind.KILL, Kind.RESTART, Kind.FREEZE)
     assert possible_kinds(msgspec.structs.replace(service, traits=SERVICE)) == (Kind.KILL, Kind.RESTART)
     uncut = msgspec.structs.replace(settings, options={UNCUT: "there is no nft"})

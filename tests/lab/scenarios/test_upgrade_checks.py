@@ -8,7 +8,7 @@ from lab_handmade import MS, NODES, plan
 
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.recorder import Record
-from plasmacloud.lab.scenarios.membership.rolling_upgrade import BACK, UP, check_leases, check_version, upgrade_steps
+from plasmacloud.lab.targets.chainfire.scenarios import BACK, UP, check_leases, check_version, upgrade_steps
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.events import AnyEvent, FaultInjected, LeaseTried, NodeStarted, ProcessEnded, VersionSeen
 

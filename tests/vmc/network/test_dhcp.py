@@ -10,9 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from plasmacloud.vmc.model.guest_addresses import address_of
 from plasmacloud.vmc.network import dhcp
 from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
-from plasmacloud.vmc.network.dhcp import address_of, answer, is_from_server
+from plasmacloud.vmc.network.dhcp import answer, is_from_server
 from plasmacloud.vmc.network.switch import Switch
 
 CARD = bytes.fromhex("525400aabbcc")

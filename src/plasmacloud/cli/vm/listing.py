@@ -83,7 +83,7 @@ def _cells(vm: "Vm", protections: "Protections") -> list[object]:
 
 def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
     """Return a VM as plain data for JSON and YAML output."""
-    from plasmacloud.vmc.network.names import ip_address, wanted_network
+    from plasmacloud.vmc.model.network_names import ip_address, wanted_network
     from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)

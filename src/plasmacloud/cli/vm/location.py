@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.network_names import is_switched
 from plasmacloud.vmc.model.records import Phase
-from plasmacloud.vmc.network.names import is_switched
 
 if TYPE_CHECKING:
     import ssl

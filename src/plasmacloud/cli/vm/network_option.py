@@ -19,7 +19,7 @@ class NetworkName(ParamType[str]):
     name = "network"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        from plasmacloud.vmc.network.names import stored
+        from plasmacloud.vmc.model.network_names import stored
 
         try:
             stored(str(value))

@@ -132,7 +132,7 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
 
 def _network(spec: "VmSpec", inventory: "Inventory") -> str:
     """Describe the VM's network, addresses and peers. Return "" if it has no NIC."""
-    from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
+    from plasmacloud.vmc.model.network_names import ip_address, mac_address, wanted_network
 
     if wanted_network(spec) == "none":
         return ""

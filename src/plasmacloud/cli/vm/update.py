@@ -85,7 +85,7 @@ def set_vm(
 
     spec = settings.run(change)
     if settings.output != "table":
-        from plasmacloud.vmc.network.names import wanted_network
+        from plasmacloud.vmc.model.network_names import wanted_network
 
         emit(
             {

@@ -52,7 +52,7 @@ from plasmacloud.console.web.identity_page import IDENTITY, identity_page
 from plasmacloud.console.web.layout import ASSETS, POLICY, VERSION, Page, Viewer, document, icon_of, plain_document
 from plasmacloud.console.web.pages import ROUTES
 from plasmacloud.vmc.api.app import make_app as make_vm_api
-from plasmacloud.vmc.api.callers import Callers
+from plasmacloud.vmc.api.auth import Callers
 from plasmacloud.vmc.api.waits import Waits
 
 _TICK_S: Final = 1.0

@@ -10,7 +10,7 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
-from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
+from plasmacloud.vmc.model.network_names import ip_address, mac_address, wanted_network
 from plasmacloud.vmc.service.vm_state import state_of
 
 

@@ -6,8 +6,8 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
 from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.network_names import wanted_network
 from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Move, disk_name
-from plasmacloud.vmc.network.names import wanted_network
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 

@@ -28,7 +28,9 @@ from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.election.server.config import ServerConfig
 from plasmacloud.election.server.http_actions import Actions, ProbeRoutes
-from plasmacloud.election.server.http_answers import (
+from plasmacloud.election.server.http_metrics import CONTENT_TYPE, Metrics
+from plasmacloud.election.server.http_models import NodeAnswer, QuorumAnswer, ReadyAnswer, StatusAnswer
+from plasmacloud.election.server.http_responses import (
     leader_ready,
     node_answers,
     quorum_answer,
@@ -36,8 +38,6 @@ from plasmacloud.election.server.http_answers import (
     status_answer,
     write_ready,
 )
-from plasmacloud.election.server.http_metrics import CONTENT_TYPE, Metrics
-from plasmacloud.election.server.http_models import NodeAnswer, QuorumAnswer, ReadyAnswer, StatusAnswer
 from plasmacloud.election.server.quorum import Health
 from plasmacloud.election.server.service import ElectionService
 

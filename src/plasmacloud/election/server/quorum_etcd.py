@@ -16,7 +16,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.election.etcd_keys import PREFIX
 from plasmacloud.election.participants import STOPPED, Participant, ServerIncarnation
 from plasmacloud.election.server.quorum import Observation
-from plasmacloud.election.server.quorum_watch import QuorumMonitor, QuorumMonitorConfig
+from plasmacloud.election.server.quorum_monitor import QuorumMonitor, QuorumMonitorConfig
 
 
 class _Row(msgspec.Struct, frozen=True):

@@ -27,7 +27,7 @@ from plasmacloud.election.participants import (
 from plasmacloud.election.postgres_connect import connect
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.election.server.quorum import Observation, Replica
-from plasmacloud.election.server.quorum_watch import QuorumMonitor, QuorumMonitorConfig
+from plasmacloud.election.server.quorum_monitor import QuorumMonitor, QuorumMonitorConfig
 
 _READ_SQL = """
 SELECT pg_is_in_recovery() AS in_recovery,

@@ -21,8 +21,8 @@ from plasmacloud.election.server.probe import PostgresProbe, Probe
 from plasmacloud.election.server.probe_etcd import EtcdProbe
 from plasmacloud.election.server.quorum import Change, Observation
 from plasmacloud.election.server.quorum_etcd import EtcdMonitor
+from plasmacloud.election.server.quorum_monitor import QuorumMonitor, QuorumMonitorConfig
 from plasmacloud.election.server.quorum_postgres import PostgresMonitor
-from plasmacloud.election.server.quorum_watch import QuorumMonitor, QuorumMonitorConfig
 
 RESIGN_S = 3.0
 _WARM_S = 1.0

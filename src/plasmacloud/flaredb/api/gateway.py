@@ -13,7 +13,7 @@ from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.api import queries, tabular, writes
-from plasmacloud.flaredb.api.callers import admit
+from plasmacloud.flaredb.api.auth import admit
 from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 from plasmacloud.flaredb.health import judge_metrics

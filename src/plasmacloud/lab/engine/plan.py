@@ -12,6 +12,8 @@ from plasmacloud.base.errors import ConfigError
 
 NETWORK: Final = "network"
 """Plan option that selects the network partition mechanism. If it is absent, the best available one is used."""
+TARGET_FILE: Final = "target_file"
+"""Plan option that holds the text of a user's target file."""
 UNCUT: Final = "no_cuts"
 """Plan option that holds the reason why the target's network cannot be partitioned on this machine."""
 

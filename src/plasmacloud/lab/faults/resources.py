@@ -17,7 +17,7 @@ from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.node_fault import NodeFault
 from plasmacloud.lab.sandbox.clocks import wall_clock
 from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
-from plasmacloud.lab.targets.service.processes import family, relations
+from plasmacloud.lab.sandbox.process_tree import family, relations
 
 _STOP_S: Final = 2.0
 _LOOK_S: Final = 0.002

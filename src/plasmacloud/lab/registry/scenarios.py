@@ -13,7 +13,6 @@ from plasmacloud.lab.scenarios.membership.churn import MembershipChurn
 from plasmacloud.lab.scenarios.membership.cluster_join import ClusterJoin
 from plasmacloud.lab.scenarios.membership.formation import ClusterFormation
 from plasmacloud.lab.scenarios.membership.quorum_recover import QuorumRecover
-from plasmacloud.lab.scenarios.membership.rolling_upgrade import RollingUpgrade
 from plasmacloud.lab.scenarios.network_impairment import Delay, FlappingLink, Loss, Rate
 from plasmacloud.lab.scenarios.node_kill import NodeKill
 from plasmacloud.lab.scenarios.partition import Partition
@@ -28,6 +27,7 @@ from plasmacloud.lab.scenarios.storm.scenarios import Storm
 from plasmacloud.lab.scenarios.storm.soak import Soak
 from plasmacloud.lab.scenarios.wan import Wan
 from plasmacloud.lab.scenarios.watch_recovery import WatchRecovery
+from plasmacloud.lab.targets.chainfire.scenarios import RollingUpgrade
 from plasmacloud.lab.targets.data_services.scenarios import (
     FlareCrossCluster,
     FlareNodeFailure,

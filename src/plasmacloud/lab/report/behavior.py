@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.lab.report.metrics import OF_FAULT, PARTS, in_order, metric_label
+from plasmacloud.lab.engine.metrics import OF_FAULT, PARTS, in_order, metric_label
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.statistics import summarize

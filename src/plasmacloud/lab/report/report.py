@@ -22,12 +22,12 @@ from plasmacloud.lab.engine.evidence import (
     scenario_directories,
     verify_manifest,
 )
+from plasmacloud.lab.engine.fingerprint import difference
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.registry.suites import suite_reports_differ
 from plasmacloud.lab.report.baseline import Baseline, kept_baseline
 from plasmacloud.lab.report.comparison import compare
-from plasmacloud.lab.report.fingerprint import difference
 from plasmacloud.lab.report.html.page import Facts, render_figure, render_page
 from plasmacloud.lab.report.junit import junit_xml
 from plasmacloud.lab.report.tables import render_full

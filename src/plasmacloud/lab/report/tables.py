@@ -11,11 +11,11 @@ from rich.text import Text
 
 from plasmacloud.base.printable import without_commands
 from plasmacloud.lab.engine.evidence import RunInfo
+from plasmacloud.lab.engine.metrics import PARTS, in_order, metric_label
+from plasmacloud.lab.engine.power_cut_totals import summary as power_cut_summary
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.report.comparison import Change, Comparison
-from plasmacloud.lab.report.metrics import PARTS, in_order, metric_label
-from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import max_coverage, summarize
 

@@ -16,8 +16,8 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.network_names import wanted_network
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
-from plasmacloud.vmc.network.names import wanted_network
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.images import image_servers, import_everywhere, receive_disk, until_known

@@ -18,7 +18,7 @@ from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.common.network_model.state import read_state
-from plasmacloud.vmc.api.callers import Callers
+from plasmacloud.vmc.api.auth import Callers
 from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics

@@ -6,9 +6,9 @@ import msgspec
 from msgspec import Meta
 
 from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import HAS_GUEST
 from plasmacloud.vmc.model.spec import WantedVm
-from plasmacloud.vmc.network.names import ip_address
 from plasmacloud.vmc.service.protection import Protections
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 

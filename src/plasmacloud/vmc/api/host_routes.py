@@ -16,8 +16,8 @@ from plasmacloud.common.http_api.problems import (
     UNAUTHENTICATED,
     refusals,
 )
+from plasmacloud.vmc.api.auth import certificate_name
 from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer, DrainRequest
-from plasmacloud.vmc.api.callers import certificate_name
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service.confirm_dead import confirm_dead

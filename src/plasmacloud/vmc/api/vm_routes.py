@@ -18,8 +18,8 @@ from plasmacloud.common.http_api.problems import (
     Problem,
     refusals,
 )
+from plasmacloud.vmc.api.auth import SECRET
 from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
-from plasmacloud.vmc.api.callers import SECRET
 from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, VmActions, Wait
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.inventory import Vm

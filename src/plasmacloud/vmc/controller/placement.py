@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.common.network_model.nics import is_on_ovn
-from plasmacloud.vmc.network.names import bridge_of, network_of
+from plasmacloud.vmc.model.network_names import bridge_of, network_of
 
 CPUS_SHARED: Final = 4
 _NAMED: Final = 5  # maximum number of hosts named in an explanation

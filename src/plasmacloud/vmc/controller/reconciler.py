@@ -38,9 +38,9 @@ from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.controller.storage_partition import cut_off_vms
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
+from plasmacloud.vmc.model.network_names import bridge_of
 from plasmacloud.vmc.model.records import ALIVE, Phase
 from plasmacloud.vmc.model.transactions import Edit, transactions
-from plasmacloud.vmc.network.names import bridge_of
 
 MARGIN_S: Final = 0.2
 """The grace period before a host without a lease is lost. A host that gets a new lease at once keeps its VMs."""

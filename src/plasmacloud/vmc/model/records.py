@@ -251,7 +251,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     network: Network = "none"
     """``user`` selects QEMU's user-mode networking: outbound only, through the host."""
     segment: str = ""
-    """A VM network or ``bridge:NAME``, in which case ``network`` is ``none``. See `vmc.network.names`."""
+    """A VM network or ``bridge:NAME``, in which case ``network`` is ``none``. See `network_names`."""
     screen: bool = False
     """Whether the VM has a VNC display and a pointer. It then has a display adapter in every hardware version."""
     hardware: int = 1

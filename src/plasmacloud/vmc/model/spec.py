@@ -6,8 +6,8 @@ import msgspec
 
 from plasmacloud.vmc.model.cloud_init import digest
 from plasmacloud.vmc.model.hardware import HardwareVersion
+from plasmacloud.vmc.model.network_names import NetworkName, wanted_network
 from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
-from plasmacloud.vmc.network.names import NetworkName, wanted_network
 
 
 class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,8 +1,7 @@
 """A stateless DHCP server (RFC 2131, 2132) for VM networks.
 
-The IPv4 address is derived from the MAC address: ``52:54:00:aa:bb:cc`` gets ``10.aa.bb.cc``. So every host gives the
-same answer, and it stays valid when the VM moves. Each switch answers its own guests. No router or DNS server is
-offered, since there is none. On a network with its own subnet, the address comes from the VM's record instead.
+Each switch answers its own guests, with the address from `plasmacloud.vmc.model.guest_addresses`. On a network with
+its own subnet, the address comes from the VM's record instead. No router or DNS server is offered, since there is none.
 """
 
 import ipaddress
@@ -12,10 +11,8 @@ from typing import Final
 
 import msgspec
 
-VENDOR: Final = b"\x52\x54\x00"
-"""The MAC address prefix of the NICs that are served."""
-SERVER: Final = ipaddress.IPv4Address("10.255.255.254")
-"""The source address of DHCP replies."""
+from plasmacloud.vmc.model.guest_addresses import SERVER, address_of
+
 SERVER_MAC: Final = b"\x02\x00\x00\xff\xff\xfe"
 _FOR_EVER: Final = b"\xff\xff\xff\xff"
 _EVERYBODY: Final = b"\xff" * 6
@@ -37,13 +34,6 @@ class Answer(msgspec.Struct, frozen=True):
 
     frame: bytes
     at_once: bool
-
-
-def address_of(mac: bytes) -> ipaddress.IPv4Address | None:
-    """Return the IP address for a MAC address, or None for another vendor prefix or a reserved address."""
-    address = ipaddress.IPv4Address(b"\x0a" + mac[3:6])
-    special = (ipaddress.IPv4Address("10.0.0.0"), SERVER, ipaddress.IPv4Address("10.255.255.255"))
-    return None if mac[:3] != VENDOR or address in special else address
 
 
 def is_from_server(frame: bytes) -> bool:

@@ -26,9 +26,9 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_size
 from plasmacloud.vmc.model.cloud_init import read_seed
 from plasmacloud.vmc.model.hardware import HardwareVersion
+from plasmacloud.vmc.model.network_names import NetworkName
 from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit
 from plasmacloud.vmc.model.spec import WantedVm
-from plasmacloud.vmc.network.names import NetworkName
 from plasmacloud.vmc.service.vms import BadName, check_name
 
 _MIB: Final = 1 << 20

@@ -21,8 +21,8 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import check_size, digest
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS, default_version
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
+from plasmacloud.vmc.model.network_names import is_switched, new_uuid, stored
 from plasmacloud.vmc.model.records import CloudInit, Move, Owner, Phase, PoolRecord, VmSpec
-from plasmacloud.vmc.network.names import is_switched, new_uuid, stored
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue

@@ -24,9 +24,9 @@ from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.server_logs import last_log_line, shorten
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.planner import make_plans
-from plasmacloud.lab.targets.service import processes
+from plasmacloud.lab.sandbox import process_tree
+from plasmacloud.lab.sandbox.process_tree import ServiceProcess, family
 from plasmacloud.lab.targets.service.definition import Read, Write
-from plasmacloud.lab.targets.service.processes import ServiceProcess, family
 from plasmacloud.lab.targets.service.python_class import PythonClient, load_class
 from plasmacloud.lab.targets.service.replies import Reply, check_written, value_in
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, described_target, make_target, open_target
@@ -368,8 +368,8 @@ def test_a_pid_that_somebody_else_has_got_is_left_alone(tmp_path: Path, monkeypa
     node = ServiceProcess("n1", ["true"], log_path=tmp_path / "log", env={}, folder=tmp_path, started=set())
     node.start()
     node.wait(10)
-    monkeypatch.setattr(processes, "relations", lambda: {node.pid: (1, node.pid), 7: (node.pid, node.pid)})
-    monkeypatch.setattr(processes, "send", lambda *_: pytest.fail("a stranger was sent a signal"))
+    monkeypatch.setattr(process_tree, "relations", lambda: {node.pid: (1, node.pid), 7: (node.pid, node.pid)})
+    monkeypatch.setattr(process_tree, "send", lambda *_: pytest.fail("a stranger was sent a signal"))
     node.kill()
 
 

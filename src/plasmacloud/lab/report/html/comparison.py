@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.lab.engine.metrics import in_order, metric_label
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.report.comparison import LEAST_VALUES, Change, Comparison, TimeChange, VerdictChange
 from plasmacloud.lab.report.html.labels import badge, scroll, table
 from plasmacloud.lab.report.html.scales import duration
-from plasmacloud.lab.report.metrics import in_order, metric_label
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import Summary, summarize
 

@@ -11,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el, join, trusted
 from plasmacloud.lab.engine.evidence import MANIFEST, RunInfo
+from plasmacloud.lab.engine.metrics import metric_label
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.report.comparison import Comparison
@@ -34,7 +35,6 @@ from plasmacloud.lab.report.html.source import load_view
 from plasmacloud.lab.report.html.strips import Strip, draw_strips, standalone
 from plasmacloud.lab.report.html.style import PAGE_STYLE, SCRIPT, policy
 from plasmacloud.lab.report.html.tiles import OUTAGE, tiles
-from plasmacloud.lab.report.metrics import metric_label
 from plasmacloud.verify.checks import Verdict
 
 TRIAL_BYTES = 1_900_000

@@ -5,6 +5,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el, join, trusted
+from plasmacloud.lab.engine.metrics import in_order, metric_label
+from plasmacloud.lab.engine.power_cut_totals import summary as power_cut_summary
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.report.html.chart import Chart, draw
 from plasmacloud.lab.report.html.findings import finding_list, trials_named
@@ -15,8 +17,6 @@ from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import View
 from plasmacloud.lab.report.html.timeline import TrialSpan, leader_spans, notable_events, process_spans, rounds, windows
 from plasmacloud.lab.report.html.trial_events import event_list, expandable, moment_anchor
-from plasmacloud.lab.report.metrics import in_order, metric_label
-from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
 

@@ -6,6 +6,7 @@ from itertools import pairwise
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.lab.engine.metrics import PARTS, metric_label
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import SUITES, is_of_vms
 from plasmacloud.lab.report.html.frame import Scene
@@ -14,7 +15,6 @@ from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import Attempt
 from plasmacloud.lab.report.html.timeline import acknowledged_ns
-from plasmacloud.lab.report.metrics import PARTS, metric_label
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.statistics import max_coverage, summarize
 

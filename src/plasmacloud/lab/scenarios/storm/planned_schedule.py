@@ -5,10 +5,9 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.plan import UNCUT, ScenarioPlan
+from plasmacloud.lab.engine.plan import TARGET_FILE, UNCUT, ScenarioPlan
 from plasmacloud.lab.scenarios.storm.generator import draw
 from plasmacloud.lab.scenarios.storm.schedule import CUTS, FILE, Header, Kind, Schedule, decode, encode
-from plasmacloud.lab.targets.service.target import TEXT
 
 OPTION: Final = "schedule"
 """The plan option that holds the text of a schedule."""
@@ -19,7 +18,7 @@ def possible_kinds(plan: ScenarioPlan) -> tuple[Kind, ...]:
 
     A user-defined service is frozen only if it declares an election timeout, and thereby promises to survive that.
     """
-    silent = TEXT not in plan.options or plan.traits.election_timeout_ms > 0
+    silent = TARGET_FILE not in plan.options or plan.traits.election_timeout_ms > 0
     return tuple(
         kind for kind in Kind if (kind not in CUTS or UNCUT not in plan.options) and (kind is not Kind.FREEZE or silent)
     )

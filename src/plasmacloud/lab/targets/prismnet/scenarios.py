@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.metrics import OF_FAULT, metric_label
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
-from plasmacloud.lab.report.metrics import OF_FAULT, metric_label
 from plasmacloud.lab.targets.prismnet.checks import check_flows, time_checks
 from plasmacloud.lab.targets.prismnet.faults import Cut, CutLink, HitProcess, LoseQuorum, NetworkFault, PowerCut, Role
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, ovn_version, site_problem

@@ -12,19 +12,18 @@ import msgspec
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.plan import TARGET_FILE, ScenarioPlan, Traits
 from plasmacloud.lab.engine.ports import check_free
 from plasmacloud.lab.engine.target import NodeSpec, Target
+from plasmacloud.lab.sandbox.process_tree import ServiceProcess
 from plasmacloud.lab.targets.service.connection import ServiceConnection, ServiceContext
 from plasmacloud.lab.targets.service.definition import MEMBER, Definition, milliseconds, words
 from plasmacloud.lab.targets.service.placeholders import fill, fill_all, named, quoted, values_for
-from plasmacloud.lab.targets.service.processes import ServiceProcess
 from plasmacloud.lab.targets.service.python_class import load_class
 from plasmacloud.lab.targets.service.requirements import Capabilities, lacking
 
-TEXT: Final = "target_file"
 HERE: Final = "target_folder"
-"""The plan options that store the target file's text and the folder that its paths are relative to."""
+"""The plan option that holds the folder to which the target file's paths are relative."""
 _HOST: Final = "127.0.0.1"
 _POLLS_S: Final = (0.1, 0.02)
 _COMMAND_POLLS_S: Final = (0.5, 0.2)
@@ -116,7 +115,7 @@ class ServiceTarget(Target):
             nodes=self.definition.nodes,
             min_traffic=min(plan.min_traffic, 2 * plan.rate_per_s),
             recovery_deadline_s=max(plan.recovery_deadline_s, 1.5 * deadline_ms / 1000),
-            options={**plan.options, TEXT: self._text, HERE: str(self._here)},
+            options={**plan.options, TARGET_FILE: self._text, HERE: str(self._here)},
         )
 
     def fit_load(self, scenario: str) -> str:

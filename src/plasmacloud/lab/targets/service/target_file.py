@@ -14,7 +14,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text
-from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.plan import TARGET_FILE, ScenarioPlan
 from plasmacloud.lab.targets.service.definition import (
     Definition,
     Leader,
@@ -30,7 +30,7 @@ from plasmacloud.lab.targets.service.definition import (
     words,
 )
 from plasmacloud.lab.targets.service.placeholders import MEMBER_PLACEHOLDERS, NODE_PLACEHOLDERS, named, nodes_named
-from plasmacloud.lab.targets.service.target import HERE, TEXT, ServiceTarget
+from plasmacloud.lab.targets.service.target import HERE, ServiceTarget
 
 SECTIONS: Final[Mapping[str, type[msgspec.Struct]]] = {
     "setup": Setup,
@@ -99,9 +99,9 @@ def make_target(text: str, here: Path, file: str) -> ServiceTarget:
 
 def described_target(plan: ScenarioPlan) -> ServiceTarget | None:
     """Rebuild the target from the file text stored in a plan. Returns None for built-in targets."""
-    if TEXT not in plan.options:
+    if TARGET_FILE not in plan.options:
         return None
-    return make_target(plan.options[TEXT], Path(plan.options[HERE]), plan.target)
+    return make_target(plan.options[TARGET_FILE], Path(plan.options[HERE]), plan.target)
 
 
 def _parse(text: str) -> tuple[dict[str, Any], list[Mistake]]:

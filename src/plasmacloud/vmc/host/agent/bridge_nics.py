@@ -9,9 +9,9 @@ from pathlib import Path
 
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.host.data_dir import file_stem
+from plasmacloud.vmc.model.network_names import bridge_of, tap_name
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.network.bridges import add_tap, remove_tap
-from plasmacloud.vmc.network.names import bridge_of, tap_name
 
 
 def create_tap(vms: Path, spec: VmSpec) -> None:

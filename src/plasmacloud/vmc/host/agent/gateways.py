@@ -18,9 +18,9 @@ from plasmacloud.common.network_model.nics import interface_address
 from plasmacloud.vmc.host.agent.websocket_relay import relay
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.protocol import GuestView
+from plasmacloud.vmc.model.network_names import ip_address, is_switched, network_of
 from plasmacloud.vmc.network.control_protocol import NicLink
 from plasmacloud.vmc.network.gateway import GatewayConfig
-from plasmacloud.vmc.network.names import ip_address, is_switched, network_of
 
 _ALONE: Final = ("unshare", "--user", "--map-root-user", "--net", "--")
 _STARTED_WITHIN_S: Final = 10.0

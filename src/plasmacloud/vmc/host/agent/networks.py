@@ -24,9 +24,9 @@ from plasmacloud.vmc.host.data_dir import DataDir, run_stem
 from plasmacloud.vmc.host.protocol import GuestState
 from plasmacloud.vmc.host.qemu.monitor import MonitorError
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.network_names import is_switched, network_of
 from plasmacloud.vmc.model.records import ALIVE, SWITCHES, HostLease, Switch
 from plasmacloud.vmc.network.control_protocol import NicLink, PeerSwitch, SwitchConfig, SwitchSpec
-from plasmacloud.vmc.network.names import is_switched, network_of
 
 _LOOK_EVERY_S: Final = 1.0
 

@@ -18,8 +18,8 @@ from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS, Hardware
+from plasmacloud.vmc.model.network_names import bridge_of, mac_address, network_of, stored, tap_name
 from plasmacloud.vmc.model.records import Export, VmSpec
-from plasmacloud.vmc.network.names import bridge_of, mac_address, network_of, stored, tap_name
 
 MAX_CPUS: Final = 255
 

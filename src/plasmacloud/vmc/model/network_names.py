@@ -8,18 +8,15 @@ others in ``segment``, so that hosts without network support can still read them
 import re
 import uuid
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Final, Literal, Protocol
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic, vm_interface
 from plasmacloud.common.network_model.nics import mac_address as mac_address
-from plasmacloud.vmc.network.dhcp import address_of
-
-if TYPE_CHECKING:
-    from plasmacloud.vmc.host.protocol import GuestView
-    from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.guest_addresses import address_of
+from plasmacloud.vmc.model.records import VmSpec
 
 BRIDGE: Final = "bridge:"
 _PATTERN: Final = r"^(bridge:[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}|[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)$"
@@ -31,6 +28,15 @@ NetworkName = Annotated[
         description="none, user (NAT through the host), bridge:NAME (a host bridge), or a VM network's name.",
     ),
 ]
+
+
+class Attached(Protocol):
+    """A VM's specification or a running guest, as far as its network is concerned."""
+
+    @property
+    def uuid(self) -> str: ...
+    @property
+    def segment(self) -> str: ...
 
 
 class StoredNetwork(msgspec.Struct, frozen=True):
@@ -57,7 +63,7 @@ def stored(network: str) -> StoredNetwork:
             return StoredNetwork(segment=network)
 
 
-def wanted_network(spec: "VmSpec") -> str:
+def wanted_network(spec: VmSpec) -> str:
     """Return the name of the network that the VM's spec asks for."""
     return network_of(spec.segment) or spec.network
 
@@ -72,7 +78,7 @@ def is_switched(segment: str) -> bool:
     return bool(segment) and not bridge_of(segment) and not is_on_ovn(segment)
 
 
-def ip_address(spec: "VmSpec | GuestView") -> str:
+def ip_address(spec: Attached) -> str:
     """Return the address that the guest gets by DHCP, or "" if it is not on a VM network."""
     if card := parse_nic(spec.segment):
         return card.address

@@ -6,8 +6,7 @@ import msgspec
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.records import VmSpec, decode_record, encode_record
-from plasmacloud.vmc.network.names import (
+from plasmacloud.vmc.model.network_names import (
     NetworkName,
     StoredNetwork,
     bridge_of,
@@ -16,6 +15,7 @@ from plasmacloud.vmc.network.names import (
     new_uuid,
     stored,
 )
+from plasmacloud.vmc.model.records import VmSpec, decode_record, encode_record
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from contest import DEADLINE_S, new_server, url_of
 
 from plasmacloud.election.leadership import Leadership, Role
 from plasmacloud.election.server.quorum import Health, Limits
+from plasmacloud.election.server.quorum_monitor import QuorumMonitorConfig
 from plasmacloud.election.server.quorum_postgres import PostgresMonitor
-from plasmacloud.election.server.quorum_watch import QuorumMonitorConfig
 from plasmacloud.postgres import PostgresServer, StopMode
 from plasmacloud.postgres.standby import copy_from, promote, require_synchronous, standby_name
 
