@@ -4,7 +4,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from plasmacloud.lab.report.behavior import RunFacts, RunReport, read_report, render_faults, render_page, with_later
+from plasmacloud.lab.report.behavior import RunIdentity, RunReport, read_report, render_faults, render_page, with_later
 from plasmacloud.verify.checks import Verdict
 
 PAGE = Path(__file__).parents[2] / "docs" / "ha-behavior.md"
@@ -18,7 +18,7 @@ def test_the_page_is_made_of_the_kept_report() -> None:
 def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
     report = read_report(FACTS)
     again = replace(report.results[0], verdict=Verdict.FAIL)
-    page = render_page(with_later(report, RunReport(run=RunFacts("2030-01-02T03", "abc"), results=[again])))
+    page = render_page(with_later(report, RunReport(run=RunIdentity("2030-01-02T03", "abc"), results=[again])))
     assert f"`{again.scenario}` comes from the run of 2030-01-02 on abc." in page
     (row,) = [line for line in page.splitlines() if line.startswith(f"| `{again.scenario}` |")]
     assert "**FAIL**" in row

@@ -61,7 +61,7 @@ def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
             region.apply(index, encode(ExpireSamples(floor := floor + 3)))
         elif sealing is not None:
             sealing.finish(sealing.write(tmp_path))
-            checkpoints.remove_others(tmp_path)
+            checkpoints.remove_unreferenced(tmp_path)
             sealing = None
         else:
             sealing = checkpoints.CheckpointWriter(region, GroupState(sequence=0, applied=index), None)

@@ -23,7 +23,7 @@ from plasmacloud.lab.targets.election.val13x.observations import (
     ScenarioStarted,
     StaleAttempt,
     Standby,
-    append_fact,
+    append_observation,
 )
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.verify.events import (
@@ -295,7 +295,7 @@ def good_case() -> Case:
 def write_own_files(directory: Path, gathered: Evidence) -> None:
     """As a run leaves them."""
     for fact in gathered.facts:
-        append_fact(directory, fact)
+        append_observation(directory, fact)
     (directory / names.EPOCHS).write_bytes(encode_lines(gathered.epochs or []))
     (directory / names.AUDIT).write_bytes(encode_lines(gathered.audit))
 

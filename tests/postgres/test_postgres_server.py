@@ -96,7 +96,7 @@ def test_committed_rows_survive_every_end(make_server, mode: StopMode | None, re
             await server.connect()
         await server.start()
         assert await server.fetch("SELECT n FROM t") == [(1,)]
-        assert ("automatic recovery in progress" in server.last_words()) is recovers
+        assert ("automatic recovery in progress" in server.recent_log()) is recovers
 
     asyncio.run(life())
 

@@ -228,7 +228,7 @@ class FaultDisk:
         self.held.add(path)
         return FaultLock(self.held, path)
 
-    def give_way(self) -> None:
+    def yield_cpu(self) -> None:
         pass
 
     def random_u64(self) -> int:

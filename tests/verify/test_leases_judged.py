@@ -7,7 +7,7 @@ import pytest
 
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.leases import LeaseCall, LeaseFault, LeaseResult, Step, check_leases, check_lock, keys_of
-from plasmacloud.verify.watches import Said, WatchEvent, WatchMessage
+from plasmacloud.verify.watches import MessageKind, WatchEvent, WatchMessage
 
 MS = 1_000_000
 
@@ -30,7 +30,7 @@ def judge(
     finished: bool = True,
 ) -> LeaseResult:
     events = tuple(WatchEvent(key, None, revision) for key, revision in zip(keys_of(0), revisions, strict=False))
-    heard = [WatchMessage(0, 1, "n1", gone_ms * MS, Said.EVENTS, events=events)] if gone_ms is not None else []
+    heard = [WatchMessage(0, 1, "n1", gone_ms * MS, MessageKind.EVENTS, events=events)] if gone_ms is not None else []
     return check_leases(calls, heard, [at_ms * MS for at_ms in takeovers_ms], finished=finished)
 
 

@@ -6,7 +6,7 @@ import pytest
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.watches import (
     Fault,
-    Said,
+    MessageKind,
     WatchedTxn,
     WatchEvent,
     WatchMessage,
@@ -29,20 +29,20 @@ def change(seq: int, revision: int) -> tuple[WatchEvent, ...]:
     return (*gone, *(WatchEvent(key, f"0.{seq}", revision) for key in keys_of(0, seq)))
 
 
-def says(said: Said, *events: WatchEvent, watcher: int = 0, revision: int = 0, at_ms: int = 0) -> WatchMessage:
+def says(said: MessageKind, *events: WatchEvent, watcher: int = 0, revision: int = 0, at_ms: int = 0) -> WatchMessage:
     return WatchMessage(watcher, 1, "n1", at_ms * MS, said, revision, events)
 
 
 WRITTEN = [txn(1, 10), txn(2, 11), txn(3, 15)]
-OPENED = says(Said.OPENED, revision=1)
+OPENED = says(MessageKind.OPENED, revision=1)
 
 
 def judge(*messages: WatchMessage, written: list[WatchedTxn] = WRITTEN) -> WatchResult:
     """Watcher 0 as given; watcher 1 hears everything as it is."""
     heard_well = [
-        says(Said.OPENED, revision=1, watcher=1),
-        says(Said.EVENTS, *change(1, 10), *change(2, 11), watcher=1),
-        says(Said.EVENTS, *change(3, 15), watcher=1),
+        says(MessageKind.OPENED, revision=1, watcher=1),
+        says(MessageKind.EVENTS, *change(1, 10), *change(2, 11), watcher=1),
+        says(MessageKind.EVENTS, *change(3, 15), watcher=1),
     ]
     return check_watches(written, [*messages, *heard_well])
 
@@ -54,10 +54,10 @@ def faults(result: WatchResult) -> list[tuple[Fault, int]]:
 def test_hearing_everything_across_two_streams_is_right() -> None:
     result = judge(
         OPENED,
-        says(Said.EVENTS, *change(1, 10)),
-        says(Said.ENDED),
-        says(Said.OPENED, revision=11),
-        says(Said.EVENTS, *change(2, 11), *change(3, 15)),
+        says(MessageKind.EVENTS, *change(1, 10)),
+        says(MessageKind.ENDED),
+        says(MessageKind.OPENED, revision=11),
+        says(MessageKind.EVENTS, *change(2, 11), *change(3, 15)),
     )
     assert (result.findings, result.behind) == ([], [])
     assert (result.watchers, result.resumed, result.compacted) == (2, 1, 0)
@@ -76,23 +76,23 @@ def test_hearing_everything_across_two_streams_is_right() -> None:
 def test_a_revision_that_is_missing_or_comes_twice_or_torn_or_too_late(
     heard: list[tuple[WatchEvent, ...]], found: list[tuple[Fault, int]]
 ) -> None:
-    result = faults(judge(OPENED, *(says(Said.EVENTS, *events) for events in heard)))
+    result = faults(judge(OPENED, *(says(MessageKind.EVENTS, *events) for events in heard)))
     assert found[0] in result
 
 
 def test_half_a_transaction_is_torn_even_if_everybody_hears_the_same_half() -> None:
-    messages = [OPENED, says(Said.EVENTS, *change(1, 10)), says(Said.EVENTS, *change(2, 11)[:3])]
+    messages = [OPENED, says(MessageKind.EVENTS, *change(1, 10)), says(MessageKind.EVENTS, *change(2, 11)[:3])]
     result = check_watches(WRITTEN[:2], messages)
     assert faults(result) == [(Fault.TORN, 11)]
-    without_deletions = [OPENED, says(Said.EVENTS, *change(1, 10)), says(Said.EVENTS, *change(2, 11)[2:])]
+    without_deletions = [OPENED, says(MessageKind.EVENTS, *change(1, 10)), says(MessageKind.EVENTS, *change(2, 11)[2:])]
     assert faults(check_watches(WRITTEN[:2], without_deletions)) == [(Fault.TORN, 11)]
 
 
 def test_what_was_refused_or_never_written_must_not_be_heard() -> None:
     refused = [txn(1, 10), msgspec.structs.replace(txn(2, 0, Outcome.FAIL), error="no leader")]
-    messages = [OPENED, says(Said.EVENTS, *change(1, 10)), says(Said.EVENTS, *change(2, 11))]
+    messages = [OPENED, says(MessageKind.EVENTS, *change(1, 10)), says(MessageKind.EVENTS, *change(2, 11))]
     assert faults(check_watches(refused, messages)) == [(Fault.INVENTED, 11)]
-    stranger = says(Said.EVENTS, WatchEvent("lab-watch/other", "x", 12))
+    stranger = says(MessageKind.EVENTS, WatchEvent("lab-watch/other", "x", 12))
     assert faults(check_watches(refused[:1], [*messages[:2], stranger])) == [(Fault.INVENTED, 12)]
     unknown = [txn(1, 10), txn(2, 0, Outcome.INFO)]
     assert check_watches(unknown, messages).findings == []
@@ -100,13 +100,13 @@ def test_what_was_refused_or_never_written_must_not_be_heard() -> None:
 
 
 def test_an_event_at_another_revision_than_was_acknowledged() -> None:
-    result = check_watches([txn(1, 10)], [OPENED, says(Said.EVENTS, *change(1, 11))])
+    result = check_watches([txn(1, 10)], [OPENED, says(MessageKind.EVENTS, *change(1, 11))])
     assert (Fault.INVENTED, 11) in faults(result)
     assert (Fault.MISSED, 10) in faults(result)
 
 
 def test_who_never_gets_to_the_end_is_behind_unless_it_had_no_time() -> None:
-    messages = [OPENED, says(Said.EVENTS, *change(1, 10))]
+    messages = [OPENED, says(MessageKind.EVENTS, *change(1, 10))]
     assert len(check_watches(WRITTEN, messages).behind) == 1
     assert check_watches(WRITTEN, messages, finished=False).behind == []
 
@@ -118,10 +118,10 @@ def test_a_compacted_past_is_made_up_for_by_reading_the_state() -> None:
         return faults(
             judge(
                 OPENED,
-                says(Said.COMPACTED, revision=oldest),
-                says(Said.LISTED, *state, revision=12),
-                says(Said.OPENED, revision=13),
-                says(Said.EVENTS, *change(3, 15)),
+                says(MessageKind.COMPACTED, revision=oldest),
+                says(MessageKind.LISTED, *state, revision=12),
+                says(MessageKind.OPENED, revision=13),
+                says(MessageKind.EVENTS, *change(3, 15)),
             )
         )
 
@@ -131,7 +131,7 @@ def test_a_compacted_past_is_made_up_for_by_reading_the_state() -> None:
 
 
 def test_the_longest_time_without_news_begins_before_the_window_and_ends_behind_it() -> None:
-    messages = [says(Said.EVENTS, at_ms=at_ms) for at_ms in (100, 190, 210, 400, 900)]
+    messages = [says(MessageKind.EVENTS, at_ms=at_ms) for at_ms in (100, 190, 210, 400, 900)]
     assert longest_silence_ms(messages, 200 * MS, 300 * MS, [0]) == {0: 190}
     assert longest_silence_ms(messages, 200 * MS, 205 * MS, [0]) == {0: 20}
     assert longest_silence_ms(messages, 1000 * MS, 1500 * MS, [0, 1]) == {0: 600, 1: 500}

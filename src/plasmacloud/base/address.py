@@ -17,11 +17,9 @@ class Address(NamedTuple):
 
     @property
     def url(self) -> str:
-        """The address as an ``http://`` URL."""
         return self.url_with("http")
 
     def url_with(self, scheme: str) -> str:
-        """Return the address as a URL with the given scheme."""
         return f"{scheme}://{self}"
 
 

@@ -26,7 +26,6 @@ class LatencyHistogram:
 
     @property
     def count(self) -> int:
-        """The number of observations."""
         return sum(self._counts)
 
     def buckets(self) -> list[tuple[str, float]]:

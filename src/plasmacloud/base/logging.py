@@ -110,7 +110,6 @@ class Logger:
 
 
 def get_logger(component: str) -> Logger:
-    """Return a logger that labels its lines with ``component``."""
     return Logger(component)
 
 

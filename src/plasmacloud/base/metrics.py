@@ -49,7 +49,6 @@ class Metrics:
 
     @property
     def loaded(self) -> bool:
-        """Whether the registry has been built."""
         return self._registry is not None
 
     def load(self) -> CollectorRegistry:

@@ -56,7 +56,6 @@ def speaks_no_tls(error: BaseException | None) -> bool:
 
 
 def describe_tls_error(error: BaseException) -> str:
-    """Return a one-line explanation of a TLS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the peer's certificate is not accepted: {error.verify_message}"
     if isinstance(error, ssl.SSLError):

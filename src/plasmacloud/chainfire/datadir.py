@@ -77,7 +77,6 @@ class DataDir(msgspec.Struct, frozen=True):
 
     @property
     def incarnation(self) -> int:
-        """The incarnation of this run."""
         return self.life.incarnation
 
     @property

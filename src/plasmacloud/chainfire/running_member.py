@@ -19,6 +19,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
 from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import DataDir, open_data_dir
@@ -469,8 +470,7 @@ class MemberSupervisor:
 
 
 async def _end(task: "asyncio.Task[None]") -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
+    await cancel_all(task)
 
 
 class _NotPublished(PlasmaError):

@@ -35,7 +35,6 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def peer_scheme(self) -> str:
-        """The scheme of the peer URLs."""
         return "http" if self.peers is None else "https"
 
     def for_clients(self) -> ServerTls | None:

@@ -52,12 +52,12 @@ async def register(client: Client, machine: MachineConfig, roles: Sequence[str])
 
 
 def mark_restored(machine: MachineConfig) -> None:
-    """Mark this machine's store as restored from a backup. See `forget_others`."""
+    """Mark this machine's store as restored from a backup. See `forget_other_machines`."""
     machine.directory.mkdir(parents=True, exist_ok=True)
     (machine.directory / _RESTORED).touch()
 
 
-async def forget_others(client: Client, machine: MachineConfig) -> None:
+async def forget_other_machines(client: Client, machine: MachineConfig) -> None:
     """After a restore, delete the backed-up machine and token records, since machines rejoin with new keys."""
     mark = machine.directory / _RESTORED
     if mark.exists():

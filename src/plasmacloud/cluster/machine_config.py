@@ -55,7 +55,6 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     @property
     def directory(self) -> Path:
-        """``data_dir`` as a path."""
         return Path(self.data_dir)
 
     @property
@@ -65,7 +64,6 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     @property
     def endpoints_file(self) -> Path:
-        """The file with the current store endpoints."""
         return self.run_dir / "endpoints"
 
     @property

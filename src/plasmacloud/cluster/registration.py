@@ -53,7 +53,6 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         return self.pki is not None and (self.pki / "ca.key").exists()
 
     def status(self) -> MachineStatus:
-        """Return the machine's current status."""
         state = read_state(self.run_dir)
         return MachineStatus(
             name=self.name,

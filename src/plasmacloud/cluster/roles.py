@@ -43,7 +43,6 @@ class RoleKind(NamedTuple):
 
 
 def address_of(machine: MachineConfig, port: int) -> str:
-    """Return the machine's ``host:port`` for a port."""
     return str(Address(machine.address, port))
 
 

@@ -114,7 +114,6 @@ class SessionCandidate:
 
     @property
     def leadership(self) -> Leadership:
-        """See `Candidate.leadership`."""
         elector, now = self._elector, time.monotonic()
         role = _ROLES.get(elector.state, Role.FOLLOWER)
         if role is Role.LEADER:
@@ -146,12 +145,10 @@ class SessionCandidate:
             raise self._refusal
 
     async def stop(self) -> None:
-        """See `Candidate.stop`."""
         self._feed(Signal.STOP)
         await self._until(State.STOPPED)
 
     async def resign(self, hold_off_s: float) -> bool:
-        """See `Candidate.resign`."""
         if not self._is_in(State.LEADING, State.CONFIRMING):
             return False
         self._feed(Signal.RESIGN, hold_off_s=hold_off_s)

@@ -14,7 +14,7 @@ from typing import Any
 from plasmacloud.election.errors import ElectionUnavailable, EpochUncertain
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.lock_key import lock_halves, lock_key
-from plasmacloud.election.postgres_errors import pooler_in_the_way
+from plasmacloud.election.postgres_errors import pooler_error
 
 FAIR_AFTER_S = 0.03
 """How long to wait for the row lock, which guarded writes can overtake, before falling back to a table lock.
@@ -154,6 +154,6 @@ async def _next_epoch(connection: Any, election: str, number: int, lock_pid: int
     found = await connection.fetchrow(_HOLDS, lock_pid, halves.high, halves.low)
     if not found["holds"]:
         if found["lives"]:
-            raise pooler_in_the_way(f"server process {lock_pid} was granted the lock and does not hold it")
+            raise pooler_error(f"server process {lock_pid} was granted the lock and does not hold it")
         raise ElectionUnavailable("the session that held the lock has ended")
     return Epoch(found["timeline"], number + 1)

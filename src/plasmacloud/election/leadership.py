@@ -59,7 +59,6 @@ class Leadership(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def leads(self) -> bool:
-        """Whether this node is the leader."""
         return self.role is Role.LEADER
 
 

@@ -165,6 +165,5 @@ async def list_contenders(connection: Any, election: str) -> tuple[Participant, 
 
 
 async def read_pause(connection: Any, election: str) -> ElectionPause | None:
-    """Return the hold on this election, if there is one."""
     row = await connection.fetchrow("SELECT operator, reason, since FROM election_holds WHERE election = $1", election)
     return ElectionPause(row["operator"], row["reason"], row["since"].isoformat()) if row else None

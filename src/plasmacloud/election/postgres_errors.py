@@ -59,7 +59,7 @@ MEANINGS: dict[str, Meaning] = {
 }
 
 
-def pooler_in_the_way(what: str) -> PoolerInTheWay:
+def pooler_error(what: str) -> PoolerInTheWay:
     """Return the error for a pooler that shares server sessions. ``what`` describes the symptom."""
     return PoolerInTheWay(f"a connection pooler is in the way: {what}", hint=_POOLER_HINT)
 
@@ -79,11 +79,11 @@ def diagnose(error: BaseException, where: str) -> ElectionError:
     if isinstance(error, ElectionError):
         return error
     if isinstance(error, exceptions.ProtocolViolationError) and "startup parameter" in str(error):
-        return pooler_in_the_way(str(error))
+        return pooler_error(str(error))
     if isinstance(error, exceptions.PostgresError):
         meaning = MEANINGS.get(error.sqlstate or "", Meaning(ElectionUnavailable))
         if meaning.kind is PoolerInTheWay:  # drop asyncpg's own advice, which would only hide the problem
-            return pooler_in_the_way(str(error).partition("\n")[0])
+            return pooler_error(str(error).partition("\n")[0])
         return meaning.kind(f"{where}: {error}", hint=meaning.hint)
     if isinstance(error, exceptions.TargetServerAttributeNotMatched):
         return NotPrimary(

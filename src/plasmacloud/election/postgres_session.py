@@ -23,7 +23,7 @@ from plasmacloud.election.errors import ElectionError, ElectionUnavailable
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.lock_key import lock_halves, lock_key
 from plasmacloud.election.postgres_connect import connect
-from plasmacloud.election.postgres_errors import describe_url, diagnose, pooler_in_the_way
+from plasmacloud.election.postgres_errors import describe_url, diagnose, pooler_error
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.election.session_names import session_name
 from plasmacloud.election.timers import Timers
@@ -218,15 +218,15 @@ class PostgresSession:
         self._check_identity(seen[1])
         self._check_identity(seen[2])
         if self._lock_pid in (seen[0]["pid"], seen[3]["pid"]):
-            raise pooler_in_the_way(f"two connections are served by one server process, {self._lock_pid}")
+            raise pooler_error(f"two connections are served by one server process, {self._lock_pid}")
         if seen[0] != seen[3]:
-            raise pooler_in_the_way(f"the session moved from server process {seen[0]['pid']} to {seen[3]['pid']}")
+            raise pooler_error(f"the session moved from server process {seen[0]['pid']} to {seen[3]['pid']}")
 
     def _check_identity(self, seen: Any) -> None:
         if seen["pid"] != self._lock_pid:
-            raise pooler_in_the_way(f"the session moved from server process {self._lock_pid} to {seen['pid']}")
+            raise pooler_error(f"the session moved from server process {self._lock_pid} to {seen['pid']}")
         if seen["mark"] != self._lock_mark:
-            raise pooler_in_the_way("the session lost its settings")
+            raise pooler_error("the session lost its settings")
 
     # -- queries ---------------------------------------------------------------------------------------------------
 

@@ -14,7 +14,6 @@ from plasmacloud.flaredb.records import TENANTS, RegionMap, Tenant
 
 
 async def read_map(client: Client) -> RegionMap:
-    """Read the current region map from ChainFire."""
     return RegionMap({kv.key.decode(): kv for kv in await client.get(records.PREFIX, prefix=True)})
 
 

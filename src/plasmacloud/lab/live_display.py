@@ -24,7 +24,6 @@ SIGN_OF_LIFE_S = 60.0
 
 
 def outcome_line(result: ScenarioResult) -> str:
-    """Summarize the result of a scenario in one line."""
     parts = []
     times = result.distributions.get("rto_ms")
     if times:
@@ -67,11 +66,9 @@ class PlainDisplay:
         self._told = 0.0
 
     def open(self, plans: Sequence[ScenarioPlan]) -> None:
-        """Report the start of the run."""
         self._total, self._number = len(plans), 0
 
     def begin(self, plan: ScenarioPlan) -> None:
-        """Report the start of a scenario."""
         self._number += 1
         self._began = self._told = time.monotonic()
         trials = f", {plan.trials} trials" if plan.trials > 1 else ""
@@ -85,7 +82,6 @@ class PlainDisplay:
             self._print(f"      {now - self._began:.0f} s  {progress_line(rig)}")
 
     def end(self, result: ScenarioResult) -> None:
-        """Report the result of a scenario."""
         took = time.monotonic() - self._began
         self._print(f"      {result.verdict.value}  {outcome_line(result)}  ({took:.1f} s)")
 

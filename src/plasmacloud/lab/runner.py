@@ -20,6 +20,7 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.files.directories import contents
 from plasmacloud.base.logging import configure_logging, get_logger
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.evidence import LAB_LOG, RUN, command_line, describe_run, write_manifest
 from plasmacloud.lab.engine.plan import NETWORK, ScenarioPlan
@@ -130,8 +131,7 @@ async def _run_one(plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: 
             display.tick(rig)
             await asyncio.wait({scenario, stopping}, timeout=TICK_S, return_when=asyncio.FIRST_COMPLETED)
         if not scenario.done():
-            scenario.cancel()
-            await asyncio.gather(scenario, return_exceptions=True)
+            await cancel_all(scenario)
             rig.record(Stopped, cause="user", reason="interrupted by a signal")
         else:
             _record_failure(rig, scenario.exception())

@@ -20,7 +20,6 @@ from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk
 
 
 async def read_layout(client: Client) -> DiskLayout:
-    """Read the current disk layout from the store."""
     return DiskLayout({kv.key.decode(): kv for kv in await client.get(records.CLUSTER, prefix=True)})
 
 

@@ -24,7 +24,6 @@ class ExternalServer(msgspec.Struct, frozen=True):
 
 
 def without_password(url: str) -> str:
-    """Return the URL with its password masked."""
     parts = urlsplit(url)
     if parts.password is None:
         return url

@@ -173,7 +173,7 @@ class PostgresServer:
         problem = "no connection was attempted"
         while time.monotonic() < deadline:
             if not self.process.running:
-                raise explain(f"{self.name} did not start on port {self.port}", self.last_words())
+                raise explain(f"{self.name} did not start on port {self.port}", self.recent_log())
             try:
                 session = await self.connect(timeout=min(_CONNECT_TIMEOUT_S, timeout))
             except NotReady as error:
@@ -268,7 +268,7 @@ class PostgresServer:
         """Return the PIDs of the postmaster's children, such as backends and WAL senders."""
         return list(_children(self.process.pid)) if self.process.running else []
 
-    def last_words(self) -> str:
+    def recent_log(self) -> str:
         """Return the server's log output since its last start."""
         try:
             with self.process.log_path.open("rb") as log:

@@ -21,7 +21,7 @@ from plasmacloud.client import Client, Mirror
 from plasmacloud.common.network_model.records import DATABASES, TOPOLOGY
 from plasmacloud.common.network_model.state import WANTED, NetworkState
 from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed, as_map, select
-from plasmacloud.prismnet.northbound import OPTIONS, wanted_rows
+from plasmacloud.prismnet.northbound import OPTIONS, desired_rows
 from plasmacloud.prismnet.raft_status import RaftStatus
 from plasmacloud.prismnet.rows import TABLES, operations
 
@@ -48,7 +48,7 @@ class Northbound:
 
     def transaction(self, state: NetworkState, epoch: int) -> list[dict[str, Any]]:
         """Return the fenced operations that bring the database up to date, or [] if it already is."""
-        changes = operations(wanted_rows(state), self._found)
+        changes = operations(desired_rows(state), self._found)
         options, ids = as_map(self._global["options"]), self._global["external_ids"]
         if not changes and state.revision <= self.epoch <= epoch and OPTIONS.items() <= options.items():
             return []

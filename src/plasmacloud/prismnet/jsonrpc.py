@@ -114,5 +114,4 @@ def select(table: str, *columns: str, **equal: object) -> dict[str, Any]:
 
 
 def as_map(value: Any) -> dict[str, str]:
-    """Convert an OVSDB map value to a dict."""
     return dict(value[1])

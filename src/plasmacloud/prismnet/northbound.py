@@ -19,7 +19,7 @@ _NO_HOST: Final = "-"
 _HEALTH_CHECK: Final = {"interval": "1", "timeout": "1", "success_count": "1", "failure_count": "2"}
 
 
-def wanted_rows(state: NetworkState) -> Rows:
+def desired_rows(state: NetworkState) -> Rows:
     """Return the desired rows. Raises `NetworkError` if the topology cannot be decoded."""
     builder = _Builder(state)
     for name, network in state.topology.network.items():

@@ -112,7 +112,6 @@ class RaftLog:
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry."""
         return self._run_term
 
     def term(self, index: int) -> int:

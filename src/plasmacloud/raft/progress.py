@@ -115,7 +115,6 @@ class Progress:
         self.pending_snapshot = index
 
     def snapshot_failed(self) -> None:
-        """Record that the snapshot transfer failed."""
         assert self.state is ProgressState.SNAPSHOT
         self.pending_snapshot = 0
 

@@ -84,7 +84,6 @@ class Raft(Election):
 
     @property
     def last_index(self) -> int:
-        """The last index of the log."""
         return self.log.last_index
 
     @property

@@ -57,7 +57,6 @@ class DeadlineWheel:
                 log.error("deadline handler failed", exc_info=True)
 
     def close(self) -> None:
-        """Cancel all timers."""
         for _, handle in self._buckets.values():
             handle.cancel()
         self._buckets.clear()

@@ -65,7 +65,6 @@ class MessageAssembler:
 
     @property
     def partial_bytes(self) -> int:
-        """The number of buffered bytes of an incomplete message."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:

@@ -15,7 +15,6 @@ class RateLimitedLog:
     """Logs at most `BURST` lines per `PERIOD_S`. The next line logged reports how many were suppressed."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        """``clock`` returns monotonic seconds."""
         self._clock = clock
         self._period_ends_s = 0.0
         self._logged = 0

@@ -11,7 +11,7 @@ from functools import partial
 from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.tls_errors import AlertCallback, describe_tls_error
-from plasmacloud.rpc.tls_listener import say_goodbye
+from plasmacloud.rpc.tls_listener import write_final_bytes
 
 
 async def connect(host: str, port: int) -> socket.socket:
@@ -42,7 +42,7 @@ async def secure(connection: socket.socket, protocol: asyncio.Protocol, tls: Cli
     The socket is closed on failure or cancellation. The host name is not verified, so the caller must check the peer's
     certificate itself.
     """
-    AlertCallback(lambda alert, _: say_goodbye(connection, alert))
+    AlertCallback(lambda alert, _: write_final_bytes(connection, alert))
     try:
         await asyncio.get_running_loop().create_connection(
             lambda: protocol, sock=connection, ssl=tls.context, server_hostname=""

@@ -115,7 +115,7 @@ class TlsListener:
     def _part(self, connection: socket.socket, parted: list[socket.socket], alert: bytes, error: ssl.SSLError) -> None:
         with suppress(OSError):
             parted.append(connection.dup())
-        say_goodbye(connection, self._to_plaintext(error) if speaks_no_tls(error) else alert)
+        write_final_bytes(connection, self._to_plaintext(error) if speaks_no_tls(error) else alert)
 
     async def _linger(self, connection: socket.socket) -> None:
         """Wait for the client to close the connection.
@@ -129,7 +129,7 @@ class TlsListener:
                     pass
 
 
-def say_goodbye(connection: socket.socket, farewell: bytes) -> None:
+def write_final_bytes(connection: socket.socket, farewell: bytes) -> None:
     """Write final bytes directly to the socket of a connection that is about to be closed."""
     with suppress(OSError):  # the peer may already be gone
         os.write(connection.fileno(), farewell)

@@ -60,7 +60,6 @@ HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 
 def text_response(status: int, text: str, *headers: tuple[str, str]) -> HttpResponse:
-    """Build a response with one line of text."""
     return HttpResponse(status, text.encode() + b"\n", TEXT, headers)
 
 
@@ -81,11 +80,9 @@ class WebTable:
         """Requests refused because of load."""
 
     def get(self, path: str, handler: HttpHandler) -> None:
-        """Serve GET (and HEAD) of a path."""
         self._add(path, "GET", handler)
 
     def post(self, path: str, handler: HttpHandler) -> None:
-        """Serve POST of a path."""
         self._add(path, "POST", handler)
 
     def _add(self, path: str, method: str, handler: HttpHandler) -> None:

@@ -72,12 +72,10 @@ class ClusterClient(Protocol):
 
 
 def run_case(case: Case) -> SimulationOutcome:
-    """Run one case in the calling process."""
     return Simulation(case.options, case.faults).run()
 
 
 def run_seed(seed: int) -> SimulationOutcome:
-    """Run one seed in the calling process."""
     return run_case(case_of_seed(seed))
 
 

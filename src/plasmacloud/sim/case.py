@@ -21,7 +21,6 @@ class Case(msgspec.Struct, frozen=True):
     about: str = ""
 
     def encode(self) -> bytes:
-        """Return the case as formatted JSON."""
         return msgspec.json.format(msgspec.json.encode(self)) + b"\n"
 
 

@@ -181,7 +181,6 @@ class Cluster:
         return [node for node in self.nodes.values() if node.name not in self.ruined | self.retired]
 
     def node_of(self, member_id: int) -> Node | None:
-        """Return the node that hosts a member."""
         return next((node for node in self.nodes.values() if node.member_id == member_id), None)
 
     def can_spare(self, node: Node) -> bool:
@@ -291,11 +290,9 @@ class Operator:
         self._cluster.world.after(round(_OPERATOR_S * NS_PER_S), self._round)
 
     def add_member(self) -> None:
-        """Queue the addition of a member."""
         self._wanted += 1
 
     def remove_member(self, node: Node) -> None:
-        """Queue the removal of a member."""
         self._leaving.add(node.name)
 
     def replace_member(self, node: Node) -> None:

@@ -190,7 +190,6 @@ class Node:
             self.process.loop.pause()
 
     def resume(self) -> None:
-        """Resume a paused process."""
         if self.process is not None:
             self.process.loop.resume()
 

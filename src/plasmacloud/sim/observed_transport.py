@@ -111,7 +111,7 @@ class WatchedTransport(PeerTransport):
             observer.stood(sender, term, index, self)
             return  # not a promise, because the term may not be durable yet
         elif kind == MessageType.TIMEOUT_NOW:
-            observer.told_to_stand(to, term, index)
+            observer.record_transfer(to, term, index)
             return
         elif kind == MessageType.APPEND:
             self.authority.sent(sender, to, term)

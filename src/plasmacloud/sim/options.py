@@ -135,7 +135,6 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         return self.compare_s or (_COMPARE_S if FaultKind.ALTER in self.mean_gap_s else 0.0)
 
     def describe(self) -> str:
-        """Return a one-line summary."""
         kinds = ", ".join(f"{kind.value} {gap:g}s" for kind, gap in self.mean_gap_s.items())
         return (
             f"{self.members} members, election {self.election_timeout_s:g} s, {self.workload.clients} clients, "
@@ -181,7 +180,6 @@ _FEW = 0.35  # fraction of seeds that use only a few fault kinds
 
 
 def draw_options(seed: int) -> Options:
-    """Generate the options for a seed."""
     rng = random.Random(f"options/{seed}")
     members = rng.choice((1, 3, 3, 3, 3, 5))
     election_s = rng.choice((0.15, 0.3, 0.3, 1.0))

@@ -25,7 +25,6 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     amount: float
 
     def describe(self) -> str:
-        """Return a one-line description."""
         return f"{self.at_s:8.3f} s  {self.kind.value} for {self.for_s:.3f} s (pick {self.pick}, {self.amount:.3f})"
 
 

@@ -58,7 +58,6 @@ class SimulationOutcome(msgspec.Struct, frozen=True):
 
     @property
     def failed(self) -> bool:
-        """Whether a rule was violated."""
         return bool(self.rule)
 
 
@@ -91,7 +90,6 @@ class Simulation:
         self._counterexample = self._timeline = ""
 
     def run(self) -> SimulationOutcome:
-        """Run all phases and return the outcome."""
         with watchdog():
             return self._run()
 

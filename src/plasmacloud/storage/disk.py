@@ -93,7 +93,7 @@ class Disk(Protocol):
     def lock_directory(self, path: Path) -> DirectoryLock:
         """Lock the directory for one process; raises `DirectoryInUse`."""
 
-    def give_way(self) -> None:
+    def yield_cpu(self) -> None:
         """Yield the processor to other threads. Worker threads call this between pieces of bulk work."""
 
     def random_u64(self) -> int:
@@ -247,7 +247,7 @@ class OsDisk:
     def lock_directory(self, path: Path) -> DirectoryLock:
         return OsDirectoryLock(path)
 
-    def give_way(self) -> None:
+    def yield_cpu(self) -> None:
         time.sleep(PAUSE_S)  # without it the event loop may wait 5 ms for the interpreter lock
 
     def random_u64(self) -> int:

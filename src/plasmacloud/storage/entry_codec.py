@@ -17,7 +17,6 @@ _KINDS: dict[int, EntryKind] = {int(kind): kind for kind in EntryKind}
 
 
 def make_entry(term: int, index: int, kind: EntryKind, data: bytes) -> Entry:
-    """Encode an entry."""
     assert term > 0
     assert index > 0
     assert len(data) <= MAX_ENTRY_DATA_BYTES

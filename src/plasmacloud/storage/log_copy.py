@@ -37,17 +37,14 @@ class InspectedLog:
 
     @property
     def first_index(self) -> int:
-        """The first index that can be read."""
         return self._index.base_index + 1
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry."""
         return self._index.last_index
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry."""
         return self._index.last_term
 
     def term(self, index: int) -> int:

@@ -267,7 +267,7 @@ class SnapshotReader:
             self._at += len(raw)
             number += 1
             records += len(chunk)
-            self._disk.give_way()
+            self._disk.yield_cpu()
             yield chunk
         if (self._at, number, records) != (footer.blocks_end, footer.blocks, footer.records):
             raise BadSnapshotBytes(f"the footer does not match the {number} blocks with {records} records found")

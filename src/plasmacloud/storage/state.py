@@ -176,7 +176,6 @@ class StateStore:
         return self._read(name.encode(), self._meta)
 
     def size_bytes(self) -> int:
-        """Return the size of the database file."""
         return (self.path / "data.mdb").stat().st_size
 
     def in_use_bytes(self) -> int:
@@ -189,7 +188,6 @@ class StateStore:
             )
 
     def count(self) -> int:
-        """Return the number of records."""
         with self._remap, self._env.begin() as txn:
             return txn.stat(self._kv)["entries"]
 

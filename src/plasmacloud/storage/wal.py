@@ -189,7 +189,6 @@ class Wal:
         return self._durable_mark
 
     def first_index(self) -> int:
-        """Return the first index that can be read."""
         return self._index.base_index + 1
 
     def last_index(self) -> int:

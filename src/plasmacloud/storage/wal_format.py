@@ -192,14 +192,12 @@ def encode_hard_state(state: HardState) -> bytes:
 
 
 def decode_hard_state(record: Record) -> HardState:
-    """Decode a record of kind `KIND_HARD_STATE`."""
     if len(record.data) != _U64.size:
         raise BadBytes(f"the hard state record at byte {record.offset} has {len(record.data)} bytes of data")
     return HardState(record.term, _U64.unpack(record.data)[0], record.index)
 
 
 def encode_mark(mark: LogMark, *, reset: bool) -> bytes:
-    """Encode a log mark record."""
     assert len(mark.conf) <= MAX_CONF_BYTES
     return _record(KIND_RESET if reset else KIND_MARK, mark.term, mark.index, mark.conf)
 

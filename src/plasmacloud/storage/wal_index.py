@@ -60,7 +60,6 @@ class EntryWindow:
         self.size_bytes += 2 * record_bytes + len(entries) * _ENTRY_OVERHEAD_BYTES
 
     def truncate(self, index: int) -> None:
-        """Drop the entries from ``index`` on."""
         if index <= self.first_index:
             self.clear(index)
             return
@@ -157,7 +156,6 @@ class LogIndex:
         self.last_index = entries[-1].index
 
     def truncate(self, index: int) -> None:
-        """Drop the entries from ``index`` on."""
         assert self.base_index < index <= self.last_index
         self.last_index = index - 1
         self.window.truncate(index)

@@ -16,8 +16,3 @@ class WalMetrics(msgspec.Struct):
     max_sync_s: float = 0.0
     segments_opened: int = 0
     sync_times: LatencyHistogram = msgspec.field(default_factory=LatencyHistogram)
-
-    @property
-    def mean_sync_s(self) -> float:
-        """Mean duration of write plus sync, in seconds."""
-        return self.sync_seconds / self.syncs if self.syncs else 0.0

@@ -66,7 +66,6 @@ class SegmentReader:
             file.close()
 
     def close(self) -> None:
-        """Close all files."""
         for segment in list(self._files):
             self.forget(segment)
 

@@ -86,7 +86,6 @@ class Recovered(msgspec.Struct):
 
 
 def segment_name(number: int) -> str:
-    """Return the file name of a segment."""
     return f"{number:010d}.wal"
 
 
@@ -184,7 +183,6 @@ class _Replay:
         self.report = RecoveryReport()
 
     def segment(self, path: Path, data: bytes, header: SegmentHeader, *, newest: bool) -> None:
-        """Replay one segment."""
         self._check_continuity(path, header)
         self.headers.append(header)
         seed = salt_seed(header.salt)

@@ -121,7 +121,6 @@ class SegmentWriter:
         return self._next_segment()
 
     def resume(self, recovered: Recovered) -> None:
-        """Continue a recovered log."""
         header = recovered.headers[-1]
         path = self._directory / segment_name(header.segment)
         try:
@@ -143,7 +142,6 @@ class SegmentWriter:
 
     @property
     def free_bytes(self) -> int:
-        """The free space in the open segment."""
         return self._capacity - self._offset
 
     def has_room(self, payload_bytes: int) -> bool:
@@ -182,7 +180,6 @@ class SegmentWriter:
         self._publish(requests, start)
 
     def close(self) -> None:
-        """Close the file."""
         if self._file is not None:
             self._file.close()
             self._file = None

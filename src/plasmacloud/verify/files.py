@@ -20,7 +20,6 @@ class UnreadableEvidence(PlasmaError):
 
 
 def encode_lines(items: Iterable[object]) -> bytes:
-    """Encode items as JSON Lines."""
     encoder = msgspec.json.Encoder()
     return encoder.encode_lines(list(items))
 

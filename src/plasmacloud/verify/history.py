@@ -75,7 +75,6 @@ class OutcomeCounts(msgspec.Struct, frozen=True):
 
 
 def count_outcomes(history: Iterable[Op]) -> OutcomeCounts:
-    """Count operations by outcome."""
     tally = dict.fromkeys(Outcome, 0)
     for op in history:
         tally[op.outcome] += 1

@@ -17,7 +17,7 @@ from itertools import pairwise
 import msgspec
 
 from plasmacloud.verify.history import Outcome
-from plasmacloud.verify.watches import Said, WatchMessage
+from plasmacloud.verify.watches import MessageKind, WatchMessage
 
 PREFIX = "lab-lease/"
 KEYS = 3
@@ -97,7 +97,6 @@ class LeaseResult(msgspec.Struct, frozen=True):
     findings: list[LeaseFinding]
 
     def of_kind(self, fault: LeaseFault) -> list[LeaseFinding]:
-        """Return the findings of one kind."""
         return [finding for finding in self.findings if finding.fault is fault]
 
 
@@ -193,7 +192,7 @@ def _deletions(messages: Iterable[WatchMessage]) -> dict[str, tuple[int, int]]:
     """Map each deleted key to the time at which its deletion was first received, and to its revision."""
     found: dict[str, tuple[int, int]] = {}
     for message in messages:
-        if message.said is Said.EVENTS:
+        if message.said is MessageKind.EVENTS:
             for event in message.events:
                 if event.value is None and (event.key not in found or message.at_ns < found[event.key][0]):
                     found[event.key] = message.at_ns, event.revision

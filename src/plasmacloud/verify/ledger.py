@@ -61,7 +61,6 @@ class LedgerResult(msgspec.Struct, frozen=True):
         return {finding.key for finding in self.findings if finding.kind is Disagreement.LOST}
 
     def of_kind(self, *kinds: Disagreement) -> list[LedgerFinding]:
-        """Return the findings of the given kinds."""
         return [finding for finding in self.findings if finding.kind in kinds]
 
 

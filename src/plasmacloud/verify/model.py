@@ -142,7 +142,6 @@ class Model(ABC):
         return self.step
 
     def describe_state(self, state: State) -> str:
-        """Return a short description of a state."""
         return describe_value(state)
 
 

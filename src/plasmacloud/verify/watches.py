@@ -54,7 +54,7 @@ class WatchEvent(msgspec.Struct, frozen=True, array_like=True):
     revision: int
 
 
-class Said(Enum):
+class MessageKind(Enum):
     """The kind of a watch message.
 
     ``LISTED`` is the watcher's own linearizable read of all keys after ``COMPACTED``.
@@ -78,7 +78,7 @@ class WatchMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     trial: int
     node: str
     at_ns: int
-    said: Said
+    said: MessageKind
     revision: int = 0
     events: tuple[WatchEvent, ...] = ()
     problem: str = ""
@@ -145,21 +145,21 @@ class _WatcherLog:
     def take(self, message: WatchMessage) -> None:
         self.node = message.node
         match message.said:
-            case Said.OPENED:
+            case MessageKind.OPENED:
                 self.streams += 1
                 if self.streams == 1:
                     self.first, self.last = message.revision, message.revision - 1
-            case Said.EVENTS:
+            case MessageKind.EVENTS:
                 self._events(message.events)
-            case Said.COMPACTED:
+            case MessageKind.COMPACTED:
                 self.compacted += 1
                 if message.revision <= self.last + 1:
                     self.wrong(Fault.FALSE_COMPACTION, message.revision, f"it needed {self.last + 1}")
-            case Said.LISTED:
+            case MessageKind.LISTED:
                 self.states.append((message.revision, message.node, {event.key: event for event in message.events}))
                 self.read.append((self.last, message.revision))
                 self.last = max(self.last, message.revision)
-            case Said.ENDED:
+            case MessageKind.ENDED:
                 pass
 
     def _events(self, events: Sequence[WatchEvent]) -> None:
@@ -178,7 +178,7 @@ class _WatcherLog:
                 self.last = revision
             before = max(before, revision)
 
-    def had_to_hear(self, revision: int) -> bool:
+    def had_to_receive(self, revision: int) -> bool:
         """Return whether the watcher had to receive this revision as events rather than by reading the state."""
         return self.first <= revision <= self.last and not any(low < revision <= high for low, high in self.read)
 
@@ -221,7 +221,7 @@ def _compare_with_each_other(heard: Iterable[_WatcherLog]) -> None:
                 each.wrong(Fault.DIFFERENT, revision, detail)
     for each in everybody:
         for revision, (other, _) in first.items():
-            if revision not in each.at and each.had_to_hear(revision):
+            if revision not in each.at and each.had_to_receive(revision):
                 each.wrong(Fault.MISSED, revision, f"watcher {other} received it")
 
 
@@ -231,7 +231,7 @@ def _compare_events(
     """Check a watcher's events against the outcomes that the clients were told."""
     reported = {finding.revision for finding in heard.findings if finding.fault is Fault.MISSED}
     for revision, acknowledged in by_revision.items():
-        if revision not in heard.at and revision not in reported and heard.had_to_hear(revision):
+        if revision not in heard.at and revision not in reported and heard.had_to_receive(revision):
             heard.wrong(Fault.MISSED, revision, f"acknowledged by {acknowledged.node}")
     for revision, events in heard.at.items():
         puts = [event for event in events if event.value is not None]
@@ -292,7 +292,7 @@ def longest_silence_ms(
     """
     times: dict[int, list[int]] = defaultdict(list)
     for message in messages:
-        if message.said in (Said.EVENTS, Said.LISTED):
+        if message.said in (MessageKind.EVENTS, MessageKind.LISTED):
             times[message.watcher].append(message.at_ns)
     found = {}
     for watcher in watchers:

@@ -52,7 +52,6 @@ class Qemu(msgspec.Struct, frozen=True, kw_only=True):
     source: str = "PATH"
 
     def full_environment(self) -> dict[str, str]:
-        """Return the environment for a QEMU child process."""
         return {**os.environ, **self.environment}
 
     def __str__(self) -> str:

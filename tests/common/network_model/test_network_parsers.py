@@ -10,7 +10,7 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, SecurityGroup, Topology
 from plasmacloud.common.network_model.topology_file import format_topology, read_topology
 from plasmacloud.common.network_model.validation import checked
-from plasmacloud.prismnet.northbound import wanted_rows
+from plasmacloud.prismnet.northbound import desired_rows
 
 SERVICES = st.sampled_from(["any", "icmp", "tcp", "udp/53", "tcp/1-65535", "tcp/9-1", "tcp/٣", "TCP/22"])
 PEERS = st.sampled_from(["lan", "web", "10.0.0.0/8", "1.2.3.4", "::1", '"', "web||1"]) | st.text(max_size=8)
@@ -24,7 +24,7 @@ def test_a_rule_never_widens_its_expression(rule):
         state = NetworkState({}, checked(NetworkState({}), wanted))
     except NetworkError:
         return
-    matches = [row["match"] for ref, row in wanted_rows(state).items() if ref.table == "ACL"]
+    matches = [row["match"] for ref, row in desired_rows(state).items() if ref.table == "ACL"]
     assert len(matches) > 5
     assert all(re.fullmatch(r"(in|out)port == @group_web( && [a-z0-9_$./{},<=> ]+)+", each) for each in matches)
 

@@ -129,10 +129,10 @@ class Standing:
         self.looks += 1
         assert self.looks <= 3
 
-    def others_alive(self) -> int:
+    def live_peers(self) -> int:
         return self._alive
 
-    def others_waiting(self) -> int:
+    def waiting_candidates(self) -> int:
         return int(self.looks >= self._contends_at)
 
 

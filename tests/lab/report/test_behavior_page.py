@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.lab.report.behavior import Result, RunFacts, RunReport, encode_facts, read_report, render_page
+from plasmacloud.lab.report.behavior import Result, RunIdentity, RunReport, encode_facts, read_report, render_page
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 
@@ -23,7 +23,9 @@ def result(scenario: str, **facts: object) -> Result:
 
 
 def page(*results: Result) -> str:
-    return render_page(RunReport(run=RunFacts("2026-01-02T03:04:05+00:00", "0123456789abcdef"), results=list(results)))
+    return render_page(
+        RunReport(run=RunIdentity("2026-01-02T03:04:05+00:00", "0123456789abcdef"), results=list(results))
+    )
 
 
 def test_times_are_those_of_the_run() -> None:
@@ -46,7 +48,7 @@ def test_other_systems_have_no_place_here() -> None:
 
 
 def test_the_facts_are_enough_for_the_same_page(tmp_path: Path) -> None:
-    report = RunReport(run=RunFacts("2026-01-02", "abc"), results=[result("leader-kill"), result("pause")])
+    report = RunReport(run=RunIdentity("2026-01-02", "abc"), results=[result("leader-kill"), result("pause")])
     kept = tmp_path / "facts.json"
     kept.write_bytes(encode_facts(report))
     assert render_page(read_report(kept)) == render_page(report)

@@ -91,7 +91,7 @@ def carried_out(folder: Path, course: Course, program: str = WRITER) -> bytes:
 
 async def until(syncs: SupervisedSyncs, reached: Callable[[Syncs], bool]) -> Syncs:
     async with asyncio.timeout(DEADLINE_S):
-        while not reached(found := await syncs.tell("n1", SyncAction.LOOK)):
+        while not reached(found := await syncs.request("n1", SyncAction.LOOK)):
             await asyncio.sleep(0.01)
         return found
 
@@ -102,12 +102,12 @@ def test_a_failed_sync_is_reported_once_and_what_it_was_for_is_lost(tmp_path: Pa
     async def course(
         syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
     ) -> None:
-        assert (await syncs.tell("n1", SyncAction.FAIL)).failed == 0
+        assert (await syncs.request("n1", SyncAction.FAIL)).failed == 0
         lines = await says("Input/output error")
         numbers.extend(int(line.split()[0]) for line in lines if "error" in line)
         await says(f"{numbers[0] + 2} synced")
         writer.kill()
-        assert (await syncs.tell("n1", SyncAction.POWER_OFF)).lost == 1
+        assert (await syncs.request("n1", SyncAction.POWER_OFF)).lost == 1
 
     content = carried_out(tmp_path, course)
     (failed,) = numbers
@@ -122,10 +122,10 @@ def test_a_page_that_is_written_again_with_the_same_bytes_is_not_lost(tmp_path):
     again = 'as error:\n        os.pwrite(file, b"%04d" % number * 1024, 4096 * number)'
 
     async def course(syncs, writer, says):
-        await syncs.tell("n1", SyncAction.FAIL)
+        await syncs.request("n1", SyncAction.FAIL)
         await says(f"{len(await says('Input/output error')) + 2} synced")
         writer.kill()
-        assert (await syncs.tell("n1", SyncAction.POWER_OFF)).lost == 0
+        assert (await syncs.request("n1", SyncAction.POWER_OFF)).lost == 0
 
     assert b"\0" not in carried_out(tmp_path, course, WRITER.replace("as error:", again))
 
@@ -134,10 +134,10 @@ def test_half_of_the_last_write_is_there_after_a_power_loss(tmp_path: Path) -> N
     async def course(
         syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
     ) -> None:
-        await syncs.tell("n1", SyncAction.TEAR)
+        await syncs.request("n1", SyncAction.TEAR)
         await until(syncs, lambda found: found.caught)
         writer.kill()
-        found = await syncs.tell("n1", SyncAction.POWER_OFF)
+        found = await syncs.request("n1", SyncAction.POWER_OFF)
         assert (found.file, found.arrived, found.lost) == ("file", 4, 4)
 
     content = carried_out(tmp_path, course)
@@ -149,9 +149,9 @@ def test_slow_syncs(tmp_path: Path) -> None:
     async def course(
         syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
     ) -> None:
-        await syncs.tell("n1", SyncAction.DELAY, delay_ms=50)
+        await syncs.request("n1", SyncAction.DELAY, delay_ms=50)
         assert (await until(syncs, lambda found: found.delayed >= 3)).failed == 0
-        before = (await syncs.tell("n1", SyncAction.PASS)).seen
+        before = (await syncs.request("n1", SyncAction.PASS)).seen
         assert before == 0
         await until(syncs, lambda found: found.seen >= 3 and not found.delayed)
 

@@ -16,7 +16,7 @@ from plasmacloud.verify import leases
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.events import AnyEvent, WatcherStarted
 from plasmacloud.verify.history import Outcome
-from plasmacloud.verify.watches import Said, WatchedTxn, WatchEvent, WatchMessage, keys_of
+from plasmacloud.verify.watches import MessageKind, WatchedTxn, WatchEvent, WatchMessage, keys_of
 
 AT = 1000  # the one trial of a good record begins here, in ms; the fault comes 10 ms later, service 120 ms after it
 COUNT = 30
@@ -26,7 +26,7 @@ def watched(*left_out: int, gap_ms: int = 0) -> Record:
     """Thirty transactions, one in each ms; two watchers hear them at once, except those that are left out. From the
     tenth on everything is heard later by a gap."""
     transactions = []
-    messages = [WatchMessage(watcher, 1, "n1", AT * MS, Said.OPENED, 1) for watcher in (0, 1)]
+    messages = [WatchMessage(watcher, 1, "n1", AT * MS, MessageKind.OPENED, 1) for watcher in (0, 1)]
     for seq in range(1, COUNT + 1):
         at_ns, revision = (AT + seq) * MS, 5000 + seq
         transactions.append(WatchedTxn(1, 0, seq, "n2", at_ns, at_ns + 1, Outcome.OK, revision))
@@ -34,7 +34,9 @@ def watched(*left_out: int, gap_ms: int = 0) -> Record:
         events = (*gone, *(WatchEvent(key, f"0.{seq}", revision) for key in keys_of(0, seq)))
         heard_ns = at_ns + (gap_ms * MS if seq >= 10 else 0)
         listeners = (1,) if seq in left_out else (0, 1)
-        messages += [WatchMessage(watcher, 1, "n1", heard_ns, Said.EVENTS, events=events) for watcher in listeners]
+        messages += [
+            WatchMessage(watcher, 1, "n1", heard_ns, MessageKind.EVENTS, events=events) for watcher in listeners
+        ]
     record = good_record(trials=1)
     started: list[AnyEvent] = [WatcherStarted(at_ns=1, watcher=n, node="n1", sleeps=False) for n in (0, 1)]
     return msgspec.structs.replace(
@@ -52,10 +54,10 @@ def resumed(record: Record) -> Record:
     state = tuple(WatchEvent(key, last.value, last.revision) for key in keys_of(0, COUNT))
     at_ns = (AT + 600) * MS
     more = [
-        WatchMessage(0, 1, "n2", at_ns, Said.OPENED, last.revision + 1),
-        WatchMessage(2, 1, "n2", AT * MS, Said.OPENED, 1),
-        WatchMessage(2, 1, "n2", at_ns, Said.COMPACTED, 5010),
-        WatchMessage(2, 1, "n2", at_ns, Said.LISTED, last.revision, state),
+        WatchMessage(0, 1, "n2", at_ns, MessageKind.OPENED, last.revision + 1),
+        WatchMessage(2, 1, "n2", AT * MS, MessageKind.OPENED, 1),
+        WatchMessage(2, 1, "n2", at_ns, MessageKind.COMPACTED, 5010),
+        WatchMessage(2, 1, "n2", at_ns, MessageKind.LISTED, last.revision, state),
     ]
     return msgspec.structs.replace(record, watches=[*record.watches, *more])
 
@@ -106,7 +108,7 @@ def leased(gone_ms: int, revisions: tuple[int, ...] = (7, 7, 7), count: int = 12
         events = tuple(
             WatchEvent(key, None, revision) for key, revision in zip(leases.keys_of(holder), revisions, strict=True)
         )
-        messages.append(WatchMessage(0, 1, "n1", gone_ms * MS, Said.EVENTS, events=events))
+        messages.append(WatchMessage(0, 1, "n1", gone_ms * MS, MessageKind.EVENTS, events=events))
     record = good_record(trials=1)
     return msgspec.structs.replace(record, plan=plan("lease-expiry", trials=1), leases=calls, watches=messages)
 

@@ -15,7 +15,7 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.cli.main import cli
 from plasmacloud.client import Client
-from plasmacloud.console.server.live import Live
+from plasmacloud.console.server.live import LivePages
 from plasmacloud.operations.health.snapshot import Snapshot
 
 WITHIN_S = 60.0
@@ -96,8 +96,8 @@ def test_however_much_happens_the_newest_is_kept_and_no_more(monkeypatch: pytest
     monkeypatch.setattr("plasmacloud.console.server.live._PAUSE_S", 0.0)
     monkeypatch.setattr("plasmacloud.console.server.live._REST", 0)
 
-    async def watch() -> Live:
-        live = Live(Busy())  # type: ignore[arg-type]
+    async def watch() -> LivePages:
+        live = LivePages(Busy())  # type: ignore[arg-type]
         running = asyncio.create_task(live.run())
         while live.version < 120:
             before = live.version

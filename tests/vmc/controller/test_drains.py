@@ -7,7 +7,7 @@ from plasmacloud.vmc.controller.drain import departures, plan_failover
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import RunState
-from plasmacloud.vmc.service.evacuated_vms import drained_away
+from plasmacloud.vmc.service.evacuated_vms import evacuated_from
 
 
 def inventory_of(cluster: Cluster) -> Inventory:
@@ -40,12 +40,12 @@ def test_a_vm_that_is_just_leaving_a_drained_host_goes_back_with_those_that_have
     cluster = Cluster(hosts=3, alike=True)
     cluster.launch("a", memory_mib=100)
     cluster.settle()
-    assert drained_away(inventory_of(cluster), "h1", []) == ()
+    assert evacuated_from(inventory_of(cluster), "h1", []) == ()
     cluster.drain("h1")
     cluster.decide()
     assert cluster.where() == {"a": "migrating h1"}
-    assert drained_away(inventory_of(cluster), "h1", []) == ("a",)
-    assert drained_away(inventory_of(cluster), "h2", []) == ()
+    assert evacuated_from(inventory_of(cluster), "h1", []) == ("a",)
+    assert evacuated_from(inventory_of(cluster), "h2", []) == ()
 
 
 def test_vms_leave_one_after_the_other_and_go_where_the_plan_says() -> None:

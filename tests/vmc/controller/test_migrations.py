@@ -7,7 +7,7 @@ from vm_cluster import Cluster
 from plasmacloud.vmc.controller.migration import ATTEMPTS, incompatibility, time_limit_s
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Host
-from plasmacloud.vmc.model.records import Arrival, Departure, HostRecord, RunState
+from plasmacloud.vmc.model.records import Departure, HostRecord, MigrationTarget, RunState
 
 
 def running(hosts: int = 3) -> Cluster:
@@ -79,7 +79,7 @@ def test_a_copy_that_fails_leaves_the_vm_where_it_is_and_the_next_one_has_anothe
     cluster = running()
     cluster.decide()
     owner = cluster.owner("a")
-    kind, key = (Arrival, records.ARRIVALS) if side == "arrival" else (Departure, records.DEPARTURES)
+    kind, key = (MigrationTarget, records.ARRIVALS) if side == "arrival" else (Departure, records.DEPARTURES)
     cluster.put(key + "a", kind(uuid=owner.uuid, generation=owner.next_generation, host="h2", problem="no memory"))
     cluster.decide()
     assert cluster.where() == {"a": "running h1"}

@@ -12,10 +12,10 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.model.records import DEPARTURES, Arrival, Departure, Owner, Phase, decode_record
+from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, decode_record
 
 GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
-ARRIVAL = Arrival(uuid="u", generation=2, host="h2", address="127.0.0.1:1")
+ARRIVAL = MigrationTarget(uuid="u", generation=2, host="h2", address="127.0.0.1:1")
 MIGRATING = Owner(uuid="u", generation=1, phase=Phase.MIGRATING, host="h1", next_host="h2", next_generation=2)
 
 

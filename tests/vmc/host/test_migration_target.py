@@ -10,7 +10,7 @@ from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.qemu.command_line import Program, qemu_command
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Arrival, Export, Owner, Phase, RunState, VmSpec
+from plasmacloud.vmc.model.records import Export, MigrationTarget, Owner, Phase, RunState, VmSpec
 
 
 def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -
         report = records.Report(uuid=world.uuid, generation=1, host="h0", state=records.RunState.RUNNING)
         world.client.put(records.REPORTS + world.vm, records.encode_record(report))
         world.client.put(records.OWNERS + world.vm, records.encode_record(moving))
-        arrival = eventually("the host waits for it", lambda: world.read(records.ARRIVALS + world.vm, Arrival))
+        arrival = eventually("the host waits for it", lambda: world.read(records.ARRIVALS + world.vm, MigrationTarget))
         assert not arrival.problem
         ask_monitor(monitor, "stop")
         ask_monitor(monitor, "migrate", uri=f"tcp:{arrival.address}")

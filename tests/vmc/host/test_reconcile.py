@@ -5,7 +5,7 @@ import pytest
 
 from plasmacloud.vmc.host.agent.reconcile import Step, VmRecords, how_it_ended, plan
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.model.records import Arrival, Departure, Export, Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.model.records import Departure, Export, MigrationTarget, Owner, Phase, Report, RunState, VmSpec
 
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1", incarnation="life")
 EXPORT = Export(uuid="u", generation=3, name="web-u.g3", address="127.0.0.1:10809")
@@ -163,7 +163,7 @@ def migrating(**fields: object) -> Owner:
 
 
 def test_a_guest_is_copied_once_the_next_host_waits_for_it() -> None:
-    ready = Arrival(uuid="u", generation=4, host="h2", address="h2:1")
+    ready = MigrationTarget(uuid="u", generation=4, host="h2", address="h2:1")
     assert step(migrating(), GUEST) is Step.NOTHING
     assert step(migrating(), GUEST, arrival=ready) is Step.DEPART
     assert step(migrating(), GUEST, arrival=msgspec.structs.replace(ready, generation=3)) is Step.NOTHING
@@ -183,7 +183,7 @@ def test_a_guest_that_was_copied_stands_still_until_the_controller_has_decided()
 
 def test_a_guest_whose_disk_fails_before_it_is_copied_goes_on_as_soon_as_it_can() -> None:
     blocked = msgspec.structs.replace(GUEST, state=GuestState.BLOCKED)
-    ready = Arrival(uuid="u", generation=4, host="h2", address="h2:1")
+    ready = MigrationTarget(uuid="u", generation=4, host="h2", address="h2:1")
     assert step(migrating(), blocked, arrival=ready) is Step.RESUME
     wanted = VmRecords(owner=migrating(), spec=SPEC, export=EXPORT, arrival=ready)
     assert plan("h1", "life", wanted, blocked, behind=True).step is Step.FOLLOW
@@ -195,7 +195,7 @@ def test_the_next_host_prepares_a_guest_and_lets_it_go_on_when_it_is_the_owner()
     owner = migrating()
     coming = msgspec.structs.replace(owner, host="h2", incarnation="other", next_host="h1", next_incarnation="life")
     waiting = msgspec.structs.replace(GUEST, generation=4, state=GuestState.STARTING, arrives=True)
-    ready = Arrival(uuid="u", generation=4, host="h1", address="h1:1")
+    ready = MigrationTarget(uuid="u", generation=4, host="h1", address="h1:1")
     assert step(coming, None) is Step.PREPARE
     assert step(coming, waiting) is Step.LISTEN
     assert step(coming, waiting, arrival=ready) is Step.NOTHING

@@ -60,13 +60,13 @@ async def supervised(store, directory):
 
 async def fail_a_flush(guest: NbdClient, disks: SupervisedSyncs, node: str) -> None:
     """Write to sector 5000 and have its flush fail on one server."""
-    await disks.tell(node, SyncAction.FAIL)
+    await disks.request(node, SyncAction.FAIL)
     await guest.write(4000, b"flushed")
     await guest.flush()  # the supervisor lets the first sync pass
     await guest.write(5000, b"not flushed")
     with pytest.raises((Failed, Gone)):
         await guest.flush()
-    await disks.tell(node, SyncAction.PASS)
+    await disks.request(node, SyncAction.PASS)
 
 
 def test_a_flushed_write_survives_a_power_cut_of_both_servers(store, tmp_path):

@@ -26,7 +26,6 @@ class KeyRanges:
                 self._ends.append(end)
 
     def has(self, key: bytes) -> bool:
-        """Return whether the key is in the set."""
         at = bisect_right(self._starts, key) - 1
         return at >= 0 and (not self._ends[at] or key < self._ends[at])
 

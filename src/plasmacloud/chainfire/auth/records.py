@@ -44,7 +44,6 @@ class User(msgspec.Struct, frozen=True):
 
     @property
     def is_root(self) -> bool:
-        """Whether the user has the root role."""
         return ROOT in self.roles
 
 

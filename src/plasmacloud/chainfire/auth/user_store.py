@@ -262,7 +262,6 @@ class UserStore:
             self._changed()
 
     def revoke_role(self, name: str, role: str) -> None:
-        """Revoke a role from a user."""
         if self.enabled and name == role == ROOT:
             raise errors.INVALID_MANAGEMENT()
         user = self.user(name)

@@ -44,7 +44,6 @@ class LeaseAnswer(NamedTuple):
 
 
 def encode_queries(questions: Iterable[LeaseQuery]) -> bytes:
-    """Encode lease queries for the leader."""
     return b"".join([_QUESTION.pack(*question) for question in questions])
 
 
@@ -56,7 +55,6 @@ def decode_queries(data: bytes) -> list[LeaseQuery]:
 
 
 def encode_answers(answers: Iterable[LeaseAnswer]) -> bytes:
-    """Encode lease answers for the member that asked."""
     return b"".join([_ANSWER.pack(*answer) for answer in answers])
 
 

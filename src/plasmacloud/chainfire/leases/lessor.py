@@ -45,7 +45,6 @@ class LeaseClock:
         return self._passed_s
 
     def read(self, now: float) -> float:
-        """Return the time on this clock."""
         return self._passed_s + min(now - self._ticked_at, self._longest_s)
 
 

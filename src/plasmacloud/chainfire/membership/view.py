@@ -97,7 +97,6 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
         return self.leader_id == self.own_id != 0
 
     def member(self, member_id: int) -> MemberView | None:
-        """Return the member with this ID, if any."""
         return next((member for member in self.members if member.id == member_id), None)
 
     @property

@@ -159,7 +159,6 @@ class HeaderEncoder:
             self._high = -1
 
     def field(self, revision: int) -> bytes:
-        """Return the complete header field for a reply at this revision."""
         if revision >> 14 != self._high:
             return self._slow(revision)
         return self._front + _CONTINUED[revision & _LOW] + self._back

@@ -33,7 +33,6 @@ class Selection(NamedTuple):
 
 
 def key_of(record: bytes) -> bytes:
-    """Return the key of a stored record."""
     size = record[1]
     if size < 128:
         return record[2 : 2 + size]

@@ -16,7 +16,6 @@ _TIDY = 256
 
 
 def revision_of(identity: bytes) -> int:
-    """Return the revision of a record ID."""
     revision: int = _MAIN.unpack_from(identity)[0]
     return revision
 

@@ -204,7 +204,6 @@ class RangeQuery:
             self._store.unpin(self._revision)
 
     def body(self, *, inside_txn: bool = False) -> bytes:
-        """Return the serialized RangeResponse."""
         return b"".join(self.pieces(inside_txn=inside_txn))
 
     def pieces(self, *, inside_txn: bool = False) -> list[bytes]:

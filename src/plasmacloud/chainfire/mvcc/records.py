@@ -63,7 +63,6 @@ def record_id(main: int, sub: int, tombstone: bool) -> bytes:
 
 
 def is_tombstone(identity: bytes) -> bool:
-    """Return whether the record ID marks a deletion."""
     return bool(identity[RECORD_ID_BYTES - 1] & 1)
 
 
@@ -209,11 +208,6 @@ class Records:
                 self.active_bytes -= len(record)
                 self._gone_bytes += len(record)
                 self._gone_count += 1
-
-    @property
-    def checkpoint_running(self) -> bool:
-        """Whether a frozen memtable is being committed."""
-        return self._frozen is not None
 
     def freeze(self) -> tuple[dict[bytes, bytes], list[bytes]]:
         """Start a new memtable and return the puts and deletes to commit, which no longer change."""

@@ -86,7 +86,6 @@ class WatchHub:
     # -- watches ---------------------------------------------------------------------------------------------------
 
     def open(self, watch: Watch) -> None:
-        """Start serving a watch."""
         store, selection = self._store, watch.selection
         if not self.feeds:
             self.revision, self._seen = store.revision, end_of(store.revision)

@@ -12,6 +12,7 @@ import msgspec
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.state.state_machine import Checkpoint
 from plasmacloud.raft.membership import ConfState
@@ -107,9 +108,7 @@ class Checkpointer:
     async def close(self) -> None:
         """Stop saving. A commit in progress finishes on its own thread before the store is closed."""
         savings = list(self._savings)
-        for saving in savings:
-            saving.cancel()
-        await asyncio.gather(*savings, return_exceptions=True)
+        await cancel_all(*savings)
 
     async def _save(self) -> None:
         async with self._running:

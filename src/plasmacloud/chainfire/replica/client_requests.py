@@ -73,7 +73,6 @@ class ClientRequests:
     # New requests
 
     def submit(self, kind: int, body: bytes, waiter: Waiter) -> None:
-        """Queue a command."""
         session_queue = self.changes if kind in MEMBERSHIP_KINDS else self.writes
         try:
             session_queue.queue.submit(kind, body, waiter, self._loop.time() + self._config.request_timeout_s)
@@ -82,7 +81,6 @@ class ClientRequests:
             waiter.fail(StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
 
     def read(self, waiter: ReadWaiter) -> None:
-        """Queue a read."""
         self.reads.submit(waiter, self._loop.time() + self._config.request_timeout_s)
 
     # Pending requests

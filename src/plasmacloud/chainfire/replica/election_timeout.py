@@ -42,7 +42,6 @@ class Window:
         self._age_s = age_s
 
     def add(self, at: float, value: float) -> None:
-        """Add a sample taken at the time ``at``."""
         self._samples.append((at, value))
 
     def median(self, now: float) -> float | None:

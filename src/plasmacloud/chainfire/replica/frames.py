@@ -18,12 +18,10 @@ _INDEX = struct.Struct("<Q")
 
 
 def floor(index: int) -> bytes:
-    """Encode a `FLOOR` frame."""
     return FLOOR + _INDEX.pack(index)
 
 
 def rebuild(index: int) -> bytes:
-    """Encode a `REBUILD` frame."""
     return REBUILD + _INDEX.pack(index)
 
 

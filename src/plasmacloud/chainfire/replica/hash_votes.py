@@ -30,7 +30,6 @@ class HashReport(NamedTuple):
     records: bytes = bytes(16)
 
     def encode(self) -> bytes:
-        """Encode the report for the other members."""
         return _WORD.pack(_SCHEME, self.corrupt, *self.summary_at, self.summary, *self.records_at, self.records)
 
 
@@ -70,7 +69,6 @@ class HashVotes:
         self._self_reported: set[int] = set()
 
     def record(self, member: int, word: HashReport, voters: Collection[int]) -> None:
-        """Record a hash report of any member, including this one."""
         if word.corrupt:
             self._self_reported.add(member)
         elif member in self._self_reported:  # its data has been replaced

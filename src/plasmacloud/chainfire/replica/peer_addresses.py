@@ -90,7 +90,6 @@ class PeerAddresses:
         self._transport.send(member_id, frames.ADDRESS + str(self._listens).encode())
 
     def on_address(self, member_id: int, address: bytes) -> None:
-        """Record the address that a member reports for itself."""
         try:
             self._reported[member_id] = parse_address(address.decode(errors="replace"))
         except ConfigError as error:

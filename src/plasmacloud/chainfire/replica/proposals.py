@@ -77,7 +77,6 @@ class ProposalQueue(Generic[W]):
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all commands held."""
         return self._bytes
 
     @property

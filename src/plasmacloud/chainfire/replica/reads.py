@@ -56,7 +56,6 @@ class ReadQueue(Generic[W]):
         return bool(self._waiting) and len(self._rounds) < MAX_ROUNDS
 
     def submit(self, waiter: W, deadline: float) -> None:
-        """Queue a read."""
         self._waiting.append(_Read(waiter, deadline))
 
     def start_round(self, now: float) -> int:

@@ -551,7 +551,6 @@ class Replica:
     # Snapshots and log truncation
 
     def send_snapshot_frame(self, member_id: int, frame: bytes) -> bool:
-        """Send a frame of a snapshot transfer for `SnapshotFlow`."""
         self.wake()  # the pump flushes
         return self.transport.send(member_id, frames.SNAPSHOT + frame)
 

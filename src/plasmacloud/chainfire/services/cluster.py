@@ -78,7 +78,6 @@ class ClusterService:
         self._peer_scheme = peer_scheme
 
     def register(self, table: ServiceTable) -> None:
-        """Register the services' RPCs."""
         table.unary("/etcdserverpb.Cluster/MemberList", self._member_list)
         table.unary("/etcdserverpb.Cluster/MemberAdd", self._member_add)
         table.unary("/etcdserverpb.Cluster/MemberRemove", self._member_remove)

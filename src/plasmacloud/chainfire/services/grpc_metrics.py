@@ -31,7 +31,6 @@ class GrpcMetrics:
         self._server = server
 
     def collect(self) -> Iterator[Metric]:
-        """Yield all metric families."""
         from prometheus_client.core import CounterMetricFamily  # see `plasmacloud.base.metrics`
 
         started = CounterMetricFamily("grpc_server_started", "RPCs started on the server", labels=_LABELS)

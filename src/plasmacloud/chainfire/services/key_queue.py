@@ -250,10 +250,8 @@ def created_in(key: bytes, revision: int) -> Compare:
 
 
 def read(key: bytes) -> RequestOp:
-    """Return an operation that reads one key."""
     return RequestOp(request_range=RangeRequest(key=key))
 
 
 def delete(key: bytes) -> RequestOp:
-    """Return an operation that deletes one key."""
     return RequestOp(request_delete_range=DeleteRangeRequest(key=key))

@@ -39,7 +39,6 @@ class MemberMetrics:
         self._totals = totals
 
     def collect(self) -> Iterator[Metric]:
-        """Yield all metric families."""
         yield from self._raft()
         yield from self._requests()
         yield from self._disk()

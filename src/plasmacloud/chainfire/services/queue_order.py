@@ -46,7 +46,6 @@ class QueueOrder:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the queue has no waiters."""
         return not self._waiting
 
     async def wait(self, key: bytes, created: int) -> int | None:

@@ -21,6 +21,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.chainfire.snapshots.frames import Abort, Done, Frame, Offer, decode_frame, encode_frame
 from plasmacloud.chainfire.snapshots.transfer import Receiver, Sender, TransferConfig, TransferState
@@ -285,8 +286,7 @@ class SnapshotFlow:
         """Stop all transfers. Received data is kept for the next start."""
         for task in (self._making, self._finishing):
             if task is not None:
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
+                await cancel_all(task)
         self._close_outgoing("the member is stopping")
         self._incoming.close()
 

@@ -225,7 +225,6 @@ class Receiver:
 
     @property
     def received_bytes(self) -> int:
-        """The number of bytes received of the current offer."""
         return self._incoming.position if self.offer is not None else 0
 
     def on_frame(self, sender: int, frame: Frame, now: float) -> list[Frame]:

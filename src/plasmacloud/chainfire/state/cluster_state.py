@@ -132,7 +132,6 @@ class ClusterState:
         return member_id in self._members
 
     def get(self, member_id: int) -> Member | None:
-        """Return the member with this ID, if any."""
         member = self._members.get(member_id)
         if member is None:
             return None
@@ -144,7 +143,6 @@ class ClusterState:
         return 0 if member is None else member.replaces
 
     def by_peer(self, peer: Address) -> Member | None:
-        """Return the member with this peer address, if any."""
         found = [member_id for member_id, member in self._members.items() if peer in member.peers]
         return self.get(found[0]) if found else None
 

@@ -61,7 +61,6 @@ NO_USERS_YET = RefusalKind(
 
 
 def state_format(version: int) -> int:
-    """Return the checkpoint format for a cluster version."""
     return _VERSIONS[version].state_format
 
 

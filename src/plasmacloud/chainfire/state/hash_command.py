@@ -49,7 +49,6 @@ def discard_digest(noted: StateDigest) -> None:
 
 
 def encode_hash_command(place: HashId, *, records: bool) -> bytes:
-    """Encode the body of a NOTE_STATE command."""
     return _BODY.pack(*place, records)
 
 

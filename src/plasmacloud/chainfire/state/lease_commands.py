@@ -20,7 +20,6 @@ STALE_EXPIRY = RefusalKind(
 
 
 def encode_expiry(term: int, lease: Lease) -> bytes:
-    """Encode the body of a LEASE_EXPIRE command."""
     return _EXPIRY.pack(term, lease.id, lease.granted_at)
 
 

@@ -127,7 +127,6 @@ MEMBER_COMMANDS: dict[int, type[MemberCommand]] = {
 
 
 def encode_member_command(command: MemberCommand) -> bytes:
-    """Encode the body of a membership command."""
     return msgspec.msgpack.encode(command)
 
 

@@ -101,7 +101,6 @@ class Checkpoint:
 
     @property
     def meta(self) -> dict[str, bytes]:
-        """The metadata values, by name."""
         return {META_NAME: msgspec.msgpack.encode(self.state)}
 
 

@@ -116,7 +116,6 @@ class _Row:
         }
 
     def cells(self) -> list[object]:
-        """Return the row for table output."""
         answer = self.answer
         if isinstance(answer, Exception):
             return [self.endpoint, *["-"] * (len(_STATUS_HEADER) - 2), "no answer"]

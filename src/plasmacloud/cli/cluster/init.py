@@ -56,7 +56,13 @@ def init(
     machine. If init is interrupted, run the same command again to finish it.
     """
     from plasmacloud.base.address import Address
-    from plasmacloud.cluster.bootstrap import bootstrap_machine, disable_bootstrap, forget_others, own_address, register
+    from plasmacloud.cluster.bootstrap import (
+        bootstrap_machine,
+        disable_bootstrap,
+        forget_other_machines,
+        own_address,
+        register,
+    )
     from plasmacloud.cluster.join.admission import ALL_ROLES, STORE
     from plasmacloud.cluster.machine_config import MachineConfig, read_machine
     from plasmacloud.cluster.roles import STORE_PORT
@@ -89,7 +95,7 @@ def init(
 
     async def when_ready(machine: "MachineConfig") -> None:
         async with connect(machine) as client:
-            await forget_others(client, machine)
+            await forget_other_machines(client, machine)
             await register(client, machine, chosen)
         disable_bootstrap(machine, config)
         await _invite(machine)

@@ -81,7 +81,7 @@ def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bo
             click.echo(f"{site.name} runs {job.name}; its command is {site.run_dir / LINK}/bin/plasma")
             return
         await job.check()
-        inventory = site.cloud.look().inventory
+        inventory = site.cloud.current().inventory
         for vm, choice in departures(inventory, site.name).items() if site.name in inventory.hosts else ():
             click.echo(safe(f"{vm} would move to {choice.host}, and back" if choice.host else f"{vm}: {choice.why}"))
         click.echo(f"{site.name} would start {job.name} on trial")

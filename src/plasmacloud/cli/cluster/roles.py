@@ -9,7 +9,7 @@ import msgspec
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_environment, to_words
+from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_arguments, to_environment
 from plasmacloud.cli.common.lazy import Lazy
 from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
 from plasmacloud.cluster.roles import KINDS, ON_EVERY_MACHINE, STORE_PORT, Flags, RoleKind, address_of, url_of
@@ -36,7 +36,7 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
         flags = {**kind.flags(machine, given[name]), **given[name]}
         shown = {flag: value for flag, value in flags.items() if flag not in kind.secret}
         hidden = {flag: value for flag, value in flags.items() if flag in kind.secret}
-        words = [sys.executable, "-m", "plasmacloud", *kind.words, *to_words(_command(kind), shown)]
+        words = [sys.executable, "-m", "plasmacloud", *kind.words, *to_arguments(_command(kind), shown)]
         roles.append(
             Role(
                 name=name,

@@ -32,7 +32,7 @@ def find_mistakes(command: click.Command, values: Mapping[str, Any]) -> Iterator
             yield key, error.message
 
 
-def to_words(command: click.Command, values: Mapping[str, Any]) -> list[str]:
+def to_arguments(command: click.Command, values: Mapping[str, Any]) -> list[str]:
     """Convert flag values to command-line arguments."""
     flags = flags_of(command)
     words: list[str] = []
@@ -58,6 +58,5 @@ def to_environment(words: Sequence[str], command: click.Command, values: Mapping
 
 
 def _texts(option: click.Option, value: Any) -> str | list[str]:
-    """Format a value as it would be given on the command line."""
     many = [str(each) for each in value] if isinstance(value, list | tuple) else [str(value)]
     return many if option.multiple else ",".join(many)

@@ -30,7 +30,7 @@ def use_json(wanted: bool) -> None:
     _json = wanted
 
 
-def color_wanted() -> bool:
+def color_enabled() -> bool:
     """Return the value last set by `use_color`."""
     return _color
 

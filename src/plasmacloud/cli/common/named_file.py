@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.durable_file import sync_directory
 
 
 @contextmanager
@@ -36,7 +37,7 @@ def private_file(target: Path) -> Iterator[BinaryIO]:
                 output.flush()
                 os.fsync(output.fileno())
             os.replace(part, target)
-            _sync_directory(target.parent)
+            sync_directory(target.parent)
         finally:
             part.unlink(missing_ok=True)
     except OSError as error:
@@ -57,11 +58,3 @@ def is_standard_output(target: Path) -> bool:
         return target.exists() and os.path.samestat(target.stat(), os.fstat(1))
     except OSError:
         return False
-
-
-def _sync_directory(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

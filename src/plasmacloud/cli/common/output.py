@@ -139,7 +139,6 @@ def _are_numbers(column: Sequence[str]) -> bool:
 
 
 def on_terminal() -> bool:
-    """Return whether standard output is a terminal."""
     return sys.stdout.isatty()
 
 
@@ -177,7 +176,7 @@ def _cell(value: object) -> str:
 
 
 def _bold(text: str) -> str:
-    return click.style(text, bold=True) if errors.color_wanted() else text
+    return click.style(text, bold=True) if errors.color_enabled() else text
 
 
 def _columns(text: str) -> int:

@@ -7,13 +7,23 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.cli.common.settings import Settings
+from plasmacloud.cli.common.settings import Duration, Settings
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 FOLDER = click.Path(file_okay=False, path_type=Path)
+
+max_stale_option = click.option(
+    "--max-stale",
+    "max_stale_s",
+    type=Duration(),
+    default="24h",
+    show_default=True,
+    metavar="TIME",
+    help="With --iam: how long to accept known callers while the store or all identity servers are down.",
+)
 
 
 def server_options(port: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:

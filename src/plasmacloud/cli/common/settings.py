@@ -184,7 +184,6 @@ class Size(ParamType[int]):
 
 
 def root_options(command: Command) -> Command:
-    """Add the shared options to the root command."""
     options = (
         click.option(
             "--endpoints",
@@ -247,7 +246,6 @@ def root_options(command: Command) -> Command:
 
 
 def print_version(ctx: click.Context, _param: click.Parameter, asked: bool) -> None:
-    """Handle ``plasma --version``."""
     if asked and not ctx.resilient_parsing:
         from plasmacloud import __version__
 

@@ -7,6 +7,7 @@ import click
 
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.server_options import max_stale_option
 from plasmacloud.cli.common.settings import Duration, Settings, Size
 
 FILE = click.Path(dir_okay=False, path_type=Path)
@@ -105,15 +106,7 @@ def election() -> None:
     help="Accept client certificates from this CA instead of a token. With --iam, verify certificate-bound tokens.",
 )
 @click.option("--iam", is_flag=True, help="Authenticate callers with IAM and authorize them by role (see plasma iam).")
-@click.option(
-    "--max-stale",
-    "max_stale_s",
-    type=Duration(),
-    default="24h",
-    show_default=True,
-    metavar="TIME",
-    help="With --iam: how long to accept known callers while ChainFire or all identity servers are unreachable.",
-)
+@max_stale_option
 @click.option(
     "--endpoints",
     metavar="HOST:PORT,…",

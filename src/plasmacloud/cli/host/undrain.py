@@ -39,9 +39,9 @@ def undrain(settings: Settings, name: str, bring_back: bool) -> None:
 
     async def work(client: "Client") -> tuple[bool, tuple[str, ...]]:
         from plasmacloud.vmc.service import hosts
-        from plasmacloud.vmc.service.evacuated_vms import read_drained_away
+        from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
 
-        away = await read_drained_away(client, name) if bring_back else ()
+        away = await read_evacuated_vms(client, name) if bring_back else ()
         return await hosts.undrain(client, name), away
 
     was_drained, away = settings.run(work)

@@ -24,7 +24,7 @@ _PROVIDER_S: Final = 20.0
 _END_ALL: Final = "to revoke any copies, log in again once a server answers, then run `plasma logout --everywhere`"
 
 
-class StillGood(PlasmaError):
+class NotRevoked(PlasmaError):
     """The login was deleted on this machine but could not be revoked at the identity service."""
 
     exit_code = ExitCode.INCOMPLETE
@@ -131,7 +131,7 @@ def logout(settings: Settings, everywhere: bool) -> None:
         asyncio.run(_end_login(own, settings.timeout_s))
     except (PlasmaError, TimeoutError) as problem:
         why = str(problem) or f"no identity server answers within {settings.timeout_s:g} s"
-        raise StillGood(what_stays_good(own, why, time.time()), hint=_END_ALL) from None
+        raise NotRevoked(what_stays_good(own, why, time.time()), hint=_END_ALL) from None
     click.echo(f"{own.user} is logged out")
 
 

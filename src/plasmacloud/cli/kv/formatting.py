@@ -69,7 +69,6 @@ def key_value_fields(kv: "KeyValue", *, keys_only: bool = False) -> dict[str, An
 
 
 def parse_lease(text: str) -> int:
-    """Parse a hexadecimal lease ID."""
     try:
         return int(text, 16)
     except ValueError:

@@ -447,10 +447,9 @@ def _threshold(text: str) -> tuple[str, float]:
 
 
 def lab_console() -> "Console":
-    """Return the console on which the lab prints its tables."""
     from rich.console import Console
 
-    console = Console(no_color=not errors.color_wanted(), highlight=False)
+    console = Console(no_color=not errors.color_enabled(), highlight=False)
     if not console.is_terminal:
         console = Console(no_color=True, highlight=False, width=110)
     return console

@@ -63,7 +63,7 @@ async def _watch(client: "Client", output: str) -> None:
         click.echo(_CLEAR, nl=False)
     async with follow(client) as follower:
         while True:
-            now = build_overview(follower.look())
+            now = build_overview(follower.current())
             if drawn:
                 draw(screen(now))
             elif (news := (now.verdict.headline, now.verdict.why)) != said:

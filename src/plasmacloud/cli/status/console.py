@@ -7,7 +7,8 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.server_options import max_stale_option
+from plasmacloud.cli.common.settings import Settings, cluster_command
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 
@@ -39,15 +40,7 @@ def console() -> None:
     help="With --iam: the identity servers that check logins.",
 )
 @click.option("--iam-ca", "identity_ca", type=_FILE, help="CA certificate used to verify the identity servers.")
-@click.option(
-    "--max-stale",
-    "max_stale_s",
-    type=Duration(),
-    default="24h",
-    show_default=True,
-    metavar="TIME",
-    help="With --iam: how long to accept known users while the store or all identity servers are down.",
-)
+@max_stale_option
 @click.option("--insecure", is_flag=True, help="With --iam: allow remote access without TLS.")
 @log_options
 @cluster_command

@@ -39,10 +39,10 @@ def doctor(settings: Settings) -> int:
 
 async def _examine(settings: Settings, client: "Client") -> "list[Advice]":
     from plasmacloud.operations.health.doctor_checks import run_checks
-    from plasmacloud.operations.health.doctor_inputs import examine
+    from plasmacloud.operations.health.doctor_inputs import gather_inputs
     from plasmacloud.operations.health.overview import build_overview
     from plasmacloud.operations.health.snapshot_watcher import follow
 
     async with follow(client) as follower:
-        today = build_overview(follower.look()).advice
-    return [*today, *run_checks(await examine(client, settings.tls))]
+        today = build_overview(follower.current()).advice
+    return [*today, *run_checks(await gather_inputs(client, settings.tls))]

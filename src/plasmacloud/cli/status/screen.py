@@ -89,4 +89,4 @@ def _wrapped(text: str, *, indent: str, columns: int = COLUMNS) -> list[str]:
 
 
 def _styled(text: str, colour: str, *, bold: bool = False) -> str:
-    return click.style(text, fg=colour, bold=bold) if errors.color_wanted() else text
+    return click.style(text, fg=colour, bold=bold) if errors.color_enabled() else text

@@ -41,7 +41,7 @@ async def _show(client: "Client") -> None:
     async with follow(client) as follower:
         while True:
             columns, rows = shutil.get_terminal_size()
-            lines = top_lines(follower.look(), columns)
+            lines = top_lines(follower.current(), columns)
             if follower.age_s > _SILENT_S:
                 lines.insert(0, f"? No update from the store for {follower.age_s:.0f} s: this view may be stale")
             if len(lines) >= rows:

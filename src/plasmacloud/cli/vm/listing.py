@@ -83,7 +83,7 @@ def _cells(vm: "Vm", protections: "Protections") -> list[object]:
 
 def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
     """Return a VM as plain data for JSON and YAML output."""
-    from plasmacloud.vmc.model.network_names import ip_address, wanted_network
+    from plasmacloud.vmc.model.network_names import ip_address, requested_network
     from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)
@@ -108,7 +108,7 @@ def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
         "priority": spec.priority if spec else None,
         "after": list(spec.after) if spec else None,
         "spread": spec.spread if spec else None,
-        "network": wanted_network(spec) if spec else None,
+        "network": requested_network(spec) if spec else None,
         "address": ip_address(spec) or None if spec else None,
         "screen": spec.screen if spec else None,
         "hardware": spec.hardware if spec else None,

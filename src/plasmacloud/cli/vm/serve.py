@@ -7,7 +7,8 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.server_options import max_stale_option
+from plasmacloud.cli.common.settings import Settings, cluster_command
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 
@@ -30,15 +31,7 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
     help="Accept client certificates from this CA instead of a token. With --iam: verify certificate-bound tokens.",
 )
 @click.option("--iam", is_flag=True, help="Authenticate all callers and authorize them by role (see plasma iam).")
-@click.option(
-    "--max-stale",
-    "max_stale_s",
-    type=Duration(),
-    default="24h",
-    show_default=True,
-    metavar="TIME",
-    help="With --iam: how long to accept known callers while the store or all identity servers are down.",
-)
+@max_stale_option
 @click.option("--insecure", is_flag=True, help="Allow remote access without TLS or without authentication.")
 @log_options
 @cluster_command

@@ -132,14 +132,16 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
 
 def _network(spec: "VmSpec", inventory: "Inventory") -> str:
     """Describe the VM's network, addresses and peers. Return "" if it has no NIC."""
-    from plasmacloud.vmc.model.network_names import ip_address, mac_address, wanted_network
+    from plasmacloud.vmc.model.network_names import ip_address, mac_address, requested_network
 
-    if wanted_network(spec) == "none":
+    if requested_network(spec) == "none":
         return ""
-    said = f"{wanted_network(spec)}, as {mac_address(spec.uuid)}"
+    said = f"{requested_network(spec)}, as {mac_address(spec.uuid)}"
     if not (address := ip_address(spec)):
         return said
-    others = [vm.name for vm in inventory.vms.values() if vm.spec and wanted_network(vm.spec) == wanted_network(spec)]
+    others = [
+        vm.name for vm in inventory.vms.values() if vm.spec and requested_network(vm.spec) == requested_network(spec)
+    ]
     others.remove(spec.name)
     return f"{said} and {address}, with {', '.join(others) or 'no other VMs'}"
 

@@ -53,7 +53,7 @@ def watch(settings: Settings, name: str, wait_s: float) -> None:
         said, deadline_s = "", time.monotonic() + wait_s
         async with follow(client) as follower:
             while True:
-                now = follower.look()
+                now = follower.current()
                 says = next((each.says for each in find_tasks(now.inventory, now.disks) if each.id == name), "")
                 if not says:
                     break

@@ -85,7 +85,7 @@ def set_vm(
 
     spec = settings.run(change)
     if settings.output != "table":
-        from plasmacloud.vmc.model.network_names import wanted_network
+        from plasmacloud.vmc.model.network_names import requested_network
 
         emit(
             {
@@ -95,7 +95,7 @@ def set_vm(
                 "priority": spec.priority,
                 "after": list(spec.after),
                 "spread": spec.spread,
-                "network": wanted_network(spec),
+                "network": requested_network(spec),
                 "screen": spec.screen,
                 "hardware": spec.hardware,
             },

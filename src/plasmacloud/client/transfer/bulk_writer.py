@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Final, Self
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client.client import Client
 from plasmacloud.client.errors import NotExecuted, OutcomeUnknown, RequestRefused
 from plasmacloud.client.ops import Delete, Put, Txn
@@ -42,9 +43,7 @@ class StoreWriter:
                 while self._tasks:
                     await self._wait()
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_all(*self._tasks)
 
     async def add(self, op: Put | Delete) -> None:
         """Queue an operation to be written in any order. Waits while too many transactions are in flight."""

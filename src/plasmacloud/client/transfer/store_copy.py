@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Self
 
 import msgspec
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client.client import Client
 from plasmacloud.client.errors import ClientError, Compacted
 from plasmacloud.client.ops import Delete, Put, delete, put
@@ -126,8 +127,7 @@ class StoreCopy:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._renewing is not None:
-            self._renewing.cancel()
-            await asyncio.gather(self._renewing, return_exceptions=True)
+            await cancel_all(self._renewing)
 
     async def compare(self, revision: int = 0) -> Comparison:
         """Compare the target with the source at ``revision`` (0 for the latest), without writing anything."""
@@ -244,9 +244,7 @@ class StoreCopy:
                     await self.copy()
             return HandoverResult(comparison, further)
         finally:
-            for task in background:
-                task.cancel()
-            await asyncio.gather(*background, return_exceptions=True)
+            await cancel_all(*background)
 
     async def _reach(self, revision: int, background: Sequence["asyncio.Task[None]"]) -> None:
         async def reached() -> None:

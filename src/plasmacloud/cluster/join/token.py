@@ -41,7 +41,6 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
 
 
 def new_secret() -> bytes:
-    """Generate a random token secret."""
     return secrets.token_bytes(_SECRET_BYTES)
 
 

@@ -86,7 +86,6 @@ class Supervision:
 
     @property
     def ready(self) -> bool:
-        """Whether every role is ready."""
         return all(role.ready for role in self._roles.values())
 
     def runs(self, name: str) -> bool:
@@ -140,7 +139,6 @@ class Supervision:
         return wait_s
 
     def stop(self) -> None:
-        """Request that all roles stop."""
         self._stopping = True
 
     # -- decisions ----------------------------------------------------------------------------------------------------

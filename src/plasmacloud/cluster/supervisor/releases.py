@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, read_hold
 
 LINK: Final = "release"
@@ -48,8 +49,4 @@ def accept(directory: Path, release: Release) -> None:
     new.unlink(missing_ok=True)
     new.symlink_to(release.environment)
     new.replace(directory / LINK)
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    sync_directory(directory)

@@ -18,6 +18,7 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
 from plasmacloud.cluster.supervisor.log_files import last_error, rotate_log
 from plasmacloud.cluster.supervisor.machine_state import (
@@ -119,9 +120,7 @@ class Supervisor:
             self._publish()
         finally:
             tasks = [*self._tests, trimming, *([first] if first is not None else [])]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(*tasks)
             lock.close()
         log.info("stopped")
 

@@ -87,7 +87,6 @@ def as_jwk(key: PublicKey) -> dict[str, str]:
 
 
 def sign(claims: Claims, kid: str, key: EllipticCurvePrivateKey) -> str:
-    """Sign the claims and return the encoded token."""
     return jwt.encode(msgspec.to_builtins(claims), key, algorithm=ALGORITHM, headers={"kid": kid, "typ": TYPE})
 
 

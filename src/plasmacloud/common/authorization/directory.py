@@ -48,7 +48,6 @@ class Directory(msgspec.Struct, frozen=True, kw_only=True):
     providers: Mapping[str, Provider]
 
     def groups_of(self, user: str) -> tuple[str, ...]:
-        """Return the names of the user's groups."""
         return self.memberships.get(user, ())
 
     def bindings_of(self, user: str, project: str) -> Iterator[Binding]:

@@ -28,7 +28,6 @@ class Access(msgspec.Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        """The URL that clients use."""
         return self.listen.url_with("http" if self.tls is None else "https")
 
     @property

@@ -37,6 +37,11 @@ def subject_of(peer_certificate: dict[str, Any] | None) -> str:
     return ""
 
 
+def certificate_name(scope: Mapping[str, Any]) -> str:
+    """Return the subject name of the client's certificate, or an empty string if it presented none."""
+    return subject_of((scope.get("extensions") or {}).get(PEER_SCOPE_KEY))
+
+
 class Authenticator:
     """Checks the credentials of requests that change state. Without a token or certificates, it admits every request.
 

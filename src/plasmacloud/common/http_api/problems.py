@@ -102,7 +102,6 @@ class Problem(PlasmaError):
         self.more = more
 
     def document(self, request_id: str) -> dict[str, Any]:
-        """Return the body of the response."""
         body: dict[str, Any] = {
             "type": self.kind.type,
             "title": self.kind.title,

@@ -73,7 +73,6 @@ class ProcessStatus(msgspec.Struct, frozen=True):
 
     @property
     def works(self) -> bool:
-        """Whether the process is healthy."""
         return self.state in ("running", "leader", "follower")
 
 
@@ -90,7 +89,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     gateways: dict[str, str] = {}
 
 
-class VmFacts(msgspec.Struct, frozen=True):
+class VmSummary(msgspec.Struct, frozen=True):
     """The fields of PlasmaVMC's `VmSpec` and `Owner` that networks need."""
 
     uuid: str

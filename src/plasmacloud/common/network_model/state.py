@@ -10,7 +10,7 @@ import msgspec
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
 from plasmacloud.common.network_model import nics, records
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.common.network_model.records import Central, Host, HostStatus, VmFacts
+from plasmacloud.common.network_model.records import Central, Host, HostStatus, VmSummary
 from plasmacloud.common.network_model.rules import Rule
 from plasmacloud.common.network_model.topology import Topology
 
@@ -74,14 +74,14 @@ class NetworkState:
         return dict(self._all(records.STATUS, HostStatus))
 
     @cached_property
-    def vms(self) -> dict[str, VmFacts]:
+    def vms(self) -> dict[str, VmSummary]:
         """The VMs' desired state, from their specs."""
-        return dict(self._all(records.VMS, VmFacts))
+        return dict(self._all(records.VMS, VmSummary))
 
     @cached_property
-    def _placed(self) -> dict[str, VmFacts]:
+    def _placed(self) -> dict[str, VmSummary]:
         """The state that placed VMs were started with, from their owner records."""
-        return {name: owner for name, owner in self._all(records.OWNERS, VmFacts) if owner.host}
+        return {name: owner for name, owner in self._all(records.OWNERS, VmSummary) if owner.host}
 
     @cached_property
     def segments(self) -> list[tuple[str, str]]:

@@ -44,7 +44,7 @@ from plasmacloud.console.server.browser_sessions import (
     with_identity,
 )
 from plasmacloud.console.server.commands import Reply, parse_command
-from plasmacloud.console.server.live import Live
+from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.screen import Stroke, send_strokes, take_screenshot
 from plasmacloud.console.server.serial import MAX_TYPED_BYTES, Consoles
 from plasmacloud.console.server.sign_in import IdentityService, own_path, sign_in_page
@@ -76,7 +76,7 @@ def _html(text: str, status: int = 200, headers: dict[str, str] | None = None) -
 # -- pages --
 
 
-def _page(request: AnyRequest, path: str, live: Live, verifier: Verifier | None) -> Page | None:
+def _page(request: AnyRequest, path: str, live: LivePages, verifier: Verifier | None) -> Page | None:
     """Render a page. The identity page requires ``iam.read`` in addition to ``vm.read``."""
     if path != IDENTITY:
         return live.page(path)
@@ -88,7 +88,7 @@ def _page(request: AnyRequest, path: str, live: Live, verifier: Verifier | None)
 
 
 @get([*ROUTES, IDENTITY], opt=needs("vm.read"), sync_to_thread=False)
-def show_page(request: AnyRequest, live: Live, verifier: Verifier | None) -> Response[str]:
+def show_page(request: AnyRequest, live: LivePages, verifier: Verifier | None) -> Response[str]:
     """Render a page in its current state. The browser then subscribes to `follow_page`."""
     page = _page(request, request.url.path, live, verifier)
     if page is None:
@@ -102,7 +102,9 @@ def show_page(request: AnyRequest, live: Live, verifier: Verifier | None) -> Res
 
 
 @get("/live", opt=needs("vm.read"), sync_to_thread=False)
-def follow_page(request: AnyRequest, page: str, live: Live, waits: Waits, verifier: Verifier | None) -> ServerSentEvent:
+def follow_page(
+    request: AnyRequest, page: str, live: LivePages, waits: Waits, verifier: Verifier | None
+) -> ServerSentEvent:
     """Stream the changed parts of a page, and a tick every second. The browser warns after three missed ticks."""
 
     def draw() -> Page | None:
@@ -121,7 +123,7 @@ def follow_page(request: AnyRequest, page: str, live: Live, waits: Waits, verifi
 
 
 async def _page_updates(
-    draw: Callable[[], Page | None], state: Callable[[], object], live: Live, goes_on: Callable[[], bool]
+    draw: Callable[[], Page | None], state: Callable[[], object], live: LivePages, goes_on: Callable[[], bool]
 ) -> AsyncIterator[ServerSentEventMessage]:
     told: dict[str, str] = {}
     shown: object = None
@@ -291,7 +293,6 @@ class ConsoleApp:
         self._api = api
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle an ASGI request."""
         if scope["type"] == ScopeType.HTTP:
             scope = with_identity(scope)
         app = self._api if scope["path"].startswith(_OF_THE_API) else self._pages
@@ -304,7 +305,7 @@ class ConsoleApp:
 
 def make_app(
     client: Client,
-    live: Live,
+    live: LivePages,
     waits: Waits,
     access: Access,
     identities: IdentityService,

@@ -26,7 +26,7 @@ _REST: Final = 4
 _PAGES: Final = 100
 
 
-class Live:
+class LivePages:
     """The current page context and its rendered pages. ``version`` increases with each refresh."""
 
     def __init__(self, follower: SnapshotWatcher) -> None:
@@ -34,7 +34,7 @@ class Live:
         self._events: deque[TimedEvent] = deque(maxlen=_KEPT)
         self._news = asyncio.Event()
         self._pages: dict[str, Page | None] = {}
-        snapshot = follower.look()
+        snapshot = follower.current()
         self._before: Inventory = snapshot.inventory
         self._events.extendleft(_remembered(snapshot))
         self._warnings: tuple[Advice, ...] = ()
@@ -77,7 +77,7 @@ class Live:
         self._warnings = tuple(warnings)
 
     def _look(self) -> None:
-        snapshot = self._follower.look()
+        snapshot = self._follower.current()
         for each in events_between(self._before, snapshot.inventory):
             self._events.appendleft(TimedEvent(at_ns=snapshot.now_ns, kind=each.kind, name=each.name, what=each.what))
         self._before = snapshot.inventory

@@ -16,10 +16,10 @@ from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.console.server.app import make_app
-from plasmacloud.console.server.live import Live
+from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.operations.health.doctor_checks import run_checks
-from plasmacloud.operations.health.doctor_inputs import examine
+from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.waits import Waits
 
@@ -35,11 +35,11 @@ async def _together(*tasks: Coroutine[None, None, None]) -> None:
             group.create_task(task)
 
 
-async def _examine(client: Client, live: Live, tls: TlsFiles | None) -> None:
+async def _examine(client: Client, live: LivePages, tls: TlsFiles | None) -> None:
     """Run the doctor checks periodically, until cancelled."""
     while True:
         with contextlib.suppress(ClientError):
-            live.set_warnings(run_checks(await examine(client, tls)))
+            live.set_warnings(run_checks(await gather_inputs(client, tls)))
         await asyncio.sleep(_EXAMINED_EVERY_S)
 
 
@@ -64,7 +64,7 @@ async def serve(
         if max_stale_s is not None:
             verifier = await stack.enter_async_context(open_verifier(client, max_stale_s=max_stale_s))
             audit = await stack.enter_async_context(open_audit(client, "console"))
-        live = Live(await stack.enter_async_context(follow(client)))
+        live = LivePages(await stack.enter_async_context(follow(client)))
         waits = Waits()
         identities = IdentityService(identity_servers, identity_tls)
         hosts_tls = ClientTls(tls, protocols=("http/1.1",)) if tls is not None else None

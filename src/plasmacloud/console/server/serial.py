@@ -13,7 +13,7 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.common.http_api.problems import CONFLICT, Problem
-from plasmacloud.console.server.live import Live
+from plasmacloud.console.server.live import LivePages
 from plasmacloud.vmc.model.records import HAS_GUEST
 
 MAX_TYPED_BYTES: Final = 4096
@@ -28,7 +28,7 @@ _UNFINISHED: Final = re.compile(r"\x1b[^\x1b]{0,256}\Z")
 _CONTROLS: Final = re.compile(r"[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 
 
-class Place(NamedTuple):
+class ConsoleLocation(NamedTuple):
     """The console server of a VM's host."""
 
     host: str
@@ -57,7 +57,7 @@ class Consoles:
     ``tls`` is used for hosts that require TLS.
     """
 
-    def __init__(self, live: Live, tls: ClientTls | None = None) -> None:
+    def __init__(self, live: LivePages, tls: ClientTls | None = None) -> None:
         self._live = live
         self._tls = tls
         self._open: dict[str, ClientConnection] = {}
@@ -99,7 +99,7 @@ class Consoles:
             await asyncio.sleep(_AGAIN_S)
 
     async def _texts(
-        self, connection: ClientConnection, vm: str, place: Place, goes_on: Callable[[], bool]
+        self, connection: ClientConnection, vm: str, place: ConsoleLocation, goes_on: Callable[[], bool]
     ) -> AsyncIterator[str]:
         plain = PlainText()
         while goes_on() and self.find(vm) == place:
@@ -110,7 +110,7 @@ class Consoles:
                 continue
             yield plain.read(data)
 
-    def connect(self, place: Place, vm: str, what: str) -> connect:
+    def connect(self, place: ConsoleLocation, vm: str, what: str) -> connect:
         """Connect to an endpoint of a VM on its host's console server."""
         url = f"{'wss' if place.tls else 'ws'}://{place.address}/v1/vms/{vm}/{what}"
         secure = self._tls.context if place.tls and self._tls is not None else None
@@ -124,11 +124,11 @@ class Consoles:
         self._at_screens = {each: at_s for each, at_s in self._at_screens.items() if now_s - at_s < 300}
         return self._at_screens.setdefault((vm, who), now_s) == now_s
 
-    def find(self, vm: str) -> Place | None:
+    def find(self, vm: str) -> ConsoleLocation | None:
         """Return the console server of a VM's host, or None if the VM is not running on a live host."""
         inventory = self._live.scene.snapshot.inventory
         owner = inventory.vms[vm].owner if vm in inventory.vms else None
         host = inventory.hosts.get(owner.host) if owner is not None and owner.phase in HAS_GUEST else None
         if host is None or host.lease is None or host.record is None or not host.record.console:
             return None
-        return Place(host.name, host.record.console, host.record.tls)
+        return ConsoleLocation(host.name, host.record.console, host.record.tls)

@@ -81,7 +81,6 @@ def figures(found: Iterable[Figure]) -> Markup:
 
 
 def step_list(incident: Incident, now_ns: int) -> Markup:
-    """Render the steps of a failover with their durations."""
     items = []
     for step in steps(incident, now_ns):
         state = "done" if step.done else "run" if step.took_ns is not None else "todo"
@@ -156,7 +155,6 @@ def _advice(advice: Advice) -> Markup:
 
 
 def event_list(found: Iterable[TimedEvent], now_ns: int) -> Markup:
-    """Render a list of events, in the given order."""
     items = [el("li", moment(each.at_ns, now_ns), el("span", _named(each), f" {each.what}")) for each in found]
     return el("ol", items, class_="log") if items else el("p", "No events yet.", class_="soft")
 
@@ -178,7 +176,6 @@ def table(head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str 
 
 
 def panel(title: str, *children: Child) -> Markup:
-    """Render a titled section of a page."""
     return join([el("h2", title), children])
 
 

@@ -10,14 +10,14 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
-from plasmacloud.vmc.model.network_names import ip_address, mac_address, wanted_network
+from plasmacloud.vmc.model.network_names import ip_address, mac_address, requested_network
 from plasmacloud.vmc.service.vm_state import state_of
 
 
 def networks_page(scene: PageContext) -> Page:
     """Render the networks page, omitting empty tables."""
     inventory, state = scene.snapshot.inventory, scene.snapshot.networks
-    nics = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
+    nics = [(requested_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
     nics = sorted((card for card in nics if card[0] != "none"), key=lambda card: (card[0], card[1].name))
     rows: list[list[Child]] = [
         [

@@ -13,7 +13,6 @@ _EVENTS = 12
 
 
 def overview_page(scene: PageContext) -> Page:
-    """Render the overview page."""
     now, snapshot = scene.overview, scene.snapshot
     verdict = now.verdict
     running = next((incident for incident in now.incidents if incident.under_way), None)
@@ -46,7 +45,6 @@ def overview_page(scene: PageContext) -> Page:
 
 
 def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
-    """Render a table of failovers, in the given order."""
     if not incidents:
         text = "None yet. To test a failover, power off a host that is marked 'may die'."
         return el("p", text, class_="soft")
@@ -80,7 +78,6 @@ def store_table(store: StoreHealth | None) -> Markup:
 
 
 def pool_table(snapshot: Snapshot) -> Markup:
-    """Render a table of the pools."""
     pools, disks = snapshot.inventory.pools, snapshot.disks
     if not pools:
         return el("p", "No pool is online.", class_="soft")

@@ -6,7 +6,7 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
 from plasmacloud.vmc.model.inventory import Vm
-from plasmacloud.vmc.model.network_names import wanted_network
+from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Move, disk_name
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
@@ -136,7 +136,7 @@ def _facts(vm: Vm) -> Markup:
     if spec is None:
         return el("p", "This VM is being deleted.", class_="soft")
     facts = [f"{spec.cpus} CPU", components.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
-    facts += [f"network {wanted_network(spec)}"] if wanted_network(spec) != "none" else []
+    facts += [f"network {requested_network(spec)}"] if requested_network(spec) != "none" else []
     facts += [f"priority {spec.priority}"] if spec.priority else []
     return el("p", (el("span", fact) for fact in facts), class_="facts soft")
 

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.election.server.database import Database
 
 _KEPT = 1000
@@ -71,8 +72,7 @@ class Audit:
         """Wait briefly for buffered entries to be written. Any that remain exist only in the log."""
         if self._writer is not None:
             await asyncio.wait({self._writer}, timeout=_RETRY_S)
-            self._writer.cancel()
-            await asyncio.gather(self._writer, return_exceptions=True)
+            await cancel_all(self._writer)
         if self._waiting:
             log.warning("audit entries not written", count=len(self._waiting))
 

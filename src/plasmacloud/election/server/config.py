@@ -43,12 +43,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def on_postgres(self) -> bool:
-        """Whether the backend is PostgreSQL."""
         return self.backend.startswith(POSTGRES_SCHEMES)
 
     @property
     def secure(self) -> bool:
-        """Whether the server uses TLS."""
         return self.tls_cert is not None
 
     @property

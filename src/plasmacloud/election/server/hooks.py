@@ -19,6 +19,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.common.http_api.http_client import HttpFailed, Url, fetch, parse_url
 from plasmacloud.election.server.hook_command import run_command
 
@@ -48,7 +49,6 @@ class HookPayload(msgspec.Struct, frozen=True):
     at: str
 
     def environment(self) -> dict[str, str]:
-        """Return the payload as environment variables."""
         return {f"PLASMA_ELECTION_{name.upper()}": str(value) for name, value in msgspec.structs.asdict(self).items()}
 
 
@@ -111,8 +111,7 @@ class Hooks:
         if self._worker is None:
             return
         await asyncio.wait({self._worker}, timeout=self._timeout_s + _CLOSE_S)
-        self._worker.cancel()
-        await asyncio.gather(self._worker, return_exceptions=True)
+        await cancel_all(self._worker)
 
     async def _work(self) -> None:
         while self._waiting:

@@ -13,7 +13,11 @@ from litestar.params import HeaderParameter
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.common.authorization.guard import caller_of, needs
-from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, Authenticator, check_operator, subject_of
+from plasmacloud.common.http_api.authentication import (
+    Authenticator,
+    certificate_name,
+    check_operator,
+)
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import (
     FORBIDDEN,
@@ -160,7 +164,7 @@ async def _audited(
 ) -> T:
     """Authenticate the caller and run ``work``, recording the request and its outcome in the audit log."""
     caller = caller_of(request.scope)
-    subject = _subject(request) if caller is None else caller.name
+    subject = certificate_name(request.scope) if caller is None else caller.name
     named = data.operator if caller is None else ""  # an IAM identity overrides the name in the request
     facts = {
         "reason": data.reason[:1024],
@@ -196,11 +200,6 @@ async def _audited(
     return answer
 
 
-def _subject(request: AnyRequest) -> str:
-    extensions: dict[str, Any] = dict(request.scope.get("extensions") or {})
-    return subject_of(extensions.get(PEER_SCOPE_KEY))
-
-
 def _admit(request: AnyRequest, authenticator: Authenticator, subject: str) -> None:
     headers = request.headers
     authenticator.admit(
@@ -222,7 +221,7 @@ class ProbeRoutes(Controller):
         self, request: AnyRequest, key: str, data: ProbeRequest, service: ElectionService, authenticator: Authenticator
     ) -> ProbeAnswer:
         """Write a key on the leader. An error response says whether the write was certainly not executed."""
-        _admit(request, authenticator, _subject(request))
+        _admit(request, authenticator, certificate_name(request.scope))
         _check_key(key)
         leadership = service.leadership
         if not leadership.leads or leadership.epoch is None:

@@ -62,7 +62,6 @@ def node_answers(service: ElectionService) -> list[NodeAnswer]:
 
 
 def leader_ready(service: ElectionService) -> ReadyAnswer:
-    """Report whether this node is the leader."""
     leadership = service.leadership
     known = f"{leadership.leader_id} leads" if leadership.leader_id else "no leader is known"
     reasons = [] if leadership.leads else [f"this node is a {leadership.role.value}: {known}"]

@@ -63,7 +63,7 @@ async def fail_over(service: ElectionService, *, force: bool) -> FailoverAnswer:
         )
     if not force:
         await _until_somebody_waits(service)
-    refusal = refuse(service.watch.judge.verdict, others=service.others_alive(), force=force)
+    refusal = refuse(service.watch.judge.verdict, others=service.live_peers(), force=force)
     if refusal is not None:
         raise refusal
     began_s = time.monotonic()
@@ -89,12 +89,12 @@ async def _until_somebody_waits(service: ElectionService) -> None:
 
     A node that has just handed over leadership does not contend for a moment, and resigning then would leave no leader.
     """
-    if service.others_waiting() or not service.others_alive():
+    if service.waiting_candidates() or not service.live_peers():
         return
     log.info("failover is waiting for another node to contend")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(STAND_BACK_S + 4 * service.config.monitor_interval_s):
-            while service.others_alive() and not service.others_waiting():
+            while service.live_peers() and not service.waiting_candidates():
                 await service.watch.next_probe()
 
 

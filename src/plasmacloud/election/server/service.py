@@ -112,12 +112,12 @@ class ElectionService:
         """Return whether a participant has sent a recent heartbeat."""
         return contender.alive(self._lately_s)
 
-    def others_waiting(self) -> int:
+    def waiting_candidates(self) -> int:
         """Return the number of other nodes that would take over now."""
         own = self.config.node_id
         return sum(c.waits(self._lately_s) for c in self.watch.participants if c.node_id != own)
 
-    def others_alive(self) -> int:
+    def live_peers(self) -> int:
         """Return the number of other live nodes."""
         return sum(self.is_alive(c) for c in self.watch.participants if c.node_id != self.config.node_id)
 
@@ -131,7 +131,6 @@ class ElectionService:
         return next((c.url for c in self.watch.participants if wanted and c.node_id == wanted), "")
 
     def metrics_text(self) -> bytes:
-        """Return the metrics in the Prometheus text format."""
         leadership = self.leadership
         left_s = max(0.0, leadership.valid_until - time.monotonic()) if leadership.leads else 0.0
         return self.metrics.render(
@@ -174,7 +173,6 @@ class ElectionService:
 
 
 def make_probe(config: ServerConfig, database: Database) -> Probe:
-    """Create the probe for the configured backend."""
     if config.on_postgres:
         return PostgresProbe(database, config.election)
     return EtcdProbe(config.backend, config.election)

@@ -60,7 +60,6 @@ def answer_findings(snapshot: ElectionSnapshot, findings: list[Finding], service
 
 
 def to_answer(finding: Finding) -> FindingAnswer:
-    """Convert a finding to its API form."""
     return FindingAnswer(finding.kind, finding.summary, finding.evidence)
 
 

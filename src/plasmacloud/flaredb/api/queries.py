@@ -31,7 +31,6 @@ _RULE_TYPES: Final = {"": ("alerting", "recording"), "alert": ("alerting",), "re
 
 
 async def query(request: MetricsRequest) -> web.Response:
-    """Evaluate an instant query."""
     at_ms = request.time_ms("time", request.now_ms)
 
     def work(select: Select) -> dict[str, Any]:
@@ -50,7 +49,6 @@ async def query(request: MetricsRequest) -> web.Response:
 
 
 async def query_range(request: MetricsRequest) -> web.Response:
-    """Evaluate a range query."""
     start, end, step = request.time_ms("start"), request.time_ms("end"), request.duration_ms("step")
     if not 0 <= (end - start) // step <= _MAX_STEPS:
         raise BadData(f"end must not be before start, or more than {_MAX_STEPS} steps after it")
@@ -81,7 +79,6 @@ async def label_names(request: MetricsRequest) -> web.Response:
 
 
 async def label_values(request: MetricsRequest) -> web.Response:
-    """Return the sorted values of one label."""
     name = unescaped(request.http.path.split("/")[-2]).encode(errors="replace").decode()
     return await _of_keys(
         request, lambda keys: _limited(request, sorted({label_value(key, name).decode() for key in keys} - {""}))

@@ -30,7 +30,6 @@ def unsnap(body: bytes) -> memoryview:
 
 
 def snap(data: bytes) -> bytes:
-    """Compress data as a Snappy block."""
     return bytes(cramjam.snappy.compress_raw(data))
 
 

@@ -148,7 +148,7 @@ class ReplicaMaintenance:
             replica.saved_changes, replica.saved_s = changes, time.monotonic()
             sealing.finish(replica.saved)
             replica.group.saved(state, _KEPT_BYTES)
-        await asyncio.to_thread(checkpoints.remove_others, path)
+        await asyncio.to_thread(checkpoints.remove_unreferenced, path)
 
     async def _fetch(self, member: int, replica: HostedReplica, leader: int) -> None:
         """Download and adopt the leader's checkpoint, reusing the files of an earlier attempt."""
@@ -175,7 +175,7 @@ class ReplicaMaintenance:
             raise
         store.start(member, saved, data, state)
         log.info("replica rebuilt from the leader's checkpoint", member=member, size_bytes=total)
-        await asyncio.to_thread(checkpoints.remove_others, path)
+        await asyncio.to_thread(checkpoints.remove_unreferenced, path)
 
     async def _download(self, leader: int, file: StoredFile) -> memoryview:
         data = bytearray()

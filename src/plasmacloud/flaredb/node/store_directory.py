@@ -78,7 +78,6 @@ class StoreDirectory:
         )
 
     def of(self, member: int) -> Path:
-        """Return the directory of a replica."""
         return self.path / "regions" / str(member)
 
     def note(self, member: int, *, has: bool) -> None:

@@ -67,7 +67,7 @@ def read_checkpoint(directory: Path) -> RegionCheckpoint:
     return msgspec.msgpack.decode(data[4:], type=RegionCheckpoint)
 
 
-def remove_others(directory: Path) -> None:
+def remove_unreferenced(directory: Path) -> None:
     """Delete the files that the directory's checkpoint does not refer to."""
     needed = {_NAME, *(file.name for file in read_checkpoint(directory).files())}
     for path in directory.iterdir():

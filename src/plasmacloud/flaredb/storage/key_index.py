@@ -58,7 +58,6 @@ class KeyIndex:
 
     @property
     def size_bytes(self) -> int:
-        """The memory used by the entries."""
         return 8 * self._used
 
     def find(self, keys: PackedKeys) -> Array:

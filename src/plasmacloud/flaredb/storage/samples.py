@@ -95,7 +95,6 @@ def large_array(size: int, kind: type[np.int64 | np.float64]) -> Array:
 
 
 def rows_of(offsets: Array) -> Array:
-    """Return the row index of each sample."""
     return np.repeat(np.arange(len(offsets) - 1, dtype=np.int32), np.diff(offsets))
 
 

@@ -36,7 +36,6 @@ class SeriesTable:
         self.changes = 0
 
     def add(self, key: bytes, at_ms: int) -> int:
-        """Add a series and return its ID."""
         number = self.ids[key] = len(self.keys)
         if number == len(self.slots):
             self.newest, self.slots = (

@@ -10,7 +10,7 @@ class ChangeSignal:
     def __init__(self) -> None:
         self._changed = asyncio.Event()
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake all waiters."""
         self._changed.set()
 

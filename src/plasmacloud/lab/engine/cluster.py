@@ -108,7 +108,6 @@ class Cluster:
 
     @property
     def names(self) -> list[str]:
-        """Names of the members."""
         return list(self.members)
 
     def running(self) -> list[str]:

@@ -153,7 +153,7 @@ class _Contender:
         api, timeout = self._apis[node], self._all.timeout_s
         match kind:
             case Kind.READ:
-                return False, 0, await api.look(key, timeout=timeout)
+                return False, 0, await api.read_state(key, timeout=timeout)
             case Kind.WRITE:
                 return True, await api.put(key, value, timeout=timeout), KeyState()
             case Kind.CAS if guess.value is not None:

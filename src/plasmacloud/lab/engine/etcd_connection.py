@@ -100,7 +100,6 @@ class NodeApi:
         return rpc_pb2.TxnResponse.FromString(body).header.revision
 
     async def compact(self, revision: int, *, timeout: float) -> None:
-        """Compact the history before ``revision``."""
         request = rpc_pb2.CompactionRequest(revision=revision)
         await self._call(_COMPACT, request.SerializeToString(), timeout, Effect.WRITE)
 
@@ -111,7 +110,7 @@ class NodeApi:
         answer = rpc_pb2.RangeResponse.FromString(body)
         return answer.header.revision, answer.kvs[0].value.decode() if answer.kvs else None
 
-    async def look(self, key: str, *, timeout: float) -> KeyState:
+    async def read_state(self, key: str, *, timeout: float) -> KeyState:
         """Read a key linearizably, and return its value and mod revision."""
         request = rpc_pb2.RangeRequest(key=key.encode()).SerializeToString()
         body = await self._call(_RANGE, request, timeout, Effect.READ, metadata=_NEEDS_LEADER)
@@ -166,7 +165,6 @@ class NodeApi:
         await self._call(_MEMBER_ADD, request.SerializeToString(), timeout, Effect.WRITE)
 
     async def member_remove(self, member: int, *, timeout: float) -> None:
-        """Remove a member by its id."""
         request = rpc_pb2.MemberRemoveRequest(ID=member)
         await self._call(_MEMBER_REMOVE, request.SerializeToString(), timeout, Effect.WRITE)
 

@@ -173,7 +173,6 @@ def verify_manifest(root: Path) -> list[str]:
 
 
 def manifest_sha256(root: Path) -> str:
-    """Return the SHA-256 of the manifest file."""
     return _sha256(root / MANIFEST)
 
 

@@ -42,7 +42,6 @@ class HttpLink:
         self._open: tuple[aiohttp.ClientSession, asyncio.Task[None]] | None = None
 
     async def request(self, method: str, path: str, body: object = None, *, timeout: float) -> Answer:
-        """Send one request with ``body`` as JSON."""
         headers = {"accept": "application/json"}
         if body is None:
             return await self.send(method, path, headers, b"", timeout=timeout)

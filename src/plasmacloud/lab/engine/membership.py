@@ -111,7 +111,7 @@ class Membership:
         if self.latest is None or self.latest.members != members:
             self._rig.recorder.members(sample)
         self.latest = sample
-        self._changes.tell()
+        self._changes.notify()
         return True
 
     # -- changes -----------------------------------------------------------------------------------------------

@@ -93,19 +93,15 @@ class Recorder:
         self._append(EVENTS, [event])
 
     def op(self, op: Op) -> None:
-        """Record a finished operation."""
         self._ops.append(op)
 
     def status(self, sample: StatusSample) -> None:
-        """Record a status response."""
         self._statuses.append(sample)
 
     def members(self, sample: MembersSample) -> None:
-        """Record a change of the member list."""
         self._append(MEMBERS, [sample])
 
     def read(self, read: ReadOp) -> None:
-        """Record a finished linearizable read."""
         self._reads.append(read)
 
     def register(self, op: RegisterOp) -> None:
@@ -113,11 +109,9 @@ class Recorder:
         self._registers.append(op)
 
     def transaction(self, txn: WatchedTxn) -> None:
-        """Record a finished transaction in the watched range."""
         self._transactions.append(txn)
 
     def watch(self, message: WatchMessage) -> None:
-        """Record a message that a watcher received."""
         self._watches.append(message)
 
     def lease(self, call: LeaseCall) -> None:
@@ -125,7 +119,6 @@ class Recorder:
         self._leases.append(call)
 
     def reading(self, reading: Reading) -> None:
-        """Record the contents of all nodes."""
         info = ReadingInfo(
             reading.label, reading.prefix, reading.revision, reading.began_ns, tuple(reading.nodes), reading.missing
         )

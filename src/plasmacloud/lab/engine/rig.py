@@ -212,7 +212,7 @@ class Rig(BaseRig):
         await asyncio.sleep(self.rng.uniform(0.0, 0.1))
         return leadership
 
-    async def aftermath(self) -> None:
+    async def finish_trial(self) -> None:
         """Wait for more traffic to show that service continues, then close the fault window."""
         await self.traffic(AFTERMATH_OPS, timeout=2.0)
         self.record(WindowClosed)

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.cluster import Cluster, Node
 from plasmacloud.lab.engine.connection import Connection
@@ -43,9 +44,7 @@ class StatusPoller:
         self._tasks = [asyncio.create_task(self._watch(node)) for node in self._cluster.nodes.values()]
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     def fast(self, on: bool) -> None:
         """Switch between fast polling, used around a fault, and normal polling."""
@@ -104,7 +103,7 @@ class StatusPoller:
                         self.latest.pop(node.name, None)
                 else:
                     self.latest.pop(node.name, None)
-                self._changes.tell()
+                self._changes.notify()
                 await asyncio.sleep(self._interval_s)
         finally:
             await api.close()

@@ -15,7 +15,7 @@ from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.events import AnyEvent
 
 if TYPE_CHECKING:
@@ -104,9 +104,9 @@ class Suite(ABC):
     def judge(self, case: Case, directory: Path) -> list[Check]:
         """Return the checks in the order of the specification, using only ``case`` and ``directory``."""
 
-    @abstractmethod
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """Combine the checks into a verdict by the suite's own rule, without side effects."""
+        """Combine the checks into a verdict, without side effects. By default the worst one decides."""
+        return combine(check.verdict for check in checks)
 
     @abstractmethod
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -117,7 +117,6 @@ class Suite(ABC):
         """Return the reports that the specification requires, keyed by file name, without side effects."""
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
-        """Count the writes by outcome."""
         return count_from(case)
 
     def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:

@@ -90,7 +90,6 @@ class Target(ABC):
         return [node.data_dir]
 
     def client_ports(self, count: int) -> list[int]:
-        """Return the client port of each of ``count`` nodes."""
         return free_ports(count)
 
     def process(self, node: NodeSpec, argv: Sequence[str], log_path: Path) -> ManagedProcess:
@@ -98,7 +97,6 @@ class Target(ABC):
         return ManagedProcess(node.name, argv, log_path=log_path)
 
     def connect(self, node: NodeSpec) -> Connection:
-        """Open a new connection to a node."""
         return NodeApi(node.client.host, node.client.port)
 
     def with_learner_deadline(self, deadline_s: float) -> "Target":

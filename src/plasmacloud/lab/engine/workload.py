@@ -25,6 +25,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.connection import Connection
@@ -40,7 +41,6 @@ RETRY_PAUSE_S = 0.01
 
 
 def trial_prefix(trial: int) -> str:
-    """Return the key prefix of one trial."""
     return f"{KEY_PREFIX}{trial:04d}/"
 
 
@@ -185,7 +185,6 @@ class Workload:
         self._contenders.route(nodes)
 
     def start(self) -> None:
-        """Start the clients."""
         self.gate.set()
         self._tasks = [asyncio.create_task(client.run()) for client in self._clients]
         self._tasks += self._contenders.start()
@@ -197,7 +196,6 @@ class Workload:
         self.gate.clear()
 
     def resume(self) -> None:
-        """Resume writing."""
         self.gate.set()
 
     async def begin_trial(self, trial: int) -> None:
@@ -221,9 +219,7 @@ class Workload:
     async def abort(self) -> None:
         """Stop immediately. Operations in flight are recorded with an unknown outcome."""
         self.stopping = self._contenders.stopping = True
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
         """Wait until ``condition`` holds, re-evaluating it after every operation. Return False on timeout."""
@@ -239,7 +235,7 @@ class Workload:
         # A crashed client is a failure of the lab, not of the target, and must not look like an outage.
         if not task.cancelled() and task.exception() is not None:
             self._broken = task.exception()
-            self._changes.tell()
+            self._changes.notify()
 
     def finished(self, op: Op) -> None:
         """Record a finished operation and update the counters."""
@@ -255,4 +251,4 @@ class Workload:
                 self.refused += 1
             case Outcome.INFO:
                 self.unknown += 1
-        self._changes.tell()
+        self._changes.notify()

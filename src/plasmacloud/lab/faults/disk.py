@@ -56,17 +56,17 @@ class SyncFault(NodeFault):
         """Describe the effect of the fault, for its proof."""
 
     async def begin(self, rig: Rig) -> tuple[bool, str]:
-        syncs = await supervisor(rig).tell(self.node, self.do, delay_ms=self.delay_ms)
+        syncs = await supervisor(rig).request(self.node, self.do, delay_ms=self.delay_ms)
         deadline = time.monotonic() + _PROOF_S
         while not self.landed(syncs):
             if time.monotonic() > deadline:
                 return False, syncs.error or f"{syncs.seen} syncs seen, but the fault applied to none"
             await asyncio.sleep(_LOOK_S)
-            syncs = await supervisor(rig).tell(self.node, SyncAction.LOOK)
+            syncs = await supervisor(rig).request(self.node, SyncAction.LOOK)
         return True, self.evidence(syncs)
 
     async def end(self, rig: Rig) -> None:
-        await supervisor(rig).tell(self.node, SyncAction.PASS)
+        await supervisor(rig).request(self.node, SyncAction.PASS)
 
     async def power_off(self, rig: Rig) -> Syncs:
         """Kill the node if it is still running, and drop the writes that never reached its disk."""

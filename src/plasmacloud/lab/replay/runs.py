@@ -20,7 +20,6 @@ class Interrupted(Exception):
 
 
 def failed_checks(result: ScenarioResult) -> frozenset[str]:
-    """Return the names of the checks that failed."""
     return frozenset(check.name for check in result.checks if check.verdict is Verdict.FAIL)
 
 

@@ -16,7 +16,7 @@ from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.statistics import summarize
 
 
-class RunFacts(msgspec.Struct, frozen=True):
+class RunIdentity(msgspec.Struct, frozen=True):
     """The start time and commit that identify a run."""
 
     started: str
@@ -44,9 +44,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 class RunReport(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a `report.json` that the page needs. ``repeated`` lists scenarios taken from a later run."""
 
-    run: RunFacts
+    run: RunIdentity
     results: list[Result]
-    repeated: dict[str, RunFacts] = {}
+    repeated: dict[str, RunIdentity] = {}
 
 
 class Component(NamedTuple):
@@ -152,7 +152,6 @@ def encode_facts(report: RunReport) -> bytes:
 
 
 def render_page(report: RunReport) -> str:
-    """Render the page as Markdown."""
     results = [result for result in report.results if not result.reference]
     run = str(report.run)
     text = (

@@ -9,7 +9,7 @@ from plasmacloud.lab.engine.recorder import Record, load_record
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.evaluation import judge_directory, judge_record
 from plasmacloud.lab.registry.suites import SUITES
-from plasmacloud.lab.report.html.page import Facts, render_page
+from plasmacloud.lab.report.html.page import PageInputs, render_page
 from plasmacloud.verify.checks import combine
 
 
@@ -48,4 +48,4 @@ def page_so_far(root: Path) -> str:
     to_come = [name for name in run.scenarios if root / name not in begun]
     verdict = combine(result.verdict for result in results)
     under_way = f"In progress: {doing or 'startup'}." + (f" Remaining: {', '.join(to_come)}." if to_come else "")
-    return render_page(root, Facts(run, verdict, False, (), results, under_way=under_way))
+    return render_page(root, PageInputs(run, verdict, False, (), results, under_way=under_way))

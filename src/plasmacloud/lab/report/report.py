@@ -28,7 +28,7 @@ from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.registry.suites import suite_reports_differ
 from plasmacloud.lab.report.baseline import Baseline, kept_baseline
 from plasmacloud.lab.report.comparison import compare
-from plasmacloud.lab.report.html.page import Facts, render_figure, render_page
+from plasmacloud.lab.report.html.page import PageInputs, render_figure, render_page
 from plasmacloud.lab.report.junit import junit_xml
 from plasmacloud.lab.report.tables import render_full
 from plasmacloud.verify.checks import Verdict, combine
@@ -70,7 +70,6 @@ def build_report(root: Path, judged: Mapping[Path, ScenarioResult] | None = None
 
 
 def write_report(root: Path, report: Report) -> None:
-    """Write the report in all formats."""
     (root / REPORT_JSON).write_bytes(encode_report(report))
     (root / JUNIT).write_text(
         junit_xml([r for r in report.results if not r.reference], report.run.started), encoding="utf-8"
@@ -80,12 +79,10 @@ def write_report(root: Path, report: Report) -> None:
 
 
 def encode_report(report: Report) -> bytes:
-    """Encode the report as JSON."""
     return msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n"
 
 
 def report_text(report: Report) -> str:
-    """Render the report as plain text."""
     buffer = io.StringIO()
     console = Console(file=buffer, width=TEXT_WIDTH, color_system=None, force_terminal=False, legacy_windows=False)
     console.print(render_full(report.run, report.verdict, report.interrupted, report.not_run, report.results))
@@ -100,7 +97,7 @@ def report_page(root: Path, report: Report, baseline: Baseline | None = None) ->
     earlier = baseline or kept_baseline(root)
     return render_page(
         root,
-        Facts(
+        PageInputs(
             report.run,
             report.verdict,
             report.interrupted,

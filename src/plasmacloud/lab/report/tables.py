@@ -38,7 +38,6 @@ def milliseconds(value: float) -> str:
 
 
 def verdict_text(verdict: Verdict) -> Text:
-    """Return the verdict as coloured text."""
     return Text(verdict.value, style=f"bold {STYLES[verdict]}")
 
 
@@ -237,7 +236,6 @@ def environment(run: RunInfo) -> list[RenderableType]:
 def render_summary(
     verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[ScenarioResult]
 ) -> RenderableType:
-    """Render the summary that is printed at the end of a run."""
     parts: list[RenderableType] = [banner(verdict, interrupted, results), SummaryTable(results)]
     comparison = comparison_table(results)
     if comparison is not None:

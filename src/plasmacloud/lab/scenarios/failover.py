@@ -44,7 +44,7 @@ async def one_trial(rig: Rig, number: int, make_fault: MakeFault, *, restart_at_
     rig.doing("waiting for writes to succeed again")
     if not await rig.resumed(fault_ns):
         raise WaitTimeout("writes did not succeed again after the fault", hint=rig.watcher.describe())
-    await rig.aftermath()
+    await rig.finish_trial()
     await rig.end_trial(fault)
 
 
@@ -54,7 +54,6 @@ class FailoverScenario(Scenario):
     restart_at_once = False
 
     def fault(self, rig: Rig, leadership: Leadership) -> Fault:
-        """Return the fault for one trial."""
         raise NotImplementedError
 
     async def drive(self, rig: Rig) -> None:

@@ -52,7 +52,7 @@ class LeaderOnlyWrite(Scenario):
             moved_ns = await fault.inject(rig)
             if not await rig.resumed(moved_ns):
                 raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
-            await rig.aftermath()
+            await rig.finish_trial()
             await rig.end_trial(fault)
         await rig.finish(KEY_PREFIX)
 

@@ -87,7 +87,7 @@ class LeaseExpiry(Scenario):
         rig.doing("waiting for writes to succeed again")
         if not await rig.resumed(fault_ns):
             raise WaitTimeout("writes did not succeed again after the fault", hint=rig.watcher.describe())
-        await rig.aftermath()
+        await rig.finish_trial()
         if isinstance(fault, Freeze):
             rig.doing("waiting until the leader has been frozen for longer than any TTL")
             await asyncio.sleep(FROZEN_S - (time.monotonic_ns() - fault_ns) / 1e9)
@@ -106,7 +106,7 @@ class LeaseExpiry(Scenario):
             revision = await api.put(f"{PREFIX}end", "", timeout=within_s)
         finally:
             await api.close()
-        await readers.all_heard(revision, timeout=within_s)
+        await readers.wait_until_caught_up(revision, timeout=within_s)
 
     def judge(self, case: Case) -> list[Check]:
         found = judge_leases(case)

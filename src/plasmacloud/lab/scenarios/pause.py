@@ -75,7 +75,7 @@ class Pause(Scenario):
             await asyncio.sleep(PROBE_LEAD_S)
             await fault.undo(rig)
             await asyncio.sleep(PROBE_AFTER_S)
-        await rig.aftermath()
+        await rig.finish_trial()
         await rig.end_trial(fault)
 
     def judge(self, case: Case) -> list[Check]:

@@ -74,7 +74,7 @@ class QuorumLoss(Scenario):
                 rig.doing("waiting for writes to succeed again")
                 if not await rig.resumed(back_ns):
                     raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
-                await rig.aftermath()
+                await rig.finish_trial()
             await rig.end_trial(fault)
         await rig.finish(KEY_PREFIX)
 

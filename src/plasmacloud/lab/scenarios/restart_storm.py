@@ -80,7 +80,7 @@ class RestartStorm(Scenario):
         if not await rig.resumed(last_ns):
             raise WaitTimeout("writes did not succeed again after the storm", hint=rig.watcher.describe())
         await rig.stable(timeout=START_DEADLINE_S)
-        await rig.aftermath()
+        await rig.finish_trial()
         await rig.end_trial(kill(*rig.cluster.names))
         await rig.finish(KEY_PREFIX)
 

@@ -30,14 +30,45 @@ HELD_ELECTION_TIMEOUTS = 4
 """A silent node is detected only if the silence lasts longer than an election timeout."""
 
 
-class SustainedFaultScenario(Scenario):
+class RejoinScenario(Scenario):
+    """A scenario in which service must continue during each fault, and every node must catch up after it."""
+
+    thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000, "rejoin_max_ms": 30_000}
+
+    def rejoin_ms(self, case: Case) -> list[tuple[int, float]]:
+        """Return, for each trial, the time from the end of the fault until every node had caught up."""
+        return [
+            (trial.number, trial.caught_up.waited_ms)
+            for trial in case.trials
+            if trial.caught_up is not None and trial.caught_up.ok
+        ]
+
+    def judge(self, case: Case) -> list[Check]:
+        behind = [trial.number for trial in case.trials if trial.caught_up is not None and not trial.caught_up.ok]
+        return [
+            check_rto(case),
+            *data_checks(case),
+            check_longest("rejoin", self.rejoin_ms(case), behind, case.plan.threshold("rejoin_max_ms")),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def distributions(self, case: Case) -> dict[str, list[float]]:
+        values = {
+            **outage_distributions(case),
+            "rejoin_ms": [value for _, value in self.rejoin_ms(case)],
+            "write_ms": write_latencies_ms(case),
+        }
+        return {name: each for name, each in values.items() if each}
+
+
+class SustainedFaultScenario(RejoinScenario):
     """A scenario that holds a fault provided by the subclass. ``rto_max_ms`` limits the outage during the fault."""
 
     default_trials = 4
-    thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000, "rejoin_max_ms": 30_000}
 
     def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
-        """Return the fault for one trial."""
         raise NotImplementedError
 
     async def prepare(self, rig: Rig) -> None:
@@ -63,27 +94,8 @@ class SustainedFaultScenario(Scenario):
         if not await rig.resumed(fault_ns):
             raise WaitTimeout("writes did not succeed during the fault", hint=rig.watcher.describe())
         await asyncio.sleep(held_s - (time.monotonic_ns() - fault_ns) / 1e9)
-        await rig.aftermath()
+        await rig.finish_trial()
         await rig.end_trial(fault)
-
-    def judge(self, case: Case) -> list[Check]:
-        behind = [trial.number for trial in case.trials if trial.caught_up is not None and not trial.caught_up.ok]
-        return [
-            check_rto(case),
-            *data_checks(case),
-            check_longest("rejoin", rejoin_ms(case), behind, case.plan.threshold("rejoin_max_ms")),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
-        ]
-
-    def distributions(self, case: Case) -> dict[str, list[float]]:
-        values = {
-            **outage_distributions(case),
-            "rejoin_ms": [value for _, value in rejoin_ms(case)],
-            "write_ms": write_latencies_ms(case),
-        }
-        return {name: each for name, each in values.items() if each}
 
 
 class OneNodeScenario(SustainedFaultScenario):
@@ -95,14 +107,4 @@ class OneNodeScenario(SustainedFaultScenario):
         return self.of(leader if trial % 2 or len(names) == 1 else rig.rng.choice(rig.cluster.others(leader)), trial)
 
     def of(self, node: str, trial: int) -> Fault:
-        """Return the fault for the given node."""
         raise NotImplementedError
-
-
-def rejoin_ms(case: Case) -> list[tuple[int, float]]:
-    """Return, for each trial, the time from the end of the fault until every node had caught up."""
-    return [
-        (trial.number, trial.caught_up.waited_ms)
-        for trial in case.trials
-        if trial.caught_up is not None and trial.caught_up.ok
-    ]

@@ -34,7 +34,7 @@ from plasmacloud.lab.workloads.watchers import WatcherMode, WatchReaders
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import Note, WatcherStarted
 from plasmacloud.verify.history import Outcome
-from plasmacloud.verify.watches import PREFIX, Said, WatchResult, check_watches, longest_silence_ms
+from plasmacloud.verify.watches import PREFIX, MessageKind, WatchResult, check_watches, longest_silence_ms
 
 HABITS = (
     WatcherMode.STEADY,
@@ -91,7 +91,7 @@ class WatchRecovery(Scenario):
                 await readers.sleepers_came_late(timeout=START_DEADLINE_S)
                 await watched.finish()
                 rig.doing("waiting until every watcher has received all events")
-                await readers.all_heard(watched.newest_revision, timeout=rig.plan.recovery_deadline_s)
+                await readers.wait_until_caught_up(watched.newest_revision, timeout=rig.plan.recovery_deadline_s)
                 await rig.finish(KEY_PREFIX)
             finally:
                 await watched.abort()
@@ -107,7 +107,7 @@ class WatchRecovery(Scenario):
             timeouts_s = SILENT_ELECTION_TIMEOUTS * rig.plan.traits.election_timeout_ms / 1e3
             gone_s = (time.monotonic_ns() - fault_ns) / 1e9
             await asyncio.sleep(max(SILENT_MIN_S, timeouts_s) - gone_s)
-        await rig.aftermath()
+        await rig.finish_trial()
         async with watched.quiet:
             await rig.end_trial(fault)
 
@@ -206,7 +206,7 @@ def event_latencies_ms(case: Case) -> list[float]:
     sent = {txn.revision: txn.invoke_ns for txn in case.record.transactions if txn.outcome is Outcome.OK}
     values = []
     for message in case.record.watches:
-        if message.said is Said.EVENTS and not any(begin <= message.at_ns <= end for begin, end in windows):
+        if message.said is MessageKind.EVENTS and not any(begin <= message.at_ns <= end for begin, end in windows):
             revision = message.events[-1].revision
             if revision in sent and message.watcher == 0:
                 values.append((message.at_ns - sent[revision]) / 1e6)

@@ -7,6 +7,7 @@ a call spans all its attempts, which keeps both time bounds of the lease checker
 import asyncio
 import time
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError, LeaseNotFound, OutcomeUnknown, Txn, missing, put
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.verify.history import Outcome
@@ -35,9 +36,7 @@ class LeaseHolders:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
         await self._client.close()
 
     def start(self, ttl_s: int, for_s: float) -> int:

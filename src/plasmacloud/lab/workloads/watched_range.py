@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections import deque
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome, NodeApi
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.verify.events import Compacted
@@ -39,7 +40,6 @@ class WatchedRange:
         self._compactor: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start the writers and the compactor."""
         self._writers = [asyncio.create_task(self._write_on(number)) for number in range(CLIENTS)]
         self._compactor = asyncio.create_task(self._compact_on())
 
@@ -56,9 +56,7 @@ class WatchedRange:
     async def abort(self) -> None:
         """Stop immediately. Transactions in flight are recorded with an unknown outcome."""
         tasks = [*self._writers, *([self._compactor] if self._compactor else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*tasks)
 
     async def _write_on(self, number: int) -> None:
         """Write transactions sequentially, moving to the next node after a failure."""

@@ -23,7 +23,7 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.proto.kv_pb2 import Event
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.verify.events import WatcherStarted
-from plasmacloud.verify.watches import Said, WatchEvent, WatchMessage
+from plasmacloud.verify.watches import MessageKind, WatchEvent, WatchMessage
 
 _WATCH = "/etcdserverpb.Watch/Watch"
 _STATUS = "/etcdserverpb.Maintenance/Status"
@@ -76,7 +76,7 @@ class WatchReader:
                 problem = await self._watch(node)
             except (RpcError, AttemptFailed) as error:
                 problem = str(error)
-            self._say(node, Said.ENDED, problem=problem)
+            self._say(node, MessageKind.ENDED, problem=problem)
             self._at += 1
             if problem == _LEFT and self.habit is WatcherMode.SLEEPER:
                 await self._sleep()
@@ -114,7 +114,7 @@ class WatchReader:
         answer = _parse(await stream.receive(_OPEN_S))
         if not answer.created:
             raise RpcError(StatusCode.INTERNAL, "the first response does not confirm that the watch was created")
-        self._say(node, Said.OPENED, revision=start)
+        self._say(node, MessageKind.OPENED, revision=start)
         loop = asyncio.get_running_loop()
         self._leave_at = loop.time() + (
             self._rng.uniform(0.5, 3.0)
@@ -131,7 +131,7 @@ class WatchReader:
             return False
         if not answer.compact_revision:
             raise RpcError(StatusCode.UNAVAILABLE, answer.cancel_reason or "the node has cancelled the watch")
-        self._say(node, Said.COMPACTED, revision=answer.compact_revision)
+        self._say(node, MessageKind.COMPACTED, revision=answer.compact_revision)
         self.came_late = True
         api = self._rig.node_api(node)
         try:
@@ -140,7 +140,7 @@ class WatchReader:
         finally:
             await api.close()
         events = tuple(WatchEvent(record.key, record.value, record.mod_revision) for record in found)
-        self._say(node, Said.LISTED, revision=revision, events=events)
+        self._say(node, MessageKind.LISTED, revision=revision, events=events)
         self._heard(revision)
         return True
 
@@ -159,16 +159,16 @@ class WatchReader:
             if await self._compacted(node, answer):
                 return _READ_ANEW
             if answer.events:
-                self._say(node, Said.EVENTS, events=tuple(map(_event, answer.events)))
+                self._say(node, MessageKind.EVENTS, events=tuple(map(_event, answer.events)))
                 self._heard(answer.events[-1].kv.mod_revision)
         return _LEFT
 
     def _heard(self, revision: int) -> None:
         self.last = max(self.last, revision)
-        self._readers.changes.tell()
+        self._readers.changes.notify()
 
     def _say(
-        self, node: str, said: Said, *, revision: int = 0, events: tuple[WatchEvent, ...] = (), problem: str = ""
+        self, node: str, said: MessageKind, *, revision: int = 0, events: tuple[WatchEvent, ...] = (), problem: str = ""
     ) -> None:
         at_ns = time.monotonic_ns()
         message = WatchMessage(self.number, self._rig.trial, node, at_ns, said, revision, events, problem)
@@ -214,7 +214,7 @@ class WatchReaders:
         sleepers = [reader for reader in self.readers if reader.habit is WatcherMode.SLEEPER]
         return await self.changes.until(lambda: all(reader.came_late for reader in sleepers), timeout=timeout)
 
-    async def all_heard(self, revision: int, *, timeout: float) -> bool:
+    async def wait_until_caught_up(self, revision: int, *, timeout: float) -> bool:
         """Stop watchers from leaving or sleeping, and wait until all have reached this revision."""
         self.finishing = True
         return await self.changes.until(

@@ -89,10 +89,8 @@ def type_of(checksum: str) -> str:
 
 
 def as_headers(algorithm: str, checksum: str) -> dict[str, str]:
-    """Return a checksum as response headers."""
     return {HEADER + algorithm.lower(): checksum, f"{HEADER}type": type_of(checksum)} if checksum else {}
 
 
 def as_fields(algorithm: str, checksum: str) -> dict[str, str]:
-    """Return a checksum as XML fields."""
     return {f"Checksum{algorithm}": checksum} if checksum else {}

@@ -73,7 +73,6 @@ def person(user: str) -> Xml:
 
 
 async def list_objects(request: S3Request) -> Response:
-    """Handle ListObjects and ListObjectsV2."""
     if request.presumption is not None:
         with contextlib.suppress(PresumptionFailed, S3Error):
             return await _list_objects(request)

@@ -125,7 +125,6 @@ async def abort_upload(request: S3Request) -> Response:
 
 
 async def list_parts(request: S3Request) -> Response:
-    """Handle ListParts."""
     upload, upload_id = await _find(request), request.query["uploadId"]
     marker = min(_MOST_PARTS, integer(request.query.get("part-number-marker") or "0", "part-number-marker"))
     most = min(1000, integer(request.query.get("max-parts", "1000"), "max-parts"))

@@ -65,7 +65,6 @@ async def bytes_of(request: S3Request, version: Version, start: int, end: int) -
 
 
 async def get_object(request: S3Request) -> Response:
-    """Handle GetObject and HeadObject."""
     version = await requested_version(request)
     headers = read_headers(request, version)
     if not conditions.is_modified(request.headers, version):
@@ -102,7 +101,6 @@ def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
 
 
 async def get_attributes(request: S3Request) -> Response:
-    """Handle GetObjectAttributes."""
     version = await requested_version(request)
     checksum = checksums.as_fields(version.algorithm, version.checksum.partition("-")[0])
     known = {

@@ -19,7 +19,6 @@ from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
 
 
 async def get_tagging(request: S3Request) -> Response:
-    """Handle GetObjectTagging."""
     version = await requested_version(request)
     tags = fields(Tag=[fields(Key=key, Value=value) for key, value in version.tags.items()])
     return request.xml("Tagging", fields(TagSet=tags), headers=version_headers(request.bucket, version))
@@ -32,7 +31,6 @@ async def put_tagging(request: S3Request) -> Response:
 
 
 async def delete_tagging(request: S3Request) -> Response:
-    """Handle DeleteObjectTagging."""
     return await _update(request, lambda version: replace(version, tags={}), 204)
 
 
@@ -71,7 +69,6 @@ async def get_legal_hold(request: S3Request) -> Response:
 
 
 async def put_legal_hold(request: S3Request) -> Response:
-    """Handle PutObjectLegalHold."""
     require_lock(request.bucket)
     status = read_xml(await read_document(request), "LegalHold", "ObjectLockLegalHold").findtext("Status", "")
     if status not in ("ON", "OFF"):

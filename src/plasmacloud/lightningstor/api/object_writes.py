@@ -94,7 +94,6 @@ async def store_object(request: S3Request, draft: Version, digests: Digests, dat
 
 
 async def put_object(request: S3Request) -> Response:
-    """Handle PutObject and CopyObject."""
     if "partNumber" in request.query or "versionId" in request.query:
         raise S3Error("InvalidArgument", "partNumber needs an uploadId, and versionId is not allowed in PUT")
     if "x-amz-copy-source" in request.headers:

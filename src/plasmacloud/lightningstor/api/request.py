@@ -119,11 +119,9 @@ class S3Request:
         return self.catalog.change(self.bucket, key, unless_abandoned, seen)
 
     def reply(self, status: int = 200, headers: dict[str, str] | None = None, body: bytes = b"") -> Response:
-        """Build a response with an in-memory body."""
         return Response(status, self.answer | (headers or {}), body)
 
     def xml(self, root: str, *content: Xml, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-        """Build an XML response."""
         return self.reply(status, {"Content-Type": "application/xml", **(headers or {})}, document(root, *content))
 
 

@@ -34,7 +34,6 @@ class Blobs:
         peers.rebuild = self._rebuild
 
     def begin(self) -> BlobWriter:
-        """Return a writer for a new blob."""
         return BlobWriter(self.writer, self._runs, self._peers.layout)
 
     def has_machines(self) -> bool:

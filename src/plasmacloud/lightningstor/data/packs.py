@@ -23,7 +23,7 @@ PACK_BYTES = 128 << 20
 _NAME: Final = re.compile("[0-3][0-9a-f]{15}")
 
 
-class PackPlace(NamedTuple):
+class PackLocation(NamedTuple):
     """The location of one piece in a pack."""
 
     pack: int
@@ -40,7 +40,7 @@ class Packs:
         self._descriptor = self._open = -1
         self._end = 0
 
-    def append(self, pieces: Sequence[Bytes]) -> list[PackPlace]:
+    def append(self, pieces: Sequence[Bytes]) -> list[PackLocation]:
         """Durably append pieces, and return their locations."""
         try:
             if self._open < 0 or self._end >= PACK_BYTES or not os.fstat(self._descriptor).st_nlink:
@@ -54,15 +54,15 @@ class Packs:
             raise
         places = []
         for data in pieces:
-            places.append(PackPlace(self._open, self._end, len(data)))
+            places.append(PackLocation(self._open, self._end, len(data)))
             self._end += padded(len(data))
         return places
 
-    def read(self, place: PackPlace) -> bytes:
+    def read(self, place: PackLocation) -> bytes:
         """Read the bytes at a location, without verifying them."""
         return read_direct(self._path(place.pack), place.start, place.length)
 
-    def free(self, place: PackPlace) -> None:
+    def free(self, place: PackLocation) -> None:
         """Free a piece's space by punching a hole, if that is possible now."""
         try:
             with open(self._path(place.pack), "r+b", buffering=0) as file:
@@ -71,23 +71,21 @@ class Packs:
             if error.errno not in (errno.ENOENT, errno.EOPNOTSUPP, errno.ENOSPC):
                 raise
 
-    def keep_only(self, pack: int, places: Iterable[PackPlace]) -> None:
+    def keep_only(self, pack: int, places: Iterable[PackLocation]) -> None:
         """Free all space in a pack except ``places``, which must be sorted."""
         with contextlib.suppress(FileNotFoundError):
             end = 0
             for _, start, length in (*places, (pack, Path(self._path(pack)).stat().st_size, 0)):
                 if start > end:
-                    self.free(PackPlace(pack, end, start - end))
+                    self.free(PackLocation(pack, end, start - end))
                 end = start + padded(length)
 
     def remove(self, pack: int) -> None:
-        """Delete a pack file."""
         if pack == self._open:
             self.close()
         Path(self._path(pack)).unlink(missing_ok=True)
 
     def numbers(self) -> list[int]:
-        """Return the numbers of all packs."""
         return [int(file.name, 16) for file in self._directory.iterdir() if _NAME.fullmatch(file.name)]
 
     def changed_s(self, pack: int) -> float:

@@ -82,7 +82,6 @@ class DiskPeers:
         return pack(result), body
 
     def close(self) -> None:
-        """Close all connections."""
         for channel in self._channels.values():
             channel.close()
 

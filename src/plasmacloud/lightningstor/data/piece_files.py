@@ -26,7 +26,7 @@ from plasmacloud.base.files.directories import contents
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.free_space import usable_space
 from plasmacloud.lightningstor.data.direct_io import read_direct
-from plasmacloud.lightningstor.data.packs import PackPlace, Packs
+from plasmacloud.lightningstor.data.packs import PackLocation, Packs
 from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.rpc.bulk import Bytes
 
@@ -113,7 +113,7 @@ class PieceFiles:
                 for name, *place in self._writing.execute(large, span).fetchall():
                     self._file(name).unlink(missing_ok=True)
                     if place[0] is not None:
-                        self._packs.free(PackPlace(*place))
+                        self._packs.free(PackLocation(*place))
                         packs.add(place[0])
                 self._writing.execute(f"DELETE {where}", span)
             for pack in packs:
@@ -145,7 +145,6 @@ class PieceFiles:
                     file.unlink()
 
     def packs(self) -> list[int]:
-        """Return the numbers of all packs."""
         return self._packs.numbers()
 
     def sweep(self, pack: int) -> None:
@@ -162,7 +161,7 @@ class PieceFiles:
     def _checked(self, name: bytes, checksum: int, data: object, pack: int | None, start: int, length: int) -> Piece:
         if data is None:
             try:
-                packed = pack is not None and PackPlace(pack, start, length)
+                packed = pack is not None and PackLocation(pack, start, length)
                 data = self._packs.read(packed) if packed else read_direct(str(self._file(name)))
             except OSError as error:
                 if error.errno not in (errno.ENOENT, errno.EIO):
@@ -171,9 +170,9 @@ class PieceFiles:
             name, checksum, data if isinstance(data, bytes) and piece_checksum(name, data) == checksum else None
         )
 
-    def _places(self, pack: int, limit: int) -> list[PackPlace]:
+    def _places(self, pack: int, limit: int) -> list[PackLocation]:
         query = "SELECT pack, start, length FROM pieces WHERE pack = ? ORDER BY start LIMIT ?"
-        return [PackPlace(*row) for row in self._writing.execute(query, (pack, limit)).fetchall()]
+        return [PackLocation(*row) for row in self._writing.execute(query, (pack, limit)).fetchall()]
 
     def _file(self, name: bytes) -> Path:
         return self.path / f"large/{name[0]:02x}/{name.hex()}"

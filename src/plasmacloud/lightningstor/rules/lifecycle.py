@@ -42,7 +42,6 @@ def due_ms(since_ms: int, days: int) -> int:
 
 
 def rules_of(bucket: Bucket) -> list[ExpiryRule]:
-    """Return the bucket's enabled lifecycle rules."""
     return read_lifecycle(bucket.settings["lifecycle"]) if "lifecycle" in bucket.settings else []
 
 

@@ -28,7 +28,6 @@ def read_xml(text: bytes | str, *roots: str) -> Element:
 
 
 def malformed(why: str) -> S3Error:
-    """Return a MalformedXML error with the given reason."""
     return S3Error("MalformedXML", f"invalid XML document: {why}")
 
 

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.operations.backup.records import FORMAT, NAME, Backup, name_at
 
 _DATA: Final = ".backup"
@@ -107,11 +108,7 @@ class Folder:
             os.close(lock)
 
     def _sync(self) -> None:
-        directory = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(self.path)
 
 
 def private(path: str, flags: int) -> int:

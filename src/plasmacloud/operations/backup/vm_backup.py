@@ -16,7 +16,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.network_names import wanted_network
+from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms as vm_service
@@ -96,7 +96,7 @@ async def restore_vm(client: Client, file: Path, name: str, image: str, tls: Tls
         name,
         running=start,
         after=sorted(after),
-        network=wanted_network(spec),
+        network=requested_network(spec),
         hardware=spec.hardware,
         cloud_init=saved.seed,
         **same,

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 Record = TypeVar("Record", bound=msgspec.Struct)
 
 
-async def examine(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
+async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
     """Gather the inputs, omitting machines that do not answer. Raises `ClientError` if the store is unreachable."""
     listed = await list_machines(client)
     machines = tuple(machine.status for machine in listed if machine.status is not None)

@@ -54,7 +54,6 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
-    """Assess a snapshot."""
     dangers, incidents, protections = find_risks(snapshot), find_incidents(snapshot), _protections(snapshot)
     return Overview(
         verdict=judge(snapshot, dangers, incidents, protections),

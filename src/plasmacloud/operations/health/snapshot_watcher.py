@@ -44,8 +44,7 @@ class SnapshotWatcher:
             return min(self._mirror.age_s, asyncio.get_running_loop().time() - self._asked_s)
         return self._mirror.age_s
 
-    def look(self) -> Snapshot:
-        """Return the current snapshot."""
+    def current(self) -> Snapshot:
         now_ns = self._now_ns()
         self._looked = self._mirror.revision, self._store
         found = self._reader.read(self._mirror.view, self._store, now_ns, self._lost)
@@ -57,7 +56,7 @@ class SnapshotWatcher:
         return self._reader.read(self._mirror.view, self._store, now_ns, self._lost)
 
     async def changed(self, timeout_s: float) -> bool:
-        """Wait for a change since the last `look`. Return False on timeout."""
+        """Wait for a change since the last `current`. Return False on timeout."""
         revision, store = self._looked
         loop = asyncio.get_running_loop()
         until_s = loop.time() + timeout_s
@@ -102,4 +101,4 @@ async def read_snapshot(client: "Client") -> Snapshot:
     if store is not None and store.spare < 0:
         return await read_last(client, store)
     async with follow(client) as follower:
-        return follower.look()
+        return follower.current()

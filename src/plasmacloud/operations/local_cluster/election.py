@@ -268,7 +268,6 @@ class ElectionServices:
         return Table(["ELECTION", "LISTENS", "PID", "LOG"], rows)
 
     def suggest(self) -> None:
-        """Suggest first commands for the election service."""
         self._reporter.say("\nLeader election, with its own PostgreSQL:")
         self._reporter.say(f"  plasma ha status {' '.join(f'--server {member.address}' for member in self._servers)}")
         self._reporter.say(f"  PGPASSFILE={self._postgres.passfile} psql {self._postgres.url()}")

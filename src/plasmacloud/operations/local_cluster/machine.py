@@ -45,7 +45,6 @@ class Machine:
 
     @property
     def logs(self) -> list[Path]:
-        """The log files of the machine's programs."""
         return [program.process.log_path for program in self._programs]
 
     @property
@@ -54,7 +53,6 @@ class Machine:
         return next((program.process.log_path for program in self._programs if program.gave_up), None)
 
     def start(self, now: float) -> None:
-        """Start all programs."""
         self.boots += 1
         for program in self._programs:
             self._start(program, now)
@@ -111,6 +109,5 @@ class Machine:
                 await each.process.stop_async(grace_s)
 
     def kill(self) -> None:
-        """Kill all programs."""
         for program in self._programs:
             program.process.kill()

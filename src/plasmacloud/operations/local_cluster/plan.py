@@ -31,12 +31,10 @@ class NodePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def client(self) -> str:
-        """The client address."""
         return f"{HOST}:{self.client_port}"
 
     @property
     def peer(self) -> str:
-        """The peer address."""
         return f"{HOST}:{self.peer_port}"
 
 
@@ -48,7 +46,6 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The client addresses of all nodes."""
         return tuple(node.client for node in self.nodes)
 
     @property
@@ -98,7 +95,6 @@ def load_plan(data_dir: Path, port_base: int | None, *, tls: bool = False) -> tu
 
 
 def save_plan(plan: ClusterPlan, data_dir: Path) -> None:
-    """Save the plan in the data directory."""
     (data_dir / PLAN_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=2) + b"\n")
 
 

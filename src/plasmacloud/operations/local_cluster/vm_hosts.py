@@ -13,6 +13,7 @@ from typing import Any
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
 from plasmacloud.client import Client, ClientError
 from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
@@ -137,9 +138,7 @@ class VmsSupervisor:
                     watching.result()  # propagates the watcher's error
         finally:
             tasks = [*self._starting, *([watching] if watching is not None else [])]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(*tasks)
             await self._stop_all()
 
     def _kill_all(self) -> None:

@@ -98,7 +98,6 @@ def load_machines(data_dir: Path, port_base: int | None) -> tuple[MachinesPlan, 
 
 
 def save_machines(plan: MachinesPlan, data_dir: Path) -> None:
-    """Save the plan in the data directory."""
     (data_dir / MACHINES_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=2) + b"\n")
 
 

@@ -56,7 +56,7 @@ async def _fail_over(site: Site, drill: DrillRecord, vms: list[str], within_s: f
     back: dict[str, DrilledVm] = {}
 
     def missing() -> str:
-        now = site.cloud.look()
+        now = site.cloud.current()
         for name in [name for name in vms if name not in back]:
             if vm := _elsewhere(now, name, site.name, time.monotonic_ns() - began_ns):
                 back[name] = vm

@@ -49,7 +49,7 @@ class Site:
 
     def guests(self) -> list[str]:
         """Return the names of the VMs running on this machine."""
-        vms = self.cloud.look().inventory.vms.values()
+        vms = self.cloud.current().inventory.vms.values()
         return sorted(vm.name for vm in vms if vm.owner and vm.owner.host == self.name and vm.owner.phase in HAS_GUEST)
 
     def why_unhealthy(self) -> str:
@@ -66,15 +66,15 @@ class Site:
             return state.problems[0]
         if self.cloud.age_s > _STALE_S:
             return "the store does not answer"
-        now = self.cloud.look()
+        now = self.cloud.current()
         if any(role.name == "host" for role in state.roles) and self.name not in now.inventory.hosts:
             return "its VM host is not registered under the machine's name"
         return _missing_copy(now) or next((why for _, why in unsafe_data(now)), "")
 
     def why_needed(self) -> str:
         """Return why the machine cannot be taken down now, or "" if it is healthy and the cluster can do without it."""
-        now = build_overview(self.cloud.look())
-        host = self.cloud.look().inventory.hosts.get(self.name)
+        now = build_overview(self.cloud.current())
+        host = self.cloud.current().inventory.hosts.get(self.name)
         emptied = host is not None and host.closed and not self.guests()  # its capacity is already excluded
         return self.why_unhealthy() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
 

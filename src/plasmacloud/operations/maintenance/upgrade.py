@@ -19,7 +19,7 @@ from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
-from plasmacloud.vmc.service.evacuated_vms import read_drained_away
+from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
 from plasmacloud.vmc.service.protection import join_names
 
 REASON: Final = "plasma upgrade"
@@ -89,7 +89,7 @@ class Upgrade:
     async def _drain(self) -> str:
         """Drain the host. Return why that failed, or ""."""
         site, vms = self._site, self._site.guests()
-        host = site.cloud.look().inventory.hosts.get(site.name)
+        host = site.cloud.current().inventory.hosts.get(site.name)
         if host is None:
             return ""
         if not host.closed:
@@ -97,12 +97,12 @@ class Upgrade:
         site.say(f"draining: {join_names(vms) or 'no VMs'}")
 
         def leaving() -> str:
-            now = site.cloud.look().inventory
+            now = site.cloud.current().inventory
             under_way = not now.hosts[site.name].closed or progress(now, site.name, vms).leaving
             return "its VMs did not move in time" if under_way else ""
 
         late = await site.wait(leaving, _MOVES_S)
-        end = progress(site.cloud.look().inventory, site.name, vms)
+        end = progress(site.cloud.current().inventory, site.name, vms)
         stuck = "; ".join(f"{vm}: {why}" for vm, why in (end.staying | end.down).items())
         return late or stuck or await site.wait(site.why_unhealthy, self._within_s)
 
@@ -128,10 +128,10 @@ class Upgrade:
 
     async def _undrain(self) -> None:
         site = self._site
-        host = site.cloud.look().inventory.hosts.get(site.name)
+        host = site.cloud.current().inventory.hosts.get(site.name)
         if host is None or host.drain is None or host.drain.reason != REASON:
             return
-        away = await read_drained_away(site.client, site.name)
+        away = await read_evacuated_vms(site.client, site.name)
         await hosts.undrain(site.client, site.name)
         for vm in away:
             try:
@@ -144,7 +144,7 @@ class Upgrade:
         ordered = await vm_service.migrate(self._site.client, name, self._site.name)
 
         def moving() -> str:
-            vm = self._site.cloud.look().inventory.vms.get(name)
+            vm = self._site.cloud.current().inventory.vms.get(name)
             return "" if vm is None or has_stayed(vm, ordered) or has_moved(vm, ordered) else "it is migrating"
 
         await self._site.wait(moving, _MOVES_S)

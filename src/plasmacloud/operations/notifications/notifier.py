@@ -20,7 +20,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError, Leadership, Txn, put
 from plasmacloud.common.http_api.http_client import Url, client_tls, fetch
 from plasmacloud.operations.health.doctor_checks import run_checks
-from plasmacloud.operations.health.doctor_inputs import examine
+from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher, follow
 from plasmacloud.operations.notifications.rules import Notice, NotificationRules, NotifierState
@@ -144,9 +144,9 @@ async def _notify(
     while not leadership.lost.is_set():
         now_s = time.monotonic()
         if now_s - examined_s >= _EXAMINE_S:
-            troubles, examined_s = run_checks(await examine(client, tls)), now_s
+            troubles, examined_s = run_checks(await gather_inputs(client, tls)), now_s
         before = rules.told
-        notices = rules.look(build_overview(follower.look()), troubles, now_s)
+        notices = rules.look(build_overview(follower.current()), troubles, now_s)
         if rules.told != before:
             kept = Txn().when(leadership.fence).then(put(TOLD, msgspec.json.encode(rules.told)))
             if not (await client.txn(kept)).succeeded:

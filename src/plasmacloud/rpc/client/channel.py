@@ -84,7 +84,6 @@ class Channel:
 
     @property
     def connected(self) -> bool:
-        """Whether a usable connection exists right now."""
         return self._connection is not None and self._connection.usable
 
     @property
@@ -265,7 +264,6 @@ class Channel:
         self._leaving.add(connection)
 
     def connection_gone(self, connection: ClientConnection) -> None:
-        """Forget a closed connection."""
         if self._connection is connection:
             self._connection = None
         self._leaving.discard(connection)

@@ -108,7 +108,6 @@ class ClientConnection(Connection):
         return call
 
     def start_stream(self, block: bytes, deadline_s: float | None) -> ClientStreaming:
-        """Open a streaming call."""
         stream_id = self._next_id()
         call = ClientStreaming(self, stream_id)
         self.streams[stream_id] = call

@@ -46,7 +46,6 @@ class BadJson(ValueError):
 
 
 def error_response(code: StatusCode, message: str) -> HttpResponse:
-    """Build an error response in the format of etcd's gateway."""
     return json_response({"error": message, "code": int(code), "message": message}, HTTP_STATUS[code])
 
 

@@ -58,7 +58,6 @@ class LocalCall:
             self.outcome.set_exception(RpcError(code, message, metadata=metadata))
 
     def fail_with(self, error: Exception) -> None:
-        """Answer with the status of an exception."""
         status = status_of(error, self.path)
         self.fail(status.code, status.message, status.metadata)
 

@@ -378,7 +378,6 @@ class Connection(Outbound):
         return frames.headers_frames(stream_id, block, end_stream=end_stream, max_frame_bytes=self.peer_max_frame)
 
     def receive_window(self, stream_id: int) -> ReceiveWindow:
-        """Create the receive window of a stream."""
         size = self.limits.stream_window_bytes
         return ReceiveWindow(stream_id, size, overrun_bytes=0 if self.settings_acked else DEFAULT_WINDOW_BYTES)
 
@@ -427,7 +426,6 @@ class Connection(Outbound):
             self.transport.close()
 
     def note(self, event: str, **fields: str) -> None:
-        """Log an event of this connection."""
         log.info(event, peer=self.peer, **fields)
 
     def close(self) -> None:
@@ -438,7 +436,6 @@ class Connection(Outbound):
             self.transport.close()
 
     def abort(self) -> None:
-        """Close at once."""
         if self.transport is not None:
             self.transport.abort()
 

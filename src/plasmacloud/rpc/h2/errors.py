@@ -25,7 +25,6 @@ class ErrorCode(IntEnum):
 
 
 def code_name(code: int) -> str:
-    """Return the name of an error code, or its number if it is unknown."""
     return ErrorCode(code).name if code in ErrorCode._value2member_map_ else f"error {code:#x}"
 
 

@@ -41,12 +41,10 @@ _pack = FRAME_HEADER.pack
 
 
 def frame_header(length: int, kind: int, flags: int, stream_id: int) -> bytes:
-    """Build the nine-byte header for a payload of ``length`` bytes."""
     return _pack(length >> 8, length & 0xFF, kind, flags, stream_id)
 
 
 def settings_frame(pairs: Sequence[tuple[int, int]]) -> bytes:
-    """Build a SETTINGS frame from (identifier, value) pairs."""
     payload = b"".join(_SETTING.pack(name, value) for name, value in pairs)
     return frame_header(len(payload), SETTINGS, 0, 0) + payload
 
@@ -55,7 +53,6 @@ SETTINGS_ACK: Final = frame_header(0, SETTINGS, ACK, 0)
 
 
 def ping_frame(payload: bytes, *, ack: bool = False) -> bytes:
-    """Build a PING frame with eight opaque bytes."""
     assert len(payload) == 8
     return frame_header(8, PING, ACK if ack else 0, 0) + payload
 

@@ -198,7 +198,6 @@ def _encode_string(text: bytes) -> bytes:
 
 
 def encode_fields(fields: Iterable[Field]) -> bytes:
-    """Encode ``fields``, in order, as a header block."""
     return b"".join([encode_field(name, value) for name, value in fields])
 
 

@@ -129,7 +129,6 @@ class PeerAdmission:
                 link.give_up()
 
     def forget(self, link: PeerLink) -> None:
-        """Forget a closed link."""
         self._held.pop(link, None)
 
 

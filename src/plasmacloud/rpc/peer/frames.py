@@ -42,7 +42,6 @@ class FrameParser:
 
     @property
     def buffered_bytes(self) -> int:
-        """The number of buffered bytes of an incomplete frame."""
         return len(self._partial)
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:

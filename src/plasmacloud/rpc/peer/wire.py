@@ -152,7 +152,6 @@ def encode_frame(kind: FrameType, payload: bytes) -> bytes:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Encode the magic bytes and a HELLO frame."""
     name = _clip(hello.name, MAX_NAME_BYTES)
     fixed = _HELLO.pack(
         hello.version_min,
@@ -259,7 +258,6 @@ def decode_refusal(payload: bytes) -> PeerRefusal:
 
 
 def encode_stamp(kind: FrameType, stamp: int) -> bytes:
-    """Encode a PING or PONG frame."""
     assert kind in (FrameType.PING, FrameType.PONG)
     return encode_frame(kind, _STAMP.pack(stamp))
 
@@ -296,7 +294,6 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     release: Release | None = None
 
     def hello_to(self, receiver_id: int) -> Hello:
-        """Build the HELLO for one peer."""
         return Hello(
             version_min=self.version_min,
             version_max=self.version_max,

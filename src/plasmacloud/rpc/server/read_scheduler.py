@@ -46,7 +46,6 @@ class ReadScheduler:
         """The number of turns that began with a non-empty queue."""
 
     def __len__(self) -> int:
-        """Return the number of queued connections."""
         return len(self._line)
 
     def may_begin(self) -> bool:

@@ -106,7 +106,6 @@ class CallCounts:
         self.succeeded = 0  # as of the last `by_status`
 
     def fail(self, code: StatusCode) -> None:
-        """Count a call that failed with ``code``."""
         self.failed[code] = self.failed.get(code, 0) + 1
 
     def by_status(self, under_way: int) -> dict[StatusCode, int]:

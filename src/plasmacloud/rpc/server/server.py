@@ -76,7 +76,6 @@ class Counters(msgspec.Struct):
     """The number of times that a connection was queued by the `read_scheduler`."""
 
     def add(self, connection: ServedConnection) -> None:
-        """Add the counts of a connection."""
         self.requests += connection.requests
         self.bytes_received += connection.bytes_received
         self.bytes_sent += connection.bytes_sent
@@ -236,7 +235,6 @@ class Server:
         self.connections.discard(connection)
 
     def dismiss(self, connection: ServedConnection) -> None:
-        """Unregister a closed connection."""
         if connection in self.connections:
             self.counters.add(connection)
             self.connections.discard(connection)

@@ -282,7 +282,6 @@ class UnaryCall(Stream):
             self._end(failure_block(code, message))
 
     def fail_with(self, error: Exception) -> None:
-        """Answer with the status of an exception."""
         status = status_of(error, self.path)
         self.fail(status.code, status.message, status.metadata)
 

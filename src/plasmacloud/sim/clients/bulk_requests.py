@@ -29,12 +29,10 @@ def write_together(keys: int, value: str) -> bytes:
 
 
 def delete_together() -> bytes:
-    """Return a serialized request that deletes the group."""
     return rpc_pb2.DeleteRangeRequest(key=_GROUP_START, range_end=_GROUP_END).SerializeToString()
 
 
 def read_together() -> rpc_pb2.RangeRequest:
-    """Return a request that reads the group."""
     return rpc_pb2.RangeRequest(key=_GROUP_START, range_end=_GROUP_END)
 
 

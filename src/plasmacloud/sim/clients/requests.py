@@ -76,7 +76,7 @@ def _draw_value(rng: random.Random) -> bytes:
     return b"%d" % rng.randrange(4)
 
 
-def draw_look(rng: random.Random, revision: int) -> RangeRequest:
+def draw_range(rng: random.Random, revision: int) -> RangeRequest:
     """Return a range request with random limits, filters and sorting, at the current or a recent revision."""
     request = _draw_shape(rng, revision)
     if rng.random() < 0.4:

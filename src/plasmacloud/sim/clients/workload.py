@@ -20,7 +20,7 @@ from plasmacloud.rpc.status import StatusCode
 from plasmacloud.sim.clients import bulk_requests
 from plasmacloud.sim.clients.bulk_requests import TOGETHER, RevisionHistory
 from plasmacloud.sim.clients.lease_holders import LeaseGuarantees, make_holders
-from plasmacloud.sim.clients.requests import draw_change, draw_look
+from plasmacloud.sim.clients.requests import draw_change, draw_range
 from plasmacloud.sim.invariants.execution import check_read
 from plasmacloud.sim.model import Model
 from plasmacloud.sim.node import MemberProcess, Node
@@ -372,7 +372,7 @@ class Client:
     def _look(self, request: ClientRequest, node: Node) -> None:
         """Send a random range request and check the response against the model."""
         workload = self._workload
-        body, compacted = draw_look(self._rng, self._revision), self._compacted_before
+        body, compacted = draw_range(self._rng, self._revision), self._compacted_before
         self._inputs = {}
         self._asked_past = max(0, body.revision)
 
@@ -494,7 +494,6 @@ class Workload:
         self.holders = make_holders(options.holders, seed, world, trace, self.asked_nodes, self.promises)
 
     def start(self) -> None:
-        """Start the clients at staggered times."""
         for client in self.clients:
             self.world.after(client.number * NS_PER_S // 10, client.ask)
         for holder in self.holders:

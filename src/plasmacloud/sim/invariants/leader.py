@@ -291,7 +291,7 @@ class LeaderInvariants:
         # A membership change restarts the count, because a member that was not needed before may have been silent.
         heard = {member for member in raft.conf.all_voters() if max(reign.heard.get(member, 0), reign.since) >= oldest}
         heard.add(raft.id)
-        if not _is_majority(heard, raft.conf):
+        if not is_majority(heard, raft.conf):
             self._fail(
                 Violation(
                     "who leads hears from a majority",
@@ -391,7 +391,7 @@ class LeaderInvariants:
         raft, watched, reign = leading
         heard = {member for member, sent in reign.confirmed.items() if sent > question.at}
         heard.add(leader)
-        if not any(_is_majority(heard, conf) for conf in (raft.conf, watched.before)):
+        if not any(is_majority(heard, conf) for conf in (raft.conf, watched.before)):
             raise Violation(
                 "a read is confirmed by a majority behind its question",
                 f"leader {leader:x} of term {term} answered a read that only {len(heard) - 1} peers had confirmed, in "
@@ -422,7 +422,8 @@ class LeaderInvariants:
             call(raft)
 
 
-def _is_majority(members: set[int], conf: ConfState) -> bool:
+def is_majority(members: set[int], conf: ConfState) -> bool:
+    """Return whether ``members`` is a majority of the voters and, in a joint configuration, of the outgoing ones."""
     return all(2 * len(members & voters) > len(voters) for voters in (conf.voters, conf.outgoing) if voters)
 
 

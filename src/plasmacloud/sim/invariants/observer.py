@@ -9,7 +9,6 @@ invariants. Only changed state is checked, so an idle iteration costs almost not
 """
 
 from collections.abc import Callable, Iterable
-from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -31,6 +30,7 @@ from plasmacloud.sim.invariants.durability import (
     check_uncommitted,
 )
 from plasmacloud.sim.invariants.execution import check_store
+from plasmacloud.sim.invariants.leader import is_majority
 from plasmacloud.sim.model import Model
 from plasmacloud.sim.runtime.trace import Trace
 from plasmacloud.sim.violation import Violation
@@ -164,7 +164,7 @@ class Observer:
         if self.on_vote and (on_vote := self.on_vote.pop(member_id, None)) is not None:
             on_vote()
 
-    def told_to_stand(self, member_id: int, term: int, index: int) -> None:
+    def record_transfer(self, member_id: int, term: int, index: int) -> None:
         """Record a leadership transfer to ``member_id``, which requires the target's log to reach ``index``."""
         self._heirs[term, member_id] = min(index, self._heirs.get((term, member_id), index))
 
@@ -406,7 +406,7 @@ class Observer:
     def _would_vote(self, conf: ConfState, raft: "Raft") -> bool:
         granted = {voter for term, voter, candidate in self._pre_votes if (term, candidate) == (raft.term, raft.id)}
         granted.add(raft.id)
-        return _is_majority(granted, conf)
+        return is_majority(granted, conf)
 
     def _check_leader(self, raft: "Raft", seen: Seen) -> None:
         leads_on = seen.role is StateRole.LEADER and seen.term == raft.term
@@ -455,7 +455,7 @@ class Observer:
         wins.
         """
         given = {voter for (term, voter), candidate in self._votes.items() if (term, candidate) == (raft.term, raft.id)}
-        if not any(_is_majority(given, conf) for conf in (before, raft.conf)):
+        if not any(is_majority(given, conf) for conf in (before, raft.conf)):
             raise Violation(
                 "a leader has the votes of a majority",
                 f"member {raft.id:x} leads term {raft.term} with only {len(given)} votes; the voters are {raft.conf}",
@@ -595,8 +595,3 @@ def describe_conf(conf: ConfState) -> str:
 
 def _ids(members: Iterable[int]) -> str:
     return "/".join(f"{member % 0x10000:04x}" for member in sorted(members))
-
-
-def _is_majority(members: AbstractSet[int], conf: ConfState) -> bool:
-    """Return whether ``members`` is a majority of the voters and, in a joint configuration, of the outgoing voters."""
-    return all(2 * len(members & voters) > len(voters) for voters in (conf.voters, conf.outgoing) if voters)

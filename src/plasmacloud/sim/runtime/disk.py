@@ -73,7 +73,6 @@ class Inode:
         self.unsynced.clear()
 
     def is_durable(self, offset: int) -> bool:
-        """Return whether the data at ``offset`` is durable."""
         return not any(start <= offset < start + len(data) for start, data in self.unsynced)
 
     def alter(self, offset: int, data: bytes) -> None:
@@ -422,7 +421,7 @@ class SimDisk:
     def random_u64(self) -> int:
         return self.rng.getrandbits(64)
 
-    def give_way(self) -> None:
+    def yield_cpu(self) -> None:
         pass
 
 

@@ -65,7 +65,6 @@ class Listener:
         return self._address
 
     def close(self) -> None:
-        """Stop accepting connections."""
         self._network.stop_listening(self._address[0], self)
 
     async def wait_closed(self) -> None:

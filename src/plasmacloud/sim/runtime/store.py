@@ -37,7 +37,6 @@ class Tables(Inode):
         self._keys: list[bytes] | None = []
 
     def keys(self) -> list[bytes]:
-        """Return all keys in sorted order."""
         if self._keys is None:
             self._keys = sorted(self.records)
         return self._keys
@@ -140,7 +139,6 @@ class SimStore:
         return self._tables.size_bytes()
 
     def count(self) -> int:
-        """Return the number of records."""
         return len(self._tables.records)
 
     @contextmanager

@@ -40,11 +40,9 @@ class Mutant:
         return msgspec.structs.replace(decision, writes=writes)
 
     def reads(self, view: View) -> View:
-        """Return the records as the mutant believes them to be."""
         return view
 
     def writes(self, txn: Txn, view: View) -> Txn:
-        """Return the transaction that the mutant sends."""
         return txn
 
 

@@ -127,7 +127,6 @@ def _lease(life: int) -> bytes:
 
 
 def write(world: World, values: Mapping[str, bytes | None]) -> World:
-    """Return the world with these keys changed."""
     return _write(world, tuple((KEYS.index(key), value) for key, value in values.items()))
 
 

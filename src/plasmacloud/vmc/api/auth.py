@@ -5,8 +5,6 @@ everything (`plasmacloud.common.http_api.authentication`), or each caller has an
 (`plasmacloud.common.authorization`).
 """
 
-from typing import Any
-
 from litestar.handlers import BaseRouteHandler
 
 from plasmacloud.base.address import is_loopback
@@ -14,7 +12,7 @@ from plasmacloud.common.authorization.guard import IdentityGuard
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
-from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, Authenticator, subject_of
+from plasmacloud.common.http_api.authentication import Authenticator, certificate_name
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 
 SECRET = {"secret": True}
@@ -38,7 +36,7 @@ class Callers:
         if connection.scope.get("method") not in ("GET", "HEAD") or SECRET.items() <= handler.opt.items():
             self._authenticator.admit(
                 authorization=connection.headers.get("authorization", ""),
-                subject=certificate_name(connection),
+                subject=certificate_name(connection.scope),
                 origin=connection.headers.get("origin", ""),
                 host=connection.headers.get("host", ""),
             )
@@ -47,9 +45,3 @@ class Callers:
 def _project_of(action: str, _connection: Connection) -> str:
     """Return the project of an action. All VMs are in the default project, and hosts are in none."""
     return DEFAULT_PROJECT if action.startswith("vm.") else EVERYWHERE
-
-
-def certificate_name(connection: Connection) -> str:
-    """Return the subject name of the client's certificate, or "" if it presented none."""
-    extensions: dict[str, Any] = dict(connection.scope.get("extensions") or {})
-    return subject_of(extensions.get(PEER_SCOPE_KEY))

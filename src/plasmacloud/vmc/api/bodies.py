@@ -73,7 +73,6 @@ class DeathRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def vm_answer(vm: Vm, protections: Protections) -> VmAnswer:
-    """Build the response body for a VM."""
     inventory, protection = protections.inventory, protections.of(vm)
     spec, owner = vm.spec, vm.owner
     host = inventory.hosts.get(owner.host) if owner is not None else None

@@ -6,7 +6,7 @@ from litestar import Controller, Request, get, post
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import caller_of, needs
-from plasmacloud.common.http_api.authentication import check_operator
+from plasmacloud.common.http_api.authentication import certificate_name, check_operator
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
     FORBIDDEN,
@@ -16,7 +16,6 @@ from plasmacloud.common.http_api.problems import (
     UNAUTHENTICATED,
     refusals,
 )
-from plasmacloud.vmc.api.auth import certificate_name
 from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer, DrainRequest
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.service import hosts
@@ -92,7 +91,7 @@ class HostRoutes(Controller):
         """Fail the host's VMs over immediately. Refused while the host is alive."""
         caller = caller_of(request.scope)
         said_by = caller.name if caller is not None else data.operator
-        operator = check_operator(said_by, certificate_name(request), data.reason)
+        operator = check_operator(said_by, certificate_name(request.scope), data.reason)
         said = await confirm_dead(client, name, operator=operator, reason=data.reason.strip())
         return DeathNote(said.operator, said.reason)
 

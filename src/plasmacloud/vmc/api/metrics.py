@@ -29,7 +29,6 @@ class _Once(Collector):
         self._metrics = tuple(metrics)
 
     def collect(self) -> Iterable[Metric]:
-        """Return the metrics."""
         return self._metrics
 
 
@@ -43,12 +42,10 @@ class Metrics:
         self._requests = Counter(_PREFIX + "http_requests", "Answered requests", labels, registry=self._own)
 
     def count(self, method: str, scope: Scope, status: int) -> None:
-        """Count an answered request."""
         path = str(scope.get("path_template") or "other")
         self._requests.labels(method if path != "other" else "other", path, str(status)).inc()
 
     def render(self, inventory: Inventory, outlook: Outlook, networks: NetworkHealth) -> bytes:
-        """Render the current metrics in Prometheus' text format."""
         plane = CollectorRegistry()
         plane.register(_Once(plane_metrics(inventory, outlook)))
         safe = GaugeMetricFamily(

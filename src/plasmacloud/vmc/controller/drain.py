@@ -106,7 +106,7 @@ def _state(vm: Vm) -> RunState | None:
 def _runs(vm: Vm, incarnation: str) -> bool:
     """Return whether a VM is running normally in this incarnation of its host."""
     assert vm.owner is not None
-    return vm.owner.phase is Phase.RUNNING and vm.owner.incarnation == incarnation and vm.runs_as_wanted
+    return vm.owner.phase is Phase.RUNNING and vm.owner.incarnation == incarnation and vm.matches_spec
 
 
 def _leaves(vm: Vm) -> bool:

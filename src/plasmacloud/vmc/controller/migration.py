@@ -11,7 +11,7 @@ import msgspec
 from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
 from plasmacloud.vmc.controller.placement import Choice, place
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
-from plasmacloud.vmc.model.records import Arrival, Departure, Owner, Phase
+from plasmacloud.vmc.model.records import Departure, MigrationTarget, Owner, Phase
 
 ATTEMPTS: Final = 3
 """How often a drain tries to live-migrate a VM before it shuts the VM down and restarts it elsewhere."""
@@ -47,7 +47,7 @@ def _version(text: str) -> tuple[int, ...]:
 def can_migrate(vm: Vm, inventory: Inventory, target: str) -> bool:
     """Return whether a drain should try live migration: the VM runs, the hosts are compatible, attempts remain."""
     owner = vm.owner
-    if owner is None or owner.phase is not Phase.RUNNING or not vm.runs_as_wanted:
+    if owner is None or owner.phase is not Phase.RUNNING or not vm.matches_spec:
         return False
     source, there = inventory.hosts.get(owner.host), inventory.hosts.get(target)
     if source is None or there is None or there.record is None or incompatibility(source, there):
@@ -60,7 +60,7 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     spec, owner = vm.spec, vm.owner
     assert spec is not None
     assert owner is not None
-    if not vm.runs_as_wanted:
+    if not vm.matches_spec:
         return Choice(vm=vm.name, why="its guest is stalled")
     others = {room.host: room for room in host_capacities(inventory, without=(vm.name,)) if room.host != owner.host}
     if spec.migrate_to == owner.host:
@@ -89,7 +89,7 @@ def time_limit_s(memory_mib: int) -> float:
 class Transfer(msgspec.Struct, frozen=True):
     """The reports of the source and target host on a migration in progress."""
 
-    arrival: Arrival | None = None
+    arrival: MigrationTarget | None = None
     departure: Departure | None = None
 
     @property
@@ -105,7 +105,7 @@ class Transfer(msgspec.Struct, frozen=True):
         return self.departure.problem if self.departure is not None else ""
 
 
-def transfer(owner: Owner, arrival: Arrival | None, departure: Departure | None) -> Transfer:
+def transfer(owner: Owner, arrival: MigrationTarget | None, departure: Departure | None) -> Transfer:
     """Return the reports of the current attempt, ignoring those left by earlier attempts."""
     wanted = (owner.uuid, owner.next_generation)
     return Transfer(

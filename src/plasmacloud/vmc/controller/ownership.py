@@ -188,7 +188,6 @@ class OwnerEditor:
         return self._edit(vm, owner, f"waiting: {reason}", *(self._still_missing(before) if host_lost else ()))
 
     def remove(self, vm: Vm) -> Edit:
-        """Delete all of a VM's records."""
         deciding = (records.VMS + vm.name, records.OWNERS + vm.name, records.EXPORTS + vm.name)
         others = (records.REPORTS, records.ARRIVALS, records.DEPARTURES, records.SEEDS)
         keys = (*deciding, *(kind + vm.name for kind in others))

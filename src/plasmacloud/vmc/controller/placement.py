@@ -144,14 +144,14 @@ def _lack(demand: Demand, room: HostCapacity) -> str:
     if demand.hardware > room.hardware:
         return f"does not support hardware version {demand.hardware}"
     if demand.cpus > room.cpus:
-        return f"has {cpus_in_words(room.cpus)}, {demand.cpus} are needed"
+        return f"has {format_cpus(room.cpus)}, {demand.cpus} are needed"
     free_mib = max(0, room.memory_mib - room.memory_taken_mib)
     if demand.memory_mib > free_mib:
         return f"has {free_mib} of {room.memory_mib} MiB free, {demand.memory_mib} are needed"
-    return f"already has {room.cpus_taken} vCPUs on its {cpus_in_words(room.cpus)}"
+    return f"already has {room.cpus_taken} vCPUs on its {format_cpus(room.cpus)}"
 
 
-def cpus_in_words(cpus: int) -> str:
+def format_cpus(cpus: int) -> str:
     """Format a count as ``1 CPU`` or ``2 CPUs``."""
     return "1 CPU" if cpus == 1 else f"{cpus} CPUs"
 

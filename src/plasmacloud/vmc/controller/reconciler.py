@@ -33,7 +33,7 @@ from plasmacloud.vmc.controller.next_step import (
 )
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor
-from plasmacloud.vmc.controller.placement import Choice, HostCapacity, cpus_in_words, place
+from plasmacloud.vmc.controller.placement import Choice, HostCapacity, format_cpus, place
 from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.controller.storage_partition import cut_off_vms
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
@@ -270,4 +270,4 @@ def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> s
     if any(room.hardware < vm.spec.hardware for room in free):
         which += f" {'and' if bridge else 'with'} hardware version {vm.spec.hardware}"
     which += " with OVN" if is_on_ovn(vm.spec.segment) else ""
-    return f"{which} has capacity for {cpus_in_words(vm.spec.cpus)} and {vm.spec.memory_mib} MiB"
+    return f"{which} has capacity for {format_cpus(vm.spec.cpus)} and {vm.spec.memory_mib} MiB"

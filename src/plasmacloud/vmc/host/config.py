@@ -24,7 +24,6 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def tls_files(self) -> TlsFiles:
-        """The configured TLS files."""
         cert, key, authority = (Path(file) if file else None for file in (self.cert, self.key, self.cacert))
         return TlsFiles(cert, key, authority)
 

@@ -144,7 +144,6 @@ _reply_decoder: msgspec.json.Decoder[View | Answer] = msgspec.json.Decoder(View 
 
 
 def encode(message: KeeperRequest | View | Answer) -> bytes:
-    """Encode a message as one line of JSON."""
     return msgspec.json.encode(message) + b"\n"
 
 

@@ -11,13 +11,13 @@ import msgspec
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import (
-    Arrival,
     ConfirmedDeath,
     Departure,
     Drain,
     Export,
     HostLease,
     HostRecord,
+    MigrationTarget,
     Owner,
     PoolRecord,
     Report,
@@ -62,7 +62,7 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
     owner: Owner | None = None
     export: Export | None = None
     report: Report | None = None
-    arrival: Arrival | None = None
+    arrival: MigrationTarget | None = None
     departure: Departure | None = None
     illegible: tuple[str, ...] = ()
 
@@ -97,7 +97,7 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         return "" if export is None or export.name else export.problem
 
     @property
-    def runs_as_wanted(self) -> bool:
+    def matches_spec(self) -> bool:
         """Whether the guest is running, or is paused at its user's request rather than by a failure."""
         state = self.current_report.state if self.current_report else None
         paused = self.spec is not None and self.spec.paused and state is RunState.PAUSED
@@ -131,7 +131,7 @@ _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
     records.OWNERS: (Owner, Vm, "owner"),
     records.EXPORTS: (Export, Vm, "export"),
     records.REPORTS: (Report, Vm, "report"),
-    records.ARRIVALS: (Arrival, Vm, "arrival"),
+    records.ARRIVALS: (MigrationTarget, Vm, "arrival"),
     records.DEPARTURES: (Departure, Vm, "departure"),
 }
 """By key prefix: the record type, the object that it belongs to, and the field that holds it."""
@@ -154,7 +154,6 @@ class InventoryReader:
         self._known: dict[str, _Known | None] = {}  # by key; None for keys that are not part of the inventory
 
     def read(self, view: View) -> Inventory:
-        """Build the inventory of a view."""
         before, self._known = self._known, {}
         found: dict[type[Any], dict[str, dict[str, Any]]] = {Host: {}, PoolRecord: {}, Vm: {}}
         for key, kv in view.items():

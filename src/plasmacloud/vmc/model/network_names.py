@@ -63,8 +63,7 @@ def stored(network: str) -> StoredNetwork:
             return StoredNetwork(segment=network)
 
 
-def wanted_network(spec: VmSpec) -> str:
-    """Return the name of the network that the VM's spec asks for."""
+def requested_network(spec: VmSpec) -> str:
     return network_of(spec.segment) or spec.network
 
 

@@ -15,7 +15,7 @@
     /plasmacloud/vmc/v1/copies/DISK     `Copies`       the pool's servers: the disk's primary and secondary replica
     /plasmacloud/vmc/v1/exports/VM      `Export`       the disk's primary: its open NBD export; the fence proof
     /plasmacloud/vmc/v1/reports/VM      `Report`       the agent of the VM's host: the observed state
-    /plasmacloud/vmc/v1/arrivals/VM     `Arrival`      the agent of a migration's target host
+    /plasmacloud/vmc/v1/arrivals/VM     `MigrationTarget`      the agent of a migration's target host
     /plasmacloud/vmc/v1/departures/VM   `Departure`    the agent of a migration's source host
     /plasmacloud/vmc/v1/moves/VM/GEN    `Move`         the controller: why a generation began, and the time of each step
     /plasmacloud/vmc/seeds/v1/VM        `CloudInit`    users, with a new VM; read only by a host that starts it
@@ -331,7 +331,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     hardware: int = 1  # the hardware version that the guest runs with, which may differ from `VmSpec.hardware`
 
 
-class Arrival(msgspec.Struct, frozen=True, kw_only=True):
+class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):
     """A migration target's readiness, or its problem. ``generation`` is `Owner.next_generation`."""
 
     uuid: str
@@ -393,7 +393,7 @@ AnyRecord = (
     | Owner
     | Export
     | Report
-    | Arrival
+    | MigrationTarget
     | Departure
     | Move
 )
@@ -413,14 +413,13 @@ Record = TypeVar(
     Owner,
     Export,
     Report,
-    Arrival,
+    MigrationTarget,
     Departure,
     Move,
 )
 
 
 def encode_record(record: AnyRecord) -> bytes:
-    """Encode a record for the store."""
     return msgspec.json.encode(record)
 
 
@@ -440,7 +439,6 @@ def disk_name(vm: str, uuid: str) -> str:
 
 
 def export_name(vm: str, uuid: str, generation: int) -> str:
-    """Return the name of the NBD export for one generation of a VM."""
     return f"{disk_name(vm, uuid)}.g{generation}"
 
 

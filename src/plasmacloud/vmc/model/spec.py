@@ -6,7 +6,7 @@ import msgspec
 
 from plasmacloud.vmc.model.cloud_init import digest
 from plasmacloud.vmc.model.hardware import HardwareVersion
-from plasmacloud.vmc.model.network_names import NetworkName, wanted_network
+from plasmacloud.vmc.model.network_names import NetworkName, requested_network
 from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
 
 
@@ -53,4 +53,4 @@ class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def _said(spec: VmSpec, field: str) -> Any:
-    return wanted_network(spec) if field == "network" else getattr(spec, field)
+    return requested_network(spec) if field == "network" else getattr(spec, field)

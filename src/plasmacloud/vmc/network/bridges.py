@@ -73,7 +73,6 @@ def open_tap(name: str) -> int:
 
 
 def set_up(control: socket.socket, name: str) -> None:
-    """Bring an interface up."""
     flags = _FLAGS.unpack(fcntl.ioctl(control, _SIOCGIFFLAGS, _FLAGS.pack(name.encode(), 0)))[1]
     fcntl.ioctl(control, _SIOCSIFFLAGS, _FLAGS.pack(name.encode(), flags | _IFF_UP))
 

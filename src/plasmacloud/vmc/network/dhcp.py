@@ -37,7 +37,6 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def is_from_server(frame: bytes) -> bool:
-    """Return whether the frame comes from a DHCP server."""
     found = _udp(frame)
     return found is not None and found[0] == _SERVER_PORT
 

@@ -45,7 +45,6 @@ class Switch:
 
     @property
     def connected(self) -> tuple[str, ...]:
-        """The hosts to which there is a tunnel."""
         return tuple(sorted(self._tunnels))
 
     async def listen(self, address: str, *, tls: bool = False) -> asyncio.Server:

@@ -36,7 +36,6 @@ def pack(head: bytes, body: bytes) -> bytes:
 
 
 def pack_greeting(greeting: Greeting) -> bytes:
-    """Encode a greeting message."""
     return pack(b"\0", msgspec.json.encode(greeting))
 
 

@@ -91,7 +91,7 @@ def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[Bala
 def _can_move(vm: Vm, inventory: Inventory) -> bool:
     """Return whether a VM is running normally with no other change pending."""
     owner, spec = vm.owner, vm.spec
-    if vm.illegible or owner is None or spec is None or owner.phase is not Phase.RUNNING or not vm.runs_as_wanted:
+    if vm.illegible or owner is None or spec is None or owner.phase is not Phase.RUNNING or not vm.matches_spec:
         return False
     host = inventory.hosts.get(owner.host)
     here = host is not None and host.ready and host.lease is not None and host.lease.incarnation == owner.incarnation

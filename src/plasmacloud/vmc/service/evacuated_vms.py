@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 
-async def read_drained_away(client: "Client", host: str) -> tuple[str, ...]:
-    """Read the result of `drained_away`. Call this before undraining, since the drain record marks the start."""
+async def read_evacuated_vms(client: "Client", host: str) -> tuple[str, ...]:
+    """Read the result of `evacuated_from`. Call this before undraining, since the drain record marks the start."""
     drain = (await client.get(DRAINS + host)).first
     if drain is None:
         return ()
@@ -25,10 +25,10 @@ async def read_drained_away(client: "Client", host: str) -> tuple[str, ...]:
             moves.append((kv.key.decode().removeprefix(MOVES).partition("/")[0], decode_record(kv.value, Move)))
         except (UnicodeDecodeError, msgspec.MsgspecError):
             continue
-    return drained_away(await read_inventory(client), host, moves)
+    return evacuated_from(await read_inventory(client), host, moves)
 
 
-def drained_away(inventory: Inventory, host: str, moves: Iterable[tuple[str, Move]]) -> tuple[str, ...]:
+def evacuated_from(inventory: Inventory, host: str, moves: Iterable[tuple[str, Move]]) -> tuple[str, ...]:
     """Return the VMs that the drain has moved or is moving off the host, highest priority first.
 
     VMs that have changed host again since then are excluded. ``moves`` holds (VM name, move) pairs since the drain

@@ -25,6 +25,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import add_credentials
@@ -351,7 +352,6 @@ class StorageDaemon:
         return answer
 
     def last_log_line(self) -> str:
-        """Return the last line of the daemon's log."""
         try:
             lines = self._log_path.read_text(errors="replace").strip().splitlines()
         except OSError:
@@ -395,8 +395,7 @@ class Refused(DaemonError):
 
 
 async def _leave(monitor: QMPClient, noticing: asyncio.Task[None]) -> None:
-    noticing.cancel()
-    await asyncio.gather(noticing, return_exceptions=True)
+    await cancel_all(noticing)
     try:
         await monitor.disconnect()
     except (QMPError, OSError, EOFError):

@@ -24,6 +24,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.vmc.model.records import disk_name
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
@@ -193,11 +194,7 @@ class PoolDirectory:
 
     def sync(self) -> None:
         """Sync the directory, so that new file names are durable."""
-        directory = os.open(self._disks, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(self._disks)
 
 
 def write_durably(path: Path, data: bytes, *, size_bytes: int = 0) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import export_name
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage import steps
@@ -177,8 +178,7 @@ class Disk:
     async def leave(self) -> None:
         """Cancel the creation of the disk, if it is in progress."""
         if self._making is not None:
-            self._making.cancel()
-            await asyncio.gather(self._making, return_exceptions=True)
+            await cancel_all(self._making)
 
     def _failed(self, error: Exception, generation: int) -> None:
         before = self._problem, self._problem_of

@@ -19,7 +19,6 @@ class ErrorThrottle:
         self._told = 0.0
 
     def failed(self, problem: PlasmaError | str) -> None:
-        """Record a failed attempt."""
         now = time.monotonic()
         self._since = self._since or now
         if not self._told or now - self._told >= _REPEAT_S:
@@ -27,7 +26,6 @@ class ErrorThrottle:
             log.warning(f"cannot {self._what}; retrying", problem=str(problem))
 
     def succeeded(self) -> None:
-        """Record a successful attempt."""
         if self._since:
             log.info(f"can {self._what} again", after_s=round(time.monotonic() - self._since, 1))
         self._since = self._told = 0.0

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.storage.tls import PoolTls, parse_server
 
 ANSWER_S: Final = 1.0
@@ -52,8 +53,7 @@ class NbdReader:
                 raise TimeoutError(f"no answer for {ANSWER_S:g} s")
             waiting.result()
         finally:
-            waiting.cancel()
-            await asyncio.gather(waiting, return_exceptions=True)
+            await cancel_all(waiting)
 
     async def flush(self) -> None:
         """Make all writes to the export durable. Raises ``OSError`` or ``EOFError``."""

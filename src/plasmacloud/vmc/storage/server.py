@@ -15,6 +15,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare, Txn, delete, mod_revision, put
@@ -129,9 +130,7 @@ class PoolServer:
                     tasks.create_task(log_hosts_without_certificates(self._client))
                     tasks.create_task(self._renew_certificate())
         finally:
-            for task in self._working.values():
-                task.cancel()
-            await asyncio.gather(*self._working.values(), return_exceptions=True)
+            await cancel_all(*self._working.values())
             for disk in self._disks.values():
                 await disk.leave()
             await self._probes.close()
@@ -235,9 +234,7 @@ class PoolServer:
             for wait in done:
                 wait.result()
         finally:
-            for wait in waits:
-                wait.cancel()
-            await asyncio.gather(*waits, return_exceptions=True)
+            await cancel_all(*waits)
 
     def _look(self, mirror: Mirror) -> None:
         """Start a task for each VM that needs a step. Changed VMs are checked at once, and all VMs periodically."""
@@ -357,7 +354,7 @@ class PoolServer:
             if vm.copies and (vm.disk == self._moving or not vm.copies.in_sync)
             else {},
             may_move=vm.disk == self._moving,
-            guest_is_still=self._moves.is_still(vm.name) or time.monotonic() > self._moves_at,
+            guest_is_idle=self._moves.is_still(vm.name) or time.monotonic() > self._moves_at,
         )
 
     async def _work(self, name: str) -> None:

@@ -8,10 +8,10 @@ import pytest
 
 from plasmacloud.lab.targets.vmc.checks import (
     check_agent_back,
-    check_others,
     check_paused,
     check_store_back,
     check_ticking_on,
+    check_unaffected_vms,
 )
 from plasmacloud.lab.targets.vmc.failovers import Evidence
 from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState, StoreBack, VmBefore
@@ -58,7 +58,7 @@ def evidence(**facts: Any) -> Evidence:
 def test_guests_that_notice_nothing_pass() -> None:
     assert check_ticking_on(case(), evidence()).verdict is Verdict.PASS
     assert check_agent_back(case(), evidence()).verdict is Verdict.PASS
-    undisturbed = check_others(case(), evidence(), everywhere=True)
+    undisturbed = check_unaffected_vms(case(), evidence(), everywhere=True)
     assert undisturbed is not None
     assert (undisturbed.verdict, undisturbed.measured) == (Verdict.PASS, "2 of 2 kept running")
 
@@ -71,7 +71,7 @@ def test_a_guest_that_stands_still_for_too_long_fails() -> None:
 
 def test_a_guest_that_was_started_anew_fails() -> None:
     ticks = {vm: [tick(vm, 1_000, 9, boot=2 if vm == "vm1" else 1)] for vm in ("vm1", "vm2")}
-    found = check_others(case(), evidence(ticks=ticks), everywhere=True)
+    found = check_unaffected_vms(case(), evidence(ticks=ticks), everywhere=True)
     assert found is not None
     assert found.verdict is Verdict.FAIL
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from plasmacloud.base.markup import Markup, el, number
-from plasmacloud.lab.report.html.downsampling import Dot, Thinned, thin
+from plasmacloud.lab.report.html.downsampling import Dot, Downsampled, thin
 from plasmacloud.lab.report.html.frame import CHARACTER_PX, LANE, WIDTH, Frame, Scene, TimeRange
 from plasmacloud.lab.report.html.lanes import leader_lane, linked, node_lane
 from plasmacloud.lab.report.html.scales import Linear, Log, duration, log_around, tick_label
@@ -35,7 +35,7 @@ class Chart(msgspec.Struct, frozen=True):
     """A rendered chart and the counts for its caption."""
 
     svg: Markup
-    drawn: Thinned
+    drawn: Downsampled
     operations: int
 
 
@@ -102,7 +102,7 @@ def _dot(attempt: Attempt, frame: Frame, y: Log) -> Dot:
     return Dot(frame.at(attempt.invoke_ns), y(attempt.latency_ms), outcome)
 
 
-def _dots(thinned: Thinned) -> Iterable[Markup]:
+def _dots(thinned: Downsampled) -> Iterable[Markup]:
     for outcome, (class_, shape) in _SHAPES.items():
         path = "".join(shape.format(number(dot.x), number(dot.y)) for dot in thinned.dots if dot.outcome == outcome)
         if path:

@@ -24,7 +24,7 @@ class Dot(msgspec.Struct, frozen=True, order=True):
     outcome: str
 
 
-class Thinned(msgspec.Struct, frozen=True):
+class Downsampled(msgspec.Struct, frozen=True):
     """The dots to draw. ``ok_total`` and ``others_total`` are the counts after merging but before thinning."""
 
     dots: list[Dot]
@@ -40,12 +40,12 @@ class Thinned(msgspec.Struct, frozen=True):
         return len(self.dots) - self.ok_drawn
 
 
-def thin(dots: Sequence[Dot], limit: int, others_limit: int = OTHERS_LIMIT) -> Thinned:
+def thin(dots: Sequence[Dot], limit: int, others_limit: int = OTHERS_LIMIT) -> Downsampled:
     """Reduce to about ``limit`` acknowledged dots and ``others_limit`` others. The input order does not matter."""
     merged = sorted({Dot(_snap(dot.x), _snap(dot.y), dot.outcome) for dot in dots})
     ok = [dot for dot in merged if dot.outcome == "ok"]
     others = [dot for dot in merged if dot.outcome != "ok"]
-    return Thinned(_bounded(ok, limit) + _bounded(others, others_limit), len(ok), len(others))
+    return Downsampled(_bounded(ok, limit) + _bounded(others, others_limit), len(ok), len(others))
 
 
 def _snap(value: float) -> float:

@@ -60,6 +60,6 @@ def drawing(broad: Child, narrow: Child, label: str) -> Markup:
     return join([el("div", scroll(broad, label), class_="broad"), el("div", narrow, class_="narrow")])
 
 
-def in_words(verdict: Verdict) -> Markup:
+def verdict_label(verdict: Verdict) -> Markup:
     """Render the verdict's symbol, with its word for screen readers."""
     return el("span", el("span", sign(verdict), aria_hidden="true"), hidden(verdict.value))

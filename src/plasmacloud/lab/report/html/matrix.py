@@ -4,12 +4,11 @@ from collections.abc import Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.lab.engine.result import ScenarioResult
-from plasmacloud.lab.report.html.labels import MEANINGS, anchor, in_words, name_of, scroll, sign
+from plasmacloud.lab.report.html.labels import MEANINGS, anchor, name_of, scroll, sign, verdict_label
 from plasmacloud.verify.checks import Check, Verdict
 
 
 def matrix(results: Sequence[ScenarioResult]) -> Markup:
-    """Render the matrix with its legend."""
     names = dict.fromkeys(check.name for result in results for check in result.checks)
     body = el(
         "table",
@@ -85,5 +84,5 @@ def _says(result: ScenarioResult, check: Check) -> str:
 
 
 def _cell(verdict: Verdict, target: str, title: str, index: int, results: Sequence[ScenarioResult]) -> Markup:
-    link = el("a", in_words(verdict), href=target, title=title, class_=verdict.value)
+    link = el("a", verdict_label(verdict), href=target, title=title, class_=verdict.value)
     return el("td", link, class_="first" if _first(results, index) else None)

@@ -25,8 +25,8 @@ from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.matrix import matrix
 from plasmacloud.lab.report.html.scenario import (
     TrialDetail,
+    by_relevance,
     detailed_numbers,
-    in_order_of_interest,
     render_trial,
     scene_of,
     section,
@@ -42,7 +42,7 @@ MOST_TRIALS = 24
 """The maximum number of trials per scenario that get a detail view."""
 
 
-class Facts(msgspec.Struct, frozen=True):
+class PageInputs(msgspec.Struct, frozen=True):
     """The inputs of the page other than the evidence files."""
 
     run: RunInfo
@@ -56,8 +56,7 @@ class Facts(msgspec.Struct, frozen=True):
     """The current activity, if the run is still in progress."""
 
 
-def render_page(root: Path, facts: Facts) -> str:
-    """Render the complete HTML document."""
+def render_page(root: Path, facts: PageInputs) -> str:
     scenes = load_scenes(root, facts.run, facts.results)
     trials = render_trials(facts.results, scenes)
     pictures = {name_of(r): counterexample(directory_of(root, r), r) for r in facts.results}
@@ -111,7 +110,7 @@ def render_figure(root: Path, run: RunInfo, results: Sequence[ScenarioResult]) -
 
 def render_trials(results: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> dict[str, list[TrialDetail]]:
     """Render as many trial details as fit the size limit, starting with each scenario's most interesting."""
-    waiting = {name_of(r): in_order_of_interest(scenes[name_of(r)], r)[:MOST_TRIALS] for r in results}
+    waiting = {name_of(r): by_relevance(scenes[name_of(r)], r)[:MOST_TRIALS] for r in results}
     told: dict[str, list[TrialDetail]] = {name: [] for name in waiting}
     room = TRIAL_BYTES
     for turn in range(MOST_TRIALS):
@@ -125,7 +124,7 @@ def render_trials(results: Sequence[ScenarioResult], scenes: Mapping[str, Scene]
     return told
 
 
-def _banner(facts: Facts) -> Markup:
+def _banner(facts: PageInputs) -> Markup:
     run, verdict = facts.run, facts.verdict
     subjects = [result for result in facts.results if not result.reference]
     passed = sum(result.verdict is Verdict.PASS for result in subjects)
@@ -167,7 +166,7 @@ def _banner(facts: Facts) -> Markup:
 
 
 def _main(
-    facts: Facts,
+    facts: PageInputs,
     scenes: Mapping[str, Scene],
     trials: Mapping[str, Sequence[TrialDetail]],
     counterexamples: Mapping[str, Markup],
@@ -197,7 +196,7 @@ def _main(
     return [*parts, el("div", sections, id="scenarios")]
 
 
-def _remarks(facts: Facts) -> Markup | None:
+def _remarks(facts: PageInputs) -> Markup | None:
     shortened = dict.fromkeys(result.shortened for result in facts.results if result.shortened)
     notes = [f"{text[0].upper()}{text[1:]}." for text in shortened]
     failed = [name_of(r) for r in facts.results if r.reference and r.verdict is not Verdict.PASS]

@@ -36,7 +36,7 @@ class TrialDetail(msgspec.Struct, frozen=True):
     html: Markup
 
 
-def in_order_of_interest(scene: Scene, result: ScenarioResult) -> list[TrialSpan]:
+def by_relevance(scene: Scene, result: ScenarioResult) -> list[TrialSpan]:
     """Order the trials: those mentioned in findings, the longest, median and shortest outage, then the rest."""
     named = {trial for check in result.checks if check.verdict is not Verdict.PASS for trial in trials_named(check)}
     by_length = sorted(scene.rounds, key=lambda shown: (shown.gap.length_ms if shown.gap else 0.0, shown.number))
@@ -47,7 +47,6 @@ def in_order_of_interest(scene: Scene, result: ScenarioResult) -> list[TrialSpan
 
 
 def render_trial(scene: Scene, shown: TrialSpan) -> TrialDetail:
-    """Render the chart and the event list of one trial."""
     name = scene.view.name
     links = {m.at_ns: moment_anchor(scene, m) for m in notable_events(shown.moments) if expandable(m)}
     outage = _outage(shown)
@@ -87,7 +86,6 @@ def _untold(shown: TrialSpan) -> Markup:
 
 
 def section(result: ScenarioResult, scene: Scene | None, trials: Sequence[TrialDetail]) -> Markup:
-    """Render the section of one scenario."""
     name = name_of(result)
     detailed = {trial.number for trial in trials}
     return el(

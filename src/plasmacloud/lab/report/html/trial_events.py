@@ -29,7 +29,6 @@ _MAX_ERROR = 110
 
 
 def event_list(scene: Scene, shown: TrialSpan) -> Markup:
-    """Render the event list of a trial."""
     return el("ol", [_moment(scene, shown, moment) for moment in notable_events(shown.moments)], class_="told")
 
 

@@ -59,11 +59,11 @@ class SupervisedSyncs:
     async def power_off(self, node: str) -> Syncs:
         """Wait until the killed processes of a node have ended, then remove what never reached its disk."""
         deadline = time.monotonic() + _END_S
-        while (await self.tell(node, SyncAction.LOOK)).running and time.monotonic() < deadline:  # noqa: ASYNC110
+        while (await self.request(node, SyncAction.LOOK)).running and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
-        return await self.tell(node, SyncAction.POWER_OFF)
+        return await self.request(node, SyncAction.POWER_OFF)
 
-    async def tell(self, node: str, do: SyncAction, *, delay_ms: float = 0.0) -> Syncs:
+    async def request(self, node: str, do: SyncAction, *, delay_ms: float = 0.0) -> Syncs:
         """Send a request to the supervisor, and return the node's sync counters."""
         loop = asyncio.get_running_loop()
         async with self._turn, asyncio.timeout(_ANSWER_S):

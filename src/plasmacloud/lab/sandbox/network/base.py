@@ -90,7 +90,6 @@ class Network(ABC):
             await self._apply()
 
     async def heal(self) -> None:
-        """Remove all cuts."""
         async with self._changing:
             self.ways = frozenset()
             await self._apply()

@@ -80,7 +80,6 @@ class PowerOff(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """A description for the evidence."""
         return (
             f"waitpid: the first process of {self.host} ended with status {self.status}; /proc: {self.left} of its "
             f"{self.processes} processes are left; {self.stopped.packets} frames from and to it were stopped; "
@@ -102,7 +101,6 @@ class Frozen(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """A description for the evidence."""
         found = ", ".join(f"{pid} {states or 'gone'}" for pid, states in self.states.items())
         return f"/proc: threads of the processes of {self.host} are in states: {found}"
 
@@ -140,7 +138,6 @@ class Machines(NamespaceNetwork):
         return self._pids[host]
 
     def running(self, host: str) -> bool:
-        """Return whether the host is powered on."""
         return host in self._first and self._first[host].running
 
     def inside(self, host: str, *, refuses_root: bool = False) -> tuple[str, ...]:

@@ -65,7 +65,7 @@ class MembershipChurn(Scenario):
                 await roster.dismiss(leaving)
                 if not await rig.resumed(began_ns):
                     raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
-                await rig.aftermath()
+                await rig.finish_trial()
                 await rig.end_trial(kill(*rig.cluster.names))
         await rig.finish(KEY_PREFIX)
 

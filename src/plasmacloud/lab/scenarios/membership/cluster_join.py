@@ -116,7 +116,7 @@ async def disturb(rig: Rig, number: int, *faults: Fault) -> None:
         began_ns = await fault.inject(rig)
     if not await rig.resumed(began_ns):
         raise WaitTimeout("writes did not succeed", hint=rig.watcher.describe())
-    await rig.aftermath()
+    await rig.finish_trial()
     await rig.end_trial(faults[-1])
     for fault in reversed(faults[:-1]):
         await fault.undo(rig)

@@ -66,7 +66,7 @@ class QuorumRecover(Scenario):
             async with Membership(rig) as roster:
                 await roster.join(victims, timeout=JOIN_DEADLINE_S)
             rig.workload.route(rig.cluster.names)
-            await rig.aftermath()
+            await rig.finish_trial()
             await rig.end_trial(_Nothing())
         await rig.finish(KEY_PREFIX)
 

@@ -4,32 +4,20 @@ No more nodes are faulty at once than the cluster tolerates, so service must con
 short outage. Every node must catch up between rounds.
 """
 
-from collections.abc import Mapping
-from typing import ClassVar
-
 from plasmacloud.lab.engine.checks import (
     Case,
-    check_completed,
-    check_fault_landed,
-    check_longest,
-    check_rto,
-    check_traffic,
-    data_checks,
-    outage_distributions,
-    write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
-from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
 from plasmacloud.lab.scenarios.storm.schedule import FILE, encode
 from plasmacloud.lab.scenarios.storm.steps import name_nodes, run_round
-from plasmacloud.verify.checks import Check
+from plasmacloud.lab.scenarios.sustained_fault import RejoinScenario
 
 
-class Storm(Scenario):
+class Storm(RejoinScenario):
     """Runs rounds of faults that may overlap."""
 
     name = "storm"
@@ -40,7 +28,6 @@ class Storm(Scenario):
     default_trials = 5
     cuts = True
     when_asked = True
-    thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000, "rejoin_max_ms": 30_000}
 
     async def drive(self, rig: Rig) -> None:
         schedule = schedule_of(rig.plan)
@@ -54,7 +41,7 @@ class Storm(Scenario):
             rig.doing("waiting for recovery")
             if not await rig.resumed(over_ns):
                 raise WaitTimeout("writes did not succeed again after the faults", hint=rig.watcher.describe())
-            await rig.aftermath()
+            await rig.finish_trial()
             await rig.end_trial()
             self.after_round(rig)
         await rig.finish(KEY_PREFIX)
@@ -62,30 +49,10 @@ class Storm(Scenario):
     def after_round(self, rig: Rig) -> None:
         """Hook that runs after the cluster has recovered from a round and before the next round begins."""
 
-    def judge(self, case: Case) -> list[Check]:
-        behind = [trial.number for trial in case.trials if trial.caught_up is not None and not trial.caught_up.ok]
+    def rejoin_ms(self, case: Case) -> list[tuple[int, float]]:
+        """Return, for each round, the time from the end of its last fault until every node had caught up."""
         return [
-            check_rto(case),
-            *data_checks(case),
-            check_longest("rejoin", rejoin_ms(case), behind, case.plan.threshold("rejoin_max_ms")),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            (trial.number, (trial.caught_up.at_ns - trial.resumed.at_ns) / 1e6 + trial.resumed.waited_ms)
+            for trial in case.trials
+            if trial.resumed is not None and trial.caught_up is not None and trial.caught_up.ok
         ]
-
-    def distributions(self, case: Case) -> dict[str, list[float]]:
-        values = {
-            **outage_distributions(case),
-            "rejoin_ms": [value for _, value in rejoin_ms(case)],
-            "write_ms": write_latencies_ms(case),
-        }
-        return {name: each for name, each in values.items() if each}
-
-
-def rejoin_ms(case: Case) -> list[tuple[int, float]]:
-    """Return, for each round, the time from the end of its last fault until every node had caught up."""
-    return [
-        (trial.number, (trial.caught_up.at_ns - trial.resumed.at_ns) / 1e6 + trial.resumed.waited_ms)
-        for trial in case.trials
-        if trial.resumed is not None and trial.caught_up is not None and trial.caught_up.ok
-    ]

@@ -7,7 +7,7 @@ from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.sandbox.network.processes import resident_kib
 from plasmacloud.lab.sandbox.process_tree import family, relations
-from plasmacloud.lab.scenarios.storm.scenarios import Storm, rejoin_ms
+from plasmacloud.lab.scenarios.storm.scenarios import Storm
 from plasmacloud.lab.scenarios.storm.trends import check_memory, check_recovery
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import MemoryUsed
@@ -32,4 +32,4 @@ class Soak(Storm):
             rig.record(MemoryUsed, node=name, resident_kib=sum(map(resident_kib, pids)))
 
     def judge(self, case: Case) -> list[Check]:
-        return [*super().judge(case), check_memory(case), check_recovery(case, rejoin_ms(case))]
+        return [*super().judge(case), check_memory(case), check_recovery(case, self.rejoin_ms(case))]

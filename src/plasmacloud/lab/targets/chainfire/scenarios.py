@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError
 from plasmacloud.lab.engine.checks import Case, bad_if
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
@@ -66,8 +67,7 @@ class RollingUpgrade(FailoverScenario):
             await _try_leases(rig)
             await rig.finish(KEY_PREFIX)
         finally:
-            watching.cancel()
-            await asyncio.gather(watching, return_exceptions=True)
+            await cancel_all(watching)
 
     def own_checks(self, case: Case) -> list[Check]:
         return [

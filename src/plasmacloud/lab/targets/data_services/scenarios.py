@@ -41,7 +41,7 @@ class _MachineFailure(FailoverScenario):
             if not await rig.resumed(fault_ns):
                 raise WaitTimeout("writes did not resume after the fault", hint=rig.watcher.describe())
             await self.meanwhile(rig, victim, fault_ns)
-            await rig.aftermath()
+            await rig.finish_trial()
             await rig.end_trial(fault)
             await self.afterwards(rig)
         await rig.finish(KEY_PREFIX)

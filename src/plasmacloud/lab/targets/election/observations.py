@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.recorder import Recorder
@@ -35,9 +36,7 @@ class StatusWatcher:
         self._tasks = [asyncio.create_task(self._watch(server)) for server in self._servers.values()]
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     def leaders(self) -> list[Status]:
         """Return the statuses of the running servers that currently claim leadership."""
@@ -69,7 +68,7 @@ class StatusWatcher:
                         kept = sample
                 else:
                     self.latest.pop(server.name, None)
-                self._changes.tell()
+                self._changes.notify()
                 await asyncio.sleep(INTERVAL_S)
         finally:
             api.close()

@@ -204,7 +204,7 @@ class ElectionRig(BaseRig):
         self.record(FaultInjected, at_ns=at_ns, fault=fault, nodes=(name,))
         return at_ns
 
-    async def prove_end(self, name: str, signum: signal.Signals, fault: str) -> bool:
+    async def record_exit(self, name: str, signum: signal.Signals, fault: str) -> bool:
         """Wait for a signalled server to exit, record its exit status as proof, and return whether the fault landed."""
         process = self.servers[name].process
         try:

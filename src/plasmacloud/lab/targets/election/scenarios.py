@@ -65,7 +65,6 @@ class ElectionSuite(Suite):
 
 
 def count_writes(judgement: "ScenarioResult") -> dict[str, int]:
-    """Return the number of writes by outcome."""
     return {
         "acknowledged": judgement.acknowledged,
         "refused": judgement.refused,
@@ -87,6 +86,5 @@ def times_text(summaries: Mapping[str, Summary], width: int) -> list[str]:
 
 
 def check_text(check: Check, width: int) -> list[str]:
-    """Format a check and its findings as lines of text."""
     head = f"{check.name:<{width}}  {check.verdict.value:<12}  {check.measured}  ({check.threshold})"
     return [head, *(f"          {finding}" for finding in check.findings)]

@@ -46,7 +46,6 @@ class ElectionServer:
 
     @property
     def log_path(self) -> Path:
-        """The log file of the current session."""
         return self.process.log_path
 
     def start(self) -> int:

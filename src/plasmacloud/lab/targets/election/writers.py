@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -26,7 +27,6 @@ _SUSPICIOUS_TURNS = 5
 
 
 def trial_prefix(trial: int) -> str:
-    """Return the key prefix of a trial."""
     return f"{KEY_PREFIX}{trial:04d}."
 
 
@@ -107,9 +107,7 @@ class FencedWrites:
     async def abort(self) -> None:
         """Stop immediately. In-flight writes are recorded with an unknown outcome."""
         await self._end_pace()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
         for writer in self._every:
             for api in writer.apis.values():
                 api.close()
@@ -202,16 +200,15 @@ class FencedWrites:
                 self.refused += 1
             case Outcome.INFO:
                 self.unknown += 1
-        self._changes.tell()
+        self._changes.notify()
 
     async def _end_pace(self) -> None:
         if self._pace is not None:
-            self._pace.cancel()
-            await asyncio.gather(self._pace, return_exceptions=True)
+            await cancel_all(self._pace)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         # A crashed client is a bug in the lab, not in the target, and must not look like an outage.
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             self._broken = task.exception()
-            self._changes.tell()
+            self._changes.notify()

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -84,9 +85,7 @@ class Administrators:
 
     async def stop(self) -> None:
         """Stop immediately. In-flight changes are recorded with an unknown outcome."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _run(self, number: int) -> None:
         client = self._clients[number]
@@ -135,7 +134,7 @@ class Administrators:
         if op.outcome is Outcome.OK:
             self.acknowledged += 1
             self.newest_invoke_acknowledged_ns = max(self.newest_invoke_acknowledged_ns, op.invoke_ns)
-        self._changes.tell()
+        self._changes.notify()
 
 
 def outcome_of(failed: AttemptFailed) -> Outcome:

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
@@ -96,10 +97,7 @@ class Callers:
         return await self._changes.until(holds, timeout=timeout)
 
     async def stop(self) -> None:
-        """Stop all callers."""
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     async def _run(self, caller: Caller, period_s: float) -> None:
         link = HttpLink("127.0.0.1", self._port)
@@ -108,7 +106,7 @@ class Callers:
         try:
             while True:
                 self._record(await caller.ask(link, self.trial))
-                self._changes.tell()
+                self._changes.notify()
                 due = max(due + period_s, loop.time())
                 await asyncio.sleep(due - loop.time())
         finally:

@@ -50,7 +50,7 @@ def refused_after_ms(evidence: Evidence) -> Iterator[tuple[Revocation, float | N
         yield revocation, (min(refused) - since_ns) / 1e6 if refused else None
 
 
-def heard_revocations(evidence: Evidence) -> list[tuple[int, float | None]]:
+def observed_revocations(evidence: Evidence) -> list[tuple[int, float | None]]:
     """Return (trial, time until rejection) for the revocations made while the service could reach the store."""
     deaf = [(state.began_ns, state.mended_ns) for state in evidence.states if state.service_deaf]
     return [
@@ -62,7 +62,7 @@ def heard_revocations(evidence: Evidence) -> list[tuple[int, float | None]]:
 
 def check_revoked(case: Case, evidence: Evidence) -> Check:
     """Check that a service which can reach the store rejects a disabled user quickly and permanently."""
-    found = heard_revocations(evidence)
+    found = observed_revocations(evidence)
     times = [(trial, took) for trial, took in found if took is not None]
     never = [trial for trial, took in found if took is None]
     return check_longest("revoked", times, never, case.plan.threshold("revoked_max_ms"))

@@ -54,10 +54,9 @@ class Site:
         return IdentityServers({name: self.ports[name] for name in names or SERVERS}, self.listening)
 
     def processes(self) -> Mapping[str, ManagedProcess]:
-        """Return all processes by name."""
         return {**{name: node.process for name, node in self.store.nodes.items()}, **self.programs}
 
-    def ways_to_store(self, hosts: Sequence[str]) -> tuple[DirectedLink, ...]:
+    def store_links(self, hosts: Sequence[str]) -> tuple[DirectedLink, ...]:
         """Return the network paths between ``hosts`` and the store members, in both directions."""
         return tuple(way for host in hosts for member in self.store.names for way in both(host, member))
 

@@ -121,7 +121,7 @@ class CutOff(IamFault):
 
     def ways(self, rig: IamRig) -> tuple[DirectedLink, ...]:
         """Return the network paths to cut."""
-        return rig.site.ways_to_store(self.hosts)
+        return rig.site.store_links(self.hosts)
 
     async def inject(self, rig: IamRig) -> int:
         rig.doing(f"cutting off {', '.join(self.hosts)}")

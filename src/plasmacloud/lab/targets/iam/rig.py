@@ -102,7 +102,6 @@ class IamRig(BaseRig):
         await self.wait_until_healthy()
 
     def start(self, name: str) -> int:
-        """Start a process and return its PID."""
         node = self.site.store.nodes.get(name)
         if node is not None:
             node.start()
@@ -150,14 +149,14 @@ class IamRig(BaseRig):
     def _record_request(self, request: object) -> None:
         self._unflushed.append(request)
 
-    def fact(self, name: str, fact: object) -> None:
+    def observe(self, name: str, fact: object) -> None:
         """Append an observation to the evidence file ``name``."""
         with (self.recorder.directory / name).open("ab") as file:
             file.write(encode_lines([fact]))
 
     def state(self, state: State) -> None:
         """Record the period of a fault."""
-        self.fact(STATES, state)
+        self.observe(STATES, state)
 
     def flush(self) -> None:
         """Write buffered observations to the evidence."""
@@ -178,7 +177,7 @@ class IamRig(BaseRig):
             except AttemptFailed as failed:
                 problem = str(failed)
             self.newest_login = LoginAttempt(self.trial, sent_ns, time.monotonic_ns(), problem)
-            self.fact(LOGINS, self.newest_login)
+            self.observe(LOGINS, self.newest_login)
             await asyncio.sleep(max(0.0, begun + _LOGIN_PERIOD_S - loop.time()))
 
     # -- administration ----------------------------------------------------------------------------------------
@@ -202,7 +201,7 @@ class IamRig(BaseRig):
             await self.administrator.ask("POST", f"/v1/users/{caller.name}/disable")
         except AttemptFailed as failed:
             outcome, problem = outcome_of(failed), str(failed)
-        self.fact(REVOCATIONS, Revocation(self.trial, caller.name, sent_ns, time.monotonic_ns(), outcome, problem))
+        self.observe(REVOCATIONS, Revocation(self.trial, caller.name, sent_ns, time.monotonic_ns(), outcome, problem))
         return outcome is Outcome.OK
 
     async def keys(self) -> frozenset[str]:
@@ -211,7 +210,6 @@ class IamRig(BaseRig):
         return frozenset(key["kid"] for key in answer.json()["keys"])
 
     async def signing_key(self) -> str:
-        """Return the ID of the key that signs new tokens."""
         login = Login(self.administrator.servers, "person-1", _PASSWORD)
         await login.renew(timeout=_LOGIN_S)
         head = login.token.partition(".")[0]

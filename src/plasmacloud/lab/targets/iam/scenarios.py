@@ -1,6 +1,5 @@
 """The IAM failover suite, and its self-test against a deliberately fragile service."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -27,7 +26,7 @@ from plasmacloud.lab.targets.iam.checks import (
     check_revoked,
     check_rto,
     degraded_states,
-    heard_revocations,
+    observed_revocations,
     taken_again_ms,
 )
 from plasmacloud.lab.targets.iam.deployment import MEMBERS, Site
@@ -36,7 +35,7 @@ from plasmacloud.lab.targets.iam.observations import load
 from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.lab.targets.iam.steps import drive
 from plasmacloud.lab.targets.iam.table import render_states
-from plasmacloud.verify.checks import Check, Verdict, combine
+from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import DegradedState, ScenarioResult
@@ -125,15 +124,11 @@ class IamFailover(Suite):
             check_completed(case, case.plan.trials),
         ]
 
-    def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """Return the worst verdict of all checks."""
-        return combine(check.verdict for check in checks)
-
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         evidence = load(directory)
         values = {
             "rto_ms": [took for _, took in taken_again_ms(case, evidence)],
-            "revoked_ms": [took for _, took in heard_revocations(evidence) if took is not None],
+            "revoked_ms": [took for _, took in observed_revocations(evidence) if took is not None],
             "back_ms": [took for state in evidence.states if (took := back_ms(case, evidence, state)) is not None],
         }
         return {name: each for name, each in values.items() if each}

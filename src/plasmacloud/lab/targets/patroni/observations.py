@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
@@ -44,9 +45,7 @@ class Primaries:
         ]
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     def forget(self, name: str) -> None:
         """Discard the status of a node that is about to be killed."""
@@ -104,7 +103,7 @@ class Primaries:
                     self._recorder.status(sample)
                     self.latest[name], self.replicas[name] = sample, streaming
                     quiet = False
-                self._changes.tell()
+                self._changes.notify()
                 await asyncio.sleep(_PAUSE_S)
         finally:
             if session is not None:

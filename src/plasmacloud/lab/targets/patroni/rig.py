@@ -95,13 +95,11 @@ class PatroniRig(BaseRig):
         self.workload.start()
 
     def start_member(self, name: str) -> int:
-        """Start a store member and return its PID."""
         pid = self.store[name].start()
         self.record(NodeStarted, node=name, pid=pid, incarnation=self.store[name].incarnation)
         return pid
 
     def start_node(self, name: str) -> int:
-        """Start Patroni on a node and return its PID."""
         pid = self.nodes[name].start()
         self.record(NodeStarted, node=name, pid=pid, incarnation=self.nodes[name].starts)
         return pid

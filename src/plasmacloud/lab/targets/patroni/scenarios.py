@@ -1,6 +1,5 @@
 """The Patroni suite, which runs on ChainFire and, for comparison, on etcd."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -24,7 +23,7 @@ from plasmacloud.lab.targets.patroni.rig import STORE, PatroniRig
 from plasmacloud.lab.targets.patroni.steps import CRASH, SWITCHOVER, drive
 from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.postgres import find_usable
-from plasmacloud.verify.checks import Check, Verdict, combine
+from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
@@ -109,10 +108,6 @@ class PatroniSuite(Suite):
             check_traffic(case),
             check_completed(case, case.plan.trials),
         ]
-
-    def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """Return the worst verdict of all checks."""
-        return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         values = {

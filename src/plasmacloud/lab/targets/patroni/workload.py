@@ -16,6 +16,7 @@ from typing import Any
 
 import asyncpg
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
@@ -84,9 +85,7 @@ class RowWriters:
 
     async def abort(self) -> None:
         """Stop immediately. In-flight writes are recorded with an unknown outcome."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _run(self, number: int) -> None:
         """Run one client, which inserts one row per period at the node that accepted its last row."""
@@ -154,4 +153,4 @@ class RowWriters:
         if op.outcome is Outcome.OK:
             self.acknowledged += 1
             self.newest_invoke_acknowledged_ns = max(self.newest_invoke_acknowledged_ns, op.invoke_ns)
-        self._changes.tell()
+        self._changes.notify()

@@ -56,7 +56,6 @@ class Cloud(Hosts):
         self._run(host, SUPERVISOR, [*PROGRAM, "network", "serve", "--insecure", *words])
 
     def directory(self, host: str) -> Path:
-        """Return the host's OVN data directory."""
         return self.data / f"{host}-network"
 
     def processes(self, host: str, piece: str) -> tuple[int, ...]:

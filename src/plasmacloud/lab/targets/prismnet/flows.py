@@ -81,7 +81,6 @@ class Flows:
         return await self.wait(lambda: all(self.heard_ns.get(flow, 0) > after_ns for flow in flows), timeout=timeout)
 
     async def stop(self) -> None:
-        """Stop all probes."""
         await cancel_all(*self._readers)
         for process in self._probes.values():
             if process.returncode is None:

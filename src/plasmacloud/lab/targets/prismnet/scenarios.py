@@ -20,7 +20,7 @@ from plasmacloud.lab.targets.prismnet.observations import measure
 from plasmacloud.lab.targets.prismnet.probe import EVERY_S
 from plasmacloud.lab.targets.prismnet.rig import STEADY, NetworkRig
 from plasmacloud.lab.targets.prismnet.steps import drive
-from plasmacloud.verify.checks import Check, Verdict, combine
+from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
@@ -82,10 +82,6 @@ class NetworkSuite(Suite):
             check_traffic(case),
             check_completed(case, case.plan.trials),
         ]
-
-    def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """Return the worst verdict of all checks."""
-        return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         values = defaultdict(list)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.targets.service.definition import Definition, NodeRequest
@@ -131,9 +132,7 @@ class ServiceConnection:
         try:
             found = await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(*tasks)
             await asyncio.gather(*(reader.close() for reader in readers))
         return sorted((record for some in found for record in some), key=lambda record: record.key)
 

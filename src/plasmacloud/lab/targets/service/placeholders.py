@@ -14,7 +14,6 @@ _PLACEHOLDER: Final = re.compile(r"\{([a-z_]+)(?::([\w-]+))?\}")
 
 
 def fill(text: str, values: Mapping[str, str]) -> str:
-    """Replace every placeholder that has a value."""
     return _PLACEHOLDER.sub(lambda match: values.get(match[0][1:-1], match[0]), text)
 
 

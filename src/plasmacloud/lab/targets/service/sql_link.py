@@ -55,7 +55,6 @@ class SqlLink:
         return await self._connection.fetchval(statement)
 
     def drop(self) -> None:
-        """Abort the connection."""
         if self._connection is not None:
             self._connection.terminate()
             self._connection = None

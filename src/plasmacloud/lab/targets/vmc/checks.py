@@ -182,7 +182,7 @@ def _processes(guests: list[GuestProcess]) -> str:
     return ", ".join(f"{guest.name} on {guest.host} (process {guest.pid})" for guest in guests) or "no process"
 
 
-def check_others(case: Case, evidence: Evidence, *, everywhere: bool = False) -> Check | None:
+def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = False) -> Check | None:
     """Check that VMs on other hosts kept running without a restart. Returns None if there were no such VMs.
 
     With ``everywhere``, the VMs on the faulted host are checked too.

@@ -61,7 +61,7 @@ class KillAgent(HostFault):
 
         back = await rig.happens(is_back, timeout=_BACK_S)
         took_ms = (time.monotonic_ns() - self._at_ns) / 1e6 if back else None
-        rig.fact(names.AGENTS, AgentBack(rig.trial, host, took_ms))
+        rig.observe(names.AGENTS, AgentBack(rig.trial, host, took_ms))
         return back
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
@@ -97,7 +97,7 @@ class LoseStore(HostFault):
             lambda: all(rig.workload.seen[vm] > seen[vm] for vm in rig.vms), timeout=rig.plan.recovery_deadline_s
         )
         took_ms = (time.monotonic_ns() - began_ns) / 1e6 if ok else None
-        rig.fact(names.STORE_BACK, StoreBack(rig.trial, still, took_ms))
+        rig.observe(names.STORE_BACK, StoreBack(rig.trial, still, took_ms))
         return ok
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:

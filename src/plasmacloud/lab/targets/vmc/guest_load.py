@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal, observer_started
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.vmc.names import OTHER_TICKS
@@ -49,12 +50,11 @@ class GuestLoad(ABC):
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._read())
-        self._task.add_done_callback(lambda _: self._changes.tell())
+        self._task.add_done_callback(lambda _: self._changes.notify())
 
     async def stop(self) -> None:
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_all(self._task)
 
     def file_ticks(self, hit: Iterable[str]) -> None:
         """Write the new records to the evidence. Only those of the VMs that were ``hit`` go into the history."""
@@ -95,4 +95,4 @@ class GuestLoad(ABC):
             revision=record.counter,
         )
         self._kept.append((vm, op))
-        self._changes.tell()
+        self._changes.notify()

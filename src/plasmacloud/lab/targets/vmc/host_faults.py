@@ -164,10 +164,10 @@ async def wait_for_stale_guests(rig: VmRig, old: Sequence[GuestProcess], since_n
         now = rig.hosts.guests()
         for guest in [guest for guest in there if guest not in now]:
             took_ms = (time.monotonic_ns() - since_ns) / 1e6
-            rig.fact(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, took_ms))
+            rig.observe(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, took_ms))
             there.remove(guest)
         return not there
 
     if not await rig.happens(ended, timeout=_END_S):
         for guest in there:
-            rig.fact(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, None))
+            rig.observe(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, None))

@@ -6,7 +6,13 @@ from typing import TYPE_CHECKING, ClassVar
 from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_longest, check_traffic
 from plasmacloud.lab.engine.suite import WriteCounts
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.checks import check_one_writer, check_others, check_rpo, check_runs_once, tick_gaps_ms
+from plasmacloud.lab.targets.vmc.checks import (
+    check_one_writer,
+    check_rpo,
+    check_runs_once,
+    check_unaffected_vms,
+    tick_gaps_ms,
+)
 from plasmacloud.lab.targets.vmc.failovers import failovers
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import RestartControlPlane, StorageCutOff, StorageDeath
@@ -27,7 +33,7 @@ class _NoRestartSuite(VmHostDeath):
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
-        undisturbed = check_others(case, evidence, everywhere=True)
+        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
         return [
             check_longest("ticking-again", tick_gaps_ms(case, evidence), [], case.plan.threshold("gap_max_ms")),
             *([undisturbed] if undisturbed is not None else []),

@@ -17,9 +17,9 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
     check_one_writer,
-    check_others,
     check_rpo,
     check_runs_once,
+    check_unaffected_vms,
     fence_problems,
     tick_gaps_ms,
 )
@@ -63,7 +63,7 @@ class VmLiveMigration(_MigrationSuite):
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
         found = failovers(case, evidence)
-        others = check_others(case, evidence)
+        others = check_unaffected_vms(case, evidence)
         return [
             check_gap(case, evidence),
             check_moved(found, evidence),

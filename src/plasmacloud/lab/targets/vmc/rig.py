@@ -109,7 +109,6 @@ class VmRig(BaseRig):
     # -- cluster state -----------------------------------------------------------------------------------------
 
     def owner(self, vm: str) -> OwnerSeen | None:
-        """Return a VM's owner record, if it has one."""
         return self.store.newest("owners", vm, OwnerSeen)
 
     def host_of(self, vm: str) -> str:
@@ -197,12 +196,11 @@ class VmRig(BaseRig):
                 primary = next(iter(self.replicas(vm)), "")
                 vms[vm] = VmBefore(owner.host, owner.generation, tick.boot, tick.counter, primary)
         found = ClusterState(self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms)
-        self.fact(names.SITUATIONS, found)
+        self.observe(names.SITUATIONS, found)
         return found
 
     def record_processes(self) -> None:
-        """Record all QEMU processes."""
-        self.fact(names.PROCESSES, Processes(self.trial, time.monotonic_ns(), self.hosts.guests()))
+        self.observe(names.PROCESSES, Processes(self.trial, time.monotonic_ns(), self.hosts.guests()))
 
     def keep_console(self, vm: str, host: str) -> None:
         """Save a VM's console log on a host as evidence."""
@@ -213,7 +211,7 @@ class VmRig(BaseRig):
     async def inspect_disks(self) -> None:
         """Inspect the guests' disks after a trial. Does nothing here, because a ticker's disk is saved as evidence."""
 
-    def fact(self, name: str, fact: object) -> None:
+    def observe(self, name: str, fact: object) -> None:
         """Append an observation to the evidence file ``name``."""
         with (self.directory / name).open("ab") as file:
             file.write(encode_lines([fact]))

@@ -4,7 +4,6 @@ import functools
 import importlib.metadata
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -27,13 +26,13 @@ from plasmacloud.lab.targets.vmc.checks import (
     check_leader_too,
     check_old_copies,
     check_one_writer,
-    check_others,
     check_paused,
     check_rpo,
     check_rto,
     check_runs_once,
     check_store_back,
     check_ticking_on,
+    check_unaffected_vms,
     lost_ticks,
     tick_gaps_ms,
 )
@@ -45,7 +44,7 @@ from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, HostFault, I
 from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
-from plasmacloud.verify.checks import Check, Verdict, combine
+from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
@@ -82,7 +81,6 @@ class VmHostDeath(Suite):
     shared = False
 
     def fault(self) -> HostFault:
-        """Return the fault to inject in each trial."""
         return PowerCut()
 
     def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
@@ -137,13 +135,12 @@ class VmHostDeath(Suite):
         await drive(rig, self.fault())
 
     def load(self, case: Case, directory: Path) -> Evidence:
-        """Load the suite's evidence."""
         return load(case, directory)
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
         found = failovers(case, evidence)
-        others = check_others(case, evidence)
+        others = check_unaffected_vms(case, evidence)
         return [
             check_rto(case, found),
             check_one_writer(found, evidence),
@@ -157,10 +154,6 @@ class VmHostDeath(Suite):
             check_traffic(case),
             check_completed(case, case.plan.trials),
         ]
-
-    def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """Return the worst verdict of all checks."""
-        return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         found = failovers(case, self.load(case, directory))
@@ -315,7 +308,7 @@ class VmAgentKill(VmHostDeath):
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = load(case, directory)
-        undisturbed = check_others(case, evidence, everywhere=True)
+        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
         return [
             check_ticking_on(case, evidence),
             check_one_writer(failovers(case, evidence), evidence),
@@ -354,7 +347,7 @@ class VmStoreLost(VmHostDeath):
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = load(case, directory)
-        undisturbed = check_others(case, evidence, everywhere=True)
+        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
         return [
             check_store_back(case, evidence),
             check_paused(evidence),

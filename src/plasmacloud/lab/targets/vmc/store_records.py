@@ -12,6 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client
 from plasmacloud.client.types import EventKind
 from plasmacloud.lab.engine.change_signal import ChangeSignal, observer_started
@@ -34,7 +35,6 @@ class Change(msgspec.Struct, frozen=True):
 
     @property
     def deleted(self) -> bool:
-        """Whether this change deleted the key."""
         return bytes(self.value) == b"null"
 
     def of(self, kind: str) -> str | None:
@@ -129,12 +129,11 @@ class StoreWatch:
     def start(self) -> None:
         self._file.touch()
         self._task = asyncio.create_task(self._follow())
-        self._task.add_done_callback(lambda _: self._changes.tell())
+        self._task.add_done_callback(lambda _: self._changes.notify())
 
     async def stop(self) -> None:
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_all(self._task)
 
     async def until(self, condition: Callable[[], bool], *, timeout: float) -> bool:
         """Wait until ``condition`` holds, evaluating it after every change. Returns False on timeout."""
@@ -171,4 +170,4 @@ class StoreWatch:
                 self._newest[change.key] = change
         with self._file.open("ab") as file:
             file.write(encode_lines(found))
-        self._changes.tell()
+        self._changes.notify()

@@ -50,9 +50,9 @@ from plasmacloud.vmc.model.records import (
     OWNERS,
     REPORTS,
     VMS,
-    Arrival,
     Departure,
     Export,
+    MigrationTarget,
     Owner,
     Report,
     VmSpec,
@@ -251,7 +251,7 @@ class GuestLoop:
         """Write the VM's report if its owner record is unchanged, so that a former owner cannot report on it."""
         await self._say(REPORTS + vm, report, owner)
 
-    async def _say(self, key: str, record: Report | Arrival, owner: KeyValue) -> None:
+    async def _say(self, key: str, record: Report | MigrationTarget, owner: KeyValue) -> None:
         write = put(key, records.encode_record(record))
         await self._client.txn(Txn().when(mod_revision(owner.key) == owner.mod_revision).then(write))
 
@@ -320,7 +320,7 @@ class GuestLoop:
         assert wanted.export is not None
         here = own_address(self._listen_host, parse_address(wanted.export.address))
         address = await listen(self._monitor_path(guest), here, self._tls)
-        arrival = Arrival(
+        arrival = MigrationTarget(
             uuid=guest.uuid,
             generation=guest.generation,
             host=self._host,
@@ -394,7 +394,7 @@ def _wanted(view: View, vm: str) -> VmRecords:
         spec=_record(view, VMS + vm, VmSpec),
         export=_record(view, EXPORTS + vm, Export),
         report=_record(view, REPORTS + vm, Report),
-        arrival=_record(view, ARRIVALS + vm, Arrival),
+        arrival=_record(view, ARRIVALS + vm, MigrationTarget),
         departure=_record(view, DEPARTURES + vm, Departure),
     )
 

@@ -59,7 +59,6 @@ class KeeperClient:
 
     @property
     def view(self) -> View:
-        """The latest view received from the keeper."""
         assert self._view is not None, "the first view arrives on connecting"
         return self._view
 

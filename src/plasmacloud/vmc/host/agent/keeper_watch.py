@@ -29,7 +29,6 @@ class KeeperWatch:
         self._answer_within_s = ttl_s / 3
 
     async def run(self) -> None:
-        """Watch the keeper until cancelled."""
         silent = False
         while True:
             try:

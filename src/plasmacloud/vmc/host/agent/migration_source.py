@@ -16,7 +16,7 @@ from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import FINAL, GuestMonitor, MonitorError, connect
-from plasmacloud.vmc.model.records import DEPARTURES, Arrival, Departure, Owner, Phase, encode_record
+from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, encode_record
 
 _PROGRESS_S: Final = 1.0
 _AGAIN_S: Final = 0.1
@@ -76,7 +76,9 @@ class OutgoingMigrations:
         """Return whether a migration of the VM was started. If so, only the controller may resume the guest."""
         return vm in self._copies
 
-    def begin(self, guest: GuestView, arrival: Arrival, before: Departure | None, tasks: asyncio.TaskGroup) -> None:
+    def begin(
+        self, guest: GuestView, arrival: MigrationTarget, before: Departure | None, tasks: asyncio.TaskGroup
+    ) -> None:
         """Start migrating the guest to ``arrival``, at most once. ``before`` is the departure record in the store."""
         if guest.vm in self._copies:
             return
@@ -87,7 +89,7 @@ class OutgoingMigrations:
         self._copies[guest.vm] = (arrival.generation, task)
 
     async def _attempt(
-        self, work: Callable[[GuestView, Arrival], Awaitable[None]], guest: GuestView, arrival: Arrival
+        self, work: Callable[[GuestView, MigrationTarget], Awaitable[None]], guest: GuestView, arrival: MigrationTarget
     ) -> None:
         try:
             await work(guest, arrival)
@@ -97,14 +99,14 @@ class OutgoingMigrations:
             log.error("migration failed with an internal error", vm=guest.vm, exc_info=True)
             await self._say(guest, _departure(arrival, self._host, problem=f"internal error: {error}"))
 
-    async def _give_up(self, guest: GuestView, arrival: Arrival) -> None:
+    async def _give_up(self, guest: GuestView, arrival: MigrationTarget) -> None:
         """Cancel a migration started by a previous agent process, since its progress is unknown."""
         with contextlib.suppress(MonitorError):
             async with connect(self._monitor_path(guest)) as monitor:
                 await monitor.execute("migrate_cancel")
         await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted during the migration"))
 
-    async def _copy(self, guest: GuestView, arrival: Arrival) -> None:
+    async def _copy(self, guest: GuestView, arrival: MigrationTarget) -> None:
         # A controller of 0.2.0 orders migrations without regard to hardware versions, so this check has the last word.
         if (hardware := running_hardware(guest)) != arrival.hardware:
             problem = f"{arrival.host} provides hardware version {arrival.hardware}, but the VM runs with {hardware}"
@@ -181,11 +183,11 @@ async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
             await monitor.execute("migrate-set-parameters", {"downtime-limit": pause_ms})
 
 
-def _departure(arrival: Arrival, host: str, **more: Any) -> Departure:
+def _departure(arrival: MigrationTarget, host: str, **more: Any) -> Departure:
     return Departure(uuid=arrival.uuid, generation=arrival.generation, host=host, **more)
 
 
-def _read(arrival: Arrival, host: str, status: dict[str, Any], stopped_ns: int) -> Departure:
+def _read(arrival: MigrationTarget, host: str, status: dict[str, Any], stopped_ns: int) -> Departure:
     """Convert the result of QEMU's `query-migrate` to a departure record."""
     memory, ended = status.get("ram", {}), status.get("status")
     if ended in ("failed", "cancelled"):

@@ -27,7 +27,7 @@ from enum import Enum
 import msgspec
 
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.model.records import Arrival, Departure, Export, Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.model.records import Departure, Export, MigrationTarget, Owner, Phase, Report, RunState, VmSpec
 
 
 class Step(Enum):
@@ -55,7 +55,7 @@ class VmRecords(msgspec.Struct, frozen=True, kw_only=True):
     spec: VmSpec | None = None
     export: Export | None = None
     report: Report | None = None
-    arrival: Arrival | None = None
+    arrival: MigrationTarget | None = None
     departure: Departure | None = None
 
 
@@ -64,7 +64,7 @@ class ReconcilePlan(msgspec.Struct, frozen=True):
 
     step: Step = Step.NOTHING
     report: Report | None = None
-    arrival: Arrival | None = None
+    arrival: MigrationTarget | None = None
 
 
 _OF_WHICH_OPTION = re.compile(r"^qemu-\S+: (-\S+ \{.*\}: )?")
@@ -151,9 +151,9 @@ def _arriving(host: str, owner: Owner, wanted: VmRecords, guest: GuestView | Non
     return ReconcilePlan(arrival=cannot_arrive(host, owner, problem))
 
 
-def cannot_arrive(host: str, owner: Owner, problem: str) -> Arrival:
+def cannot_arrive(host: str, owner: Owner, problem: str) -> MigrationTarget:
     """Return an arrival record that reports why the migration target failed."""
-    return Arrival(uuid=owner.uuid, generation=owner.next_generation, host=host, problem=problem)
+    return MigrationTarget(uuid=owner.uuid, generation=owner.next_generation, host=host, problem=problem)
 
 
 def _departing(owner: Owner, wanted: VmRecords, report: Report, *, to_pause: bool) -> ReconcilePlan:

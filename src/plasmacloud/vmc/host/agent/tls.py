@@ -1,7 +1,7 @@
 """TLS credentials for guests' disk connections and live migrations.
 
 The listening side decides whether TLS is required: the storage server for disks (`Export.tls`), the target host for
-migrations (`Arrival.tls`).
+migrations (`MigrationTarget.tls`).
 """
 
 from pathlib import Path

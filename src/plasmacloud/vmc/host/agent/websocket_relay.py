@@ -5,6 +5,8 @@ from typing import Final
 
 from websockets.asyncio.connection import Connection
 
+from plasmacloud.base.tasks import cancel_all
+
 _READ_BYTES: Final = 1 << 16
 
 
@@ -24,7 +26,5 @@ async def relay(viewer: Connection, reader: asyncio.StreamReader, writer: asynci
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*tasks)
         writer.close()

@@ -18,6 +18,7 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.base.units import format_size
@@ -204,7 +205,7 @@ class _RequestHandler:
             raise ImageRefused(f"there is no image {name!r}", hint="see `plasma image list`")
         for path in files:
             path.unlink()
-        _sync(self._directory)
+        sync_directory(self._directory)
 
     async def _import(
         self, wanted: ImportImage, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -240,7 +241,7 @@ class _RequestHandler:
             raise ImageRefused(str(error).replace(f"the image {draft.name}", "this image"), hint=error.hint) from error
         self._check_free(wanted)  # Another import may have taken the name meanwhile.
         self._publish(draft, wanted.name, image.format)
-        await asyncio.to_thread(_sync, self._directory)
+        await asyncio.to_thread(sync_directory, self._directory)
         return self._describe(wanted.name)
 
     def _publish(self, draft: Path, name: str, kind: str) -> None:
@@ -315,11 +316,3 @@ async def _respond(writer: asyncio.StreamWriter, answer: Answer) -> None:
     writer.write(msgspec.json.encode(answer) + b"\n")
     async with asyncio.timeout(_IDLE_S):
         await writer.drain()
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

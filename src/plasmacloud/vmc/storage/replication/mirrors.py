@@ -68,7 +68,6 @@ class Mirrors:
         daemon.on_end = self._on_end
 
     def get(self, disk: str) -> Mirror | None:
-        """Return the mirror of a disk, if there is one."""
         return self._mirrors.get(disk)
 
     @property

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.storage.daemon import PULSE
 from plasmacloud.vmc.storage.nbd import connect
 from plasmacloud.vmc.storage.tls import PoolTls, TlsMissing
@@ -50,11 +51,8 @@ class PeerProbes:
             self._probes[name] = link, asyncio.create_task(link.run(self._every_s))
 
     async def close(self) -> None:
-        """Stop all probes."""
         tasks = [task for _, task in self._probes.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*tasks)
 
 
 class _Probe:

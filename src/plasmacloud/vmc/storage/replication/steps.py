@@ -89,7 +89,7 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """The rank of each server for this disk."""
     may_move: bool = False
     """Whether it is this disk's turn to move to better servers."""
-    guest_is_still: bool = True
+    guest_is_idle: bool = True
     """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
 
     def rank(self, name: str) -> Rank:
@@ -217,7 +217,7 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     if told is not None and disk.exists and told.uuid == copies.uuid and told.generation > disk.generation:
         return Note(told.generation)  # The previous primary has fenced all lower generations.
     move = _move(copies, copy, server)
-    moving = move is not None and (not server.guest_is_still or (told is not None and told.moving))
+    moving = move is not None and (not server.guest_is_idle or (told is not None and told.moving))
     step = steps.next_step(vm, disk, pool=server.pool, address=server.address, tls=server.tls, moving=moving)
     if isinstance(step, Remove) and not copies.deleted:
         return Commit(_delete(copies))
@@ -225,7 +225,7 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         return Close(step.generations)  # The mirror continues, so the file stays open.
     if step is not None or copies.deleted or not disk.exists:
         return step
-    if move is not None and server.guest_is_still:
+    if move is not None and server.guest_is_idle:
         return move
     return _replicate(copies, copy, server)
 

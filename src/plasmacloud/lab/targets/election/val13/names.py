@@ -96,7 +96,6 @@ def check_title(identifier: str) -> str:
 
 
 def session_log(number: int, session: int) -> str:
-    """Return the log file name for one session of one node."""
     return f"val13-node{number}-s{session}.log"
 
 

@@ -148,7 +148,7 @@ async def fail_over(rig: ElectionRig, leader: str, follower: str, signum: signal
     start_ns = time.monotonic_ns()
     at_ns = rig.signal_server(leader, signum, fault)
     took_ms, resumed, _ = await asyncio.gather(
-        _until_acquired(rig, follower, before, start_ns), rig.resumed(at_ns), rig.prove_end(leader, signum, fault)
+        _until_acquired(rig, follower, before, start_ns), rig.resumed(at_ns), rig.record_exit(leader, signum, fault)
     )
     await rig.end_trial(ok=resumed)
     return took_ms

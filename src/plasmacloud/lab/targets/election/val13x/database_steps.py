@@ -70,7 +70,7 @@ async def streaming(rig: Val13xRig) -> None:
     while True:
         found = await _standby(rig)
         if (found.state, found.sync_state) == ("streaming", "sync"):
-            rig.fact(found)
+            rig.observe(found)
             return
         if time.monotonic() >= deadline:
             raise WaitTimeout(f"{rig.standby.name} is not synchronous", hint=f"{found.state} {found.sync_state}")
@@ -97,7 +97,7 @@ async def sync_standby_lost(rig: Val13xRig) -> None:
     await rig.begin_trial(await rig.leader())
     rig.doing("killing the standby")
     at_ns = await rig.kill_database(rig.standby, names.KILL_STANDBY)
-    rig.fact(await _standby(rig))
+    rig.observe(await _standby(rig))
     await rig.quorums(LOST, rig.plan.threshold("quorum_lost_max_s") + 5.0, since_ns=at_ns)
     await asyncio.sleep(max(0.0, WITHOUT_STANDBY_S - (time.monotonic_ns() - at_ns) / 1e9))
     rig.doing("restarting the standby")
@@ -127,7 +127,7 @@ async def sync_failover(rig: Val13xRig) -> None:
     rig.postgres, rig.standby = new, old
     promoted_ns = time.monotonic_ns()
     after_ms = round((promoted_ns - at_ns) / 1e6, 1)
-    rig.fact(
+    rig.observe(
         Promoted(
             at_ns=promoted_ns,
             trial=rig.trial,

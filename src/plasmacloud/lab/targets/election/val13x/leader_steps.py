@@ -80,7 +80,7 @@ async def writes_through_kills(rig: Val13xRig) -> None:
         await rig.begin_trial(leader)
         rig.doing(f"{signum.name} to {leader}")
         at_ns = rig.signal_server(leader, signum, fault)
-        resumed, _ = await asyncio.gather(rig.resumed(at_ns), rig.prove_end(leader, signum, fault))
+        resumed, _ = await asyncio.gather(rig.resumed(at_ns), rig.record_exit(leader, signum, fault))
         await rig.leader(rig.other(leader))
         await rig.end_trial(ok=resumed)
         rig.start_server(leader)
@@ -104,7 +104,7 @@ async def stale_leader_write_refused(rig: Val13xRig) -> None:
                 break
             await asyncio.sleep(_PAUSE_S)
         rows = await rig.postgres.fetch("SELECT timeline, epoch FROM leadership_state")
-        rig.prove_overtaking(new, [(timeline, number) for timeline, number in rows])
+        rig.record_epoch_raise(new, [(timeline, number) for timeline, number in rows])
         for _ in range(_SQL_ATTEMPTS):
             done = await write_guarded(rig.postgres, old, rig.stale_key(), "stale")
             rig.tried("sql", rig.postgres.name, old, done)

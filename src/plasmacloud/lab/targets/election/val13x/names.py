@@ -74,7 +74,6 @@ def title(name: str) -> str:
 
 
 def session_log(number: int, session: int) -> str:
-    """Return the log file name for one session of one election server."""
     return f"val13x-node{number}-s{session}.log"
 
 

@@ -14,21 +14,21 @@ from plasmacloud.verify.files import encode_lines, read_lines
 from plasmacloud.verify.history import Outcome
 
 
-class Fact(msgspec.Struct, frozen=True, tag_field="fact", kw_only=True):
+class Observation(msgspec.Struct, frozen=True, tag_field="fact", kw_only=True):
     """Base class of all observations. ``trial`` is 0 outside any trial."""
 
     at_ns: int
     trial: int = 0
 
 
-class ScenarioStarted(Fact, frozen=True, tag="begun"):
+class ScenarioStarted(Observation, frozen=True, tag="begun"):
     """The start of a scenario, whose trials are numbered from ``first_trial``."""
 
     scenario: str
     first_trial: int
 
 
-class ScenarioEnded(Fact, frozen=True, tag="ended"):
+class ScenarioEnded(Observation, frozen=True, tag="ended"):
     """The end of a scenario. If it ended early, ``problem`` says why and ``cause`` blames the target or the lab."""
 
     scenario: str
@@ -37,7 +37,7 @@ class ScenarioEnded(Fact, frozen=True, tag="ended"):
     cause: str = ""
 
 
-class StaleAttempt(Fact, frozen=True, tag="stale-attempt"):
+class StaleAttempt(Observation, frozen=True, tag="stale-attempt"):
     """A write attempted under a given epoch.
 
     ``via`` is ``server``, or ``sql`` for the lab's own fenced transaction. ``accepted`` is the epoch under which the
@@ -60,7 +60,7 @@ class StaleAttempt(Fact, frozen=True, tag="stale-attempt"):
         return self.outcome is Outcome.OK and self.accepted == self.epoch and not self.current
 
 
-class QuorumReport(Fact, frozen=True, tag="quorum"):
+class QuorumReport(Observation, frozen=True, tag="quorum"):
     """The quorum health that a server last reported while being polled for ``wanted``, and how long that took."""
 
     server: str
@@ -74,7 +74,7 @@ class QuorumReport(Fact, frozen=True, tag="quorum"):
         return self.health == self.wanted
 
 
-class Followed(Fact, frozen=True, tag="followed"):
+class Followed(Observation, frozen=True, tag="followed"):
     """The leader that a former leader reported after it returned. ``leader`` is empty if it reported none in time."""
 
     server: str
@@ -82,7 +82,7 @@ class Followed(Fact, frozen=True, tag="followed"):
     after_ms: float
 
 
-class Standby(Fact, frozen=True, tag="standby"):
+class Standby(Observation, frozen=True, tag="standby"):
     """The standby's replication state as reported by the primary. ``state`` is empty if no standby is connected."""
 
     primary: str
@@ -91,7 +91,7 @@ class Standby(Fact, frozen=True, tag="standby"):
     sync_state: str = ""
 
 
-class Promoted(Fact, frozen=True, tag="promoted"):
+class Promoted(Observation, frozen=True, tag="promoted"):
     """The promotion of a standby: its new timeline and the time since the primary failed."""
 
     server: str
@@ -100,7 +100,7 @@ class Promoted(Fact, frozen=True, tag="promoted"):
     after_ms: float
 
 
-class PoolerAttempt(Fact, frozen=True, tag="pooler"):
+class PoolerAttempt(Observation, frozen=True, tag="pooler"):
     """The result of running an election server behind a transaction-mode pooler.
 
     ``status`` is its exit status (None if it kept running) and ``said`` is its error message. ``shared`` says whether
@@ -114,7 +114,7 @@ class PoolerAttempt(Fact, frozen=True, tag="pooler"):
     acquired: int
 
 
-class CommandResult(Fact, frozen=True, tag="told"):
+class CommandResult(Observation, frozen=True, tag="told"):
     """The result of a `plasma` command: its exit status, and the kinds of findings or the actions that it reported."""
 
     command: str
@@ -155,7 +155,7 @@ class Evidence(msgspec.Struct, frozen=True):
     audit: list[AuditRow]
 
 
-def append_fact(directory: Path, fact: AnyFact) -> None:
+def append_observation(directory: Path, fact: AnyFact) -> None:
     """Append an observation to the evidence file immediately."""
     with (directory / names.FACTS).open("ab") as file:
         file.write(encode_lines([fact]))

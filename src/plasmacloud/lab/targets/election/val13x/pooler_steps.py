@@ -64,7 +64,7 @@ async def _try(rig: Val13xRig, pooler: str, url: str) -> None:
             f"{pooler}: one connection's statements ran in several server sessions: {shared}\n"
             f"$ plasma {' '.join(server.process.argv[3:])}\n{text.rstrip()}\nexit status {status}\n\n"
         )
-    rig.fact(
+    rig.observe(
         PoolerAttempt(
             at_ns=time.monotonic_ns(),
             trial=rig.trial,

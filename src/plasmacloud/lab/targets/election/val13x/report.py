@@ -49,7 +49,6 @@ def make_report(judgement: "ScenarioResult") -> Val13xReport:
 
 
 def report_text(report: Val13xReport) -> str:
-    """Format the report as text."""
     lines = ["VAL13X: extended validation of leader election", report.target_version, ""]
     for check in report.scenarios:
         lines += check_text(check, 38)

@@ -29,7 +29,7 @@ from plasmacloud.lab.targets.election.val13x.observations import (
     Followed,
     QuorumReport,
     StaleAttempt,
-    append_fact,
+    append_observation,
 )
 from plasmacloud.postgres import PostgresError, PostgresServer
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeStarted, NodeThawed, ProcessEnded
@@ -107,16 +107,14 @@ class Val13xRig(ElectionRig):
             self._power_cuts.close()
             self.network.close()
 
-    def fact(self, fact: AnyFact) -> None:
-        """Record an observation."""
-        append_fact(self.directory, fact)
+    def observe(self, fact: AnyFact) -> None:
+        append_observation(self.directory, fact)
 
     async def begin_trial(self, leader: str) -> None:
         await super().begin_trial(leader)
         self.contended.trial = self.trial
 
     def other(self, name: str) -> str:
-        """Return the name of the other server."""
         (other,) = (each for each in self.servers if each != name)
         return other
 
@@ -181,7 +179,7 @@ class Val13xRig(ElectionRig):
         finally:
             api.close()
         after_ms = (time.monotonic_ns() - since_ns) / 1e6
-        self.fact(
+        self.observe(
             QuorumReport(
                 at_ns=time.monotonic_ns(),
                 trial=self.trial,
@@ -210,7 +208,7 @@ class Val13xRig(ElectionRig):
             await self.watcher.until(lambda: bool(led_by()), timeout=timeout, what=f"{name} follows the new leader")
         now_ns = time.monotonic_ns()
         after_ms = round((now_ns - since_ns) / 1e6, 1)
-        self.fact(Followed(at_ns=now_ns, trial=self.trial, server=name, leader=led_by(), after_ms=after_ms))
+        self.observe(Followed(at_ns=now_ns, trial=self.trial, server=name, leader=led_by(), after_ms=after_ms))
 
     # -- faults ------------------------------------------------------------------------------------------------
 
@@ -288,7 +286,7 @@ class Val13xRig(ElectionRig):
         """Record that the epoch is about to be raised without the leader's knowledge."""
         self.record(FaultInjected, at_ns=at_ns, fault=names.OVERTAKE, nodes=(leader,))
 
-    def prove_overtaking(self, epoch: str, stored: list[tuple[int, int]]) -> None:
+    def record_epoch_raise(self, epoch: str, stored: list[tuple[int, int]]) -> None:
         """Record proof that the epoch was raised.
 
         ``stored`` has the (timeline, number) rows of ``leadership_state``.
@@ -307,7 +305,7 @@ class Val13xRig(ElectionRig):
 
     def tried(self, via: str, target: str, epoch: str, done: Put, *, current: bool = False) -> None:
         """Record a write attempt."""
-        self.fact(
+        self.observe(
             StaleAttempt(
                 at_ns=time.monotonic_ns(),
                 trial=self.trial,

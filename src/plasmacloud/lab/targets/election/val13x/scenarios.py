@@ -1,6 +1,5 @@
 """The VAL13X suite: its plan, rig and verdict. The steps are in `steps` and the checks in `checks`."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -43,7 +42,7 @@ from plasmacloud.lab.targets.election.val13x.report import reports
 from plasmacloud.lab.targets.election.val13x.rig import MIN_SYNC, Val13xRig
 from plasmacloud.lab.targets.election.val13x.steps import drive
 from plasmacloud.postgres import PostgresServer, find_usable
-from plasmacloud.verify.checks import Check, Verdict, combine
+from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
@@ -147,10 +146,6 @@ class Val13x(ElectionSuite):
             check_completed(case, planned),
         ]
         return checks + ([check_fault_landed(case), check_traffic(case)] if planned else [])
-
-    def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """Return the worst verdict of all checks."""
-        return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         found: dict[str, list[float]] = {}

@@ -103,7 +103,7 @@ async def run_command(rig: Val13xRig, transcript: Path, *words: str) -> None:
         said = msgspec.json.decode(head[start : end + 1], type=_Answer)
     except msgspec.DecodeError:
         said = _Answer()
-    rig.fact(
+    rig.observe(
         CommandResult(
             at_ns=time.monotonic_ns(),
             trial=rig.trial,

@@ -65,7 +65,7 @@ async def drive(rig: Val13xRig) -> None:
 async def _scenario(rig: Val13xRig, name: str) -> None:
     rig.contended.scenario = name
     trials = rig.plan.trials if names.SCENARIOS[name].repeated else 1
-    rig.fact(ScenarioStarted(at_ns=time.monotonic_ns(), scenario=name, first_trial=rig.trial + 1))
+    rig.observe(ScenarioStarted(at_ns=time.monotonic_ns(), scenario=name, first_trial=rig.trial + 1))
     problem, cause = "", ""
     try:
         for number in range(1, trials + 1):
@@ -74,7 +74,7 @@ async def _scenario(rig: Val13xRig, name: str) -> None:
     except (PlasmaError, *SESSION_FAILURES) as error:
         cause = "target" if isinstance(error, WaitTimeout) else "lab"
         problem = str(error) + (f" ({error.hint})" if isinstance(error, PlasmaError) and error.hint else "")
-    rig.fact(
+    rig.observe(
         ScenarioEnded(at_ns=time.monotonic_ns(), scenario=name, last_trial=rig.trial, problem=problem, cause=cause)
     )
     rig.recorder.flush()

@@ -36,7 +36,7 @@ class LinuxRig(VmRig):
             at_ns = time.monotonic_ns()
             await self._set_state(vm, "pause", "paused")
             for inspection in await self._inspect(vm, at_ns):
-                self.fact(INSPECTIONS, inspection)
+                self.observe(INSPECTIONS, inspection)
             await self._set_state(vm, "resume", RUNNING)
 
     async def _set_state(self, vm: str, command: str, state: str) -> None:
