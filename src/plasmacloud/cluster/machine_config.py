@@ -132,7 +132,7 @@ def _refusal(mistakes: list[Mistake], text: str, file: Path) -> ConfigError:
 def unknown(key: str, known: list[str]) -> str:
     """Describe an unknown key, suggesting a close match or listing the known keys."""
     close = difflib.get_close_matches(key, known, n=1)
-    advice = f"did you mean {close[0]!r}?" if close else f"known keys: {', '.join(sorted(known))}"
+    advice = f"did you mean {close[0]!r}?" if close else f"the keys allowed there are {', '.join(sorted(known))}"
     return f"unknown key {key!r}; {advice}"
 
 

@@ -93,7 +93,7 @@ class Fault(Enum):
     TORN = "revision torn"
     INVENTED = "invented"
     DIFFERENT = "differs between watchers"
-    FALSE_COMPACTION = "told of a compaction that took nothing from it"
+    FALSE_COMPACTION = "was sent a compaction error although its revisions were kept"
 
 
 class WatchFinding(msgspec.Struct, frozen=True):

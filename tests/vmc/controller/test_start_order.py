@@ -138,7 +138,7 @@ def test_a_restart_is_one_order_and_keeps_the_host() -> None:
     cluster.settle()
     cluster.order("web", restarts=1, memory_mib=800)
     cluster.decide()
-    assert (cluster.where(), cluster.reason("web")) == ({"web": "stopping h1"}, "its user restarts it")
+    assert (cluster.where(), cluster.reason("web")) == ({"web": "stopping h1"}, "the user restarts it")
     cluster.new_controller()
     cluster.settle()
     assert cluster.where() == {"web": "running h1"}

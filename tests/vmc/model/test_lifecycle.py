@@ -23,7 +23,7 @@ def test_only_a_fence_proof_leads_to_starting() -> None:
 
 def test_what_cannot_happen_raises() -> None:
     with pytest.raises(
-        IllegalEvent, match="event 'older ways to the disk are closed' is not allowed for a VM that is stopped"
+        IllegalEvent, match="event 'older generations are fenced' is not allowed for a VM that is stopped"
     ):
         after(Phase.STOPPED, Event.FENCED)
 

@@ -20,7 +20,7 @@ from plasmacloud.sim.invariants.admission import WatchedRegister, check_remember
 from plasmacloud.sim.invariants.durability import LOOK_TICKS, ProposalCheck, RetryCheck, check_in_force
 from plasmacloud.sim.invariants.execution import Told, WatchedMachine
 from plasmacloud.sim.invariants.install import InstallSteps, check_installed
-from plasmacloud.sim.invariants.observer import Observer, describe_conf
+from plasmacloud.sim.invariants.observer import Observer, describe_conf, is_majority
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.violation import Violation
 
@@ -422,9 +422,7 @@ class LeaderInvariants:
             call(raft)
 
 
-def is_majority(members: set[int], conf: ConfState) -> bool:
-    """Return whether ``members`` is a majority of the voters and, in a joint configuration, of the outgoing ones."""
-    return all(2 * len(members & voters) > len(voters) for voters in (conf.voters, conf.outgoing) if voters)
+
 
 
 def bad_step(before: ConfState, after: ConfState) -> str:

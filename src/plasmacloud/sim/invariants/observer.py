@@ -30,7 +30,6 @@ from plasmacloud.sim.invariants.durability import (
     check_uncommitted,
 )
 from plasmacloud.sim.invariants.execution import check_store
-from plasmacloud.sim.invariants.leader import is_majority
 from plasmacloud.sim.model import Model
 from plasmacloud.sim.runtime.trace import Trace
 from plasmacloud.sim.violation import Violation
@@ -595,3 +594,8 @@ def describe_conf(conf: ConfState) -> str:
 
 def _ids(members: Iterable[int]) -> str:
     return "/".join(f"{member % 0x10000:04x}" for member in sorted(members))
+
+
+def is_majority(members: set[int], conf: ConfState) -> bool:
+    """Return whether ``members`` is a majority of the voters and, in a joint configuration, of the outgoing ones."""
+    return all(2 * len(members & voters) > len(voters) for voters in (conf.voters, conf.outgoing) if voters)

@@ -15,15 +15,15 @@ class Event(Enum):
 
     PLACED = "a host is chosen"  # for a new generation
     HELD = "no host can take it"  # or it is backing off before a retry
-    FENCED = "older ways to the disk are closed"
-    RUNS = "the host says it runs"
-    STOP = "its user stops it"
+    FENCED = "older generations are fenced"
+    RUNS = "the host reports it running"
+    STOP = "the user stops it"
     DRAINED = "its host is drained"  # and another host has capacity
-    MIGRATES = "it moves while it runs"
-    STAYED = "it could not move"
-    RESTARTED = "its user restarts it"
-    ENDED = "it has ended"  # and is not to run again
-    GAVE_UP = "ended by itself too often"
+    MIGRATES = "a live migration starts"
+    STAYED = "the migration fails"
+    RESTARTED = "the user restarts it"
+    ENDED = "the guest exits"  # and is not to run again
+    GAVE_UP = "the guest exits too often"
 
 
 class Cause(Enum):

@@ -132,7 +132,7 @@ def _schema_errors(table: Mapping[str, Any], section: str, kind: type[msgspec.St
         line = line_of(text, section, name)
         if name not in fields:
             close = difflib.get_close_matches(name, fields, n=1)
-            hint = f"did you mean {close[0]!r}?" if close else f"valid keys are {', '.join(fields)}"
+            hint = f"did you mean {close[0]!r}?" if close else f"the keys allowed there are {', '.join(fields)}"
             yield Mistake(line, f"{where}unknown key {name!r}: {hint}")
         elif section or name not in SECTIONS:
             try:
