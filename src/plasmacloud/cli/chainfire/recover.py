@@ -13,8 +13,8 @@ from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import DEFAULT_ENDPOINTS, Settings, cluster_command
 
 if TYPE_CHECKING:
+    from plasmacloud.chainfire.peer_check import PeerStatus
     from plasmacloud.chainfire.recovery import Findings, RecoveryPlan, Survivor
-    from plasmacloud.cli.chainfire.peer_check import PeerStatus
 
 
 @click.command(
@@ -104,7 +104,7 @@ def recover(
 
 
 def _ask_others(settings: Settings, survivor: "Survivor") -> "list[PeerStatus]":
-    from plasmacloud.cli.chainfire.peer_check import probe_peers
+    from plasmacloud.chainfire.peer_check import probe_peers
 
     own = survivor.owner.identity
     members = sorted((m for m in survivor.members if m.id != own.member_id), key=lambda member: member.name)

@@ -20,9 +20,9 @@ from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 from plasmacloud.cli.kv.formatting import KEY
 
 if TYPE_CHECKING:
-    from plasmacloud.cli.kv.locked_command import LockedCommand
     from plasmacloud.client import Client, Turn
     from plasmacloud.client.lock import Lock
+    from plasmacloud.client.locked_command import LockedCommand
 
 NOT_FOUND: Final = 127
 """The exit code that shells use for "command not found"."""
@@ -163,7 +163,7 @@ class _Holder:
                 errors.say(f"waiting for the lock {self._name!r}, held by {by}")
 
     async def _run_command(self, held: "Turn") -> int:
-        from plasmacloud.cli.kv.locked_command import LockedCommand
+        from plasmacloud.client.locked_command import LockedCommand
 
         key = os.fsdecode(held.key)
         variables = {

@@ -18,9 +18,9 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import raw
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
-from plasmacloud.cli.vm.location import NoConsole, VmLocation, locate_vm
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.client import ClientError
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection

@@ -12,9 +12,9 @@ from websockets.exceptions import ConnectionClosed, WebSocketException
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.vm.location import NoConsole, VmLocation
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.host.agent.websocket_relay import relay
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

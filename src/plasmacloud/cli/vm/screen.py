@@ -14,9 +14,9 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.location import NoConsole, VmLocation, locate_vm
 from plasmacloud.cli.vm.port_forwarder import connect_to, forward_connections, listen, why_closed
 from plasmacloud.cli.vm.progress import safe
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

@@ -422,9 +422,6 @@ class LeaderInvariants:
             call(raft)
 
 
-
-
-
 def bad_step(before: ConfState, after: ConfState) -> str:
     """Return the reason why a configuration change is unsafe, or an empty string if it is safe."""
     if not before.voters:

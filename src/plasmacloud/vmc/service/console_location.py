@@ -1,4 +1,4 @@
-"""Find a VM's current host and its address, for `plasma vm console`, `screen` and `forward`."""
+"""Find a VM's current host and its address, for `plasma vm console`, `screen` and `cli.vm.forward`."""
 
 from typing import TYPE_CHECKING, NamedTuple
 
