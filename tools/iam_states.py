@@ -1,4 +1,4 @@
-"""Writes the table of docs/iam.md that says what works while something is away, from a run of `iam-failover`.
+"""Writes the table of docs/reference/iam-failures.md that says what works while something is away, from a run of `iam-failover`.
 
 Run: ``.venv/bin/python tools/iam_states.py plasma-lab/20260101-120000/report.json``. What the table needs of the report
 is kept beside the page. Without an argument the page is made anew from that; ``--check`` says whether it would change.
@@ -15,8 +15,8 @@ from plasmacloud.lab.targets.iam.scenarios import IamFailover
 from plasmacloud.lab.targets.iam.table import render_states
 from plasmacloud.verify.checks import Verdict
 
-DOCS = Path(__file__).parents[1] / "docs"
-PAGE = DOCS / "iam.md"
+DOCS = Path(__file__).parents[1] / "docs" / "reference"
+PAGE = DOCS / "iam-failures.md"
 KEPT = DOCS / "iam-failover.json"
 BEGIN, END = "<!-- made by tools/iam_states.py -->\n", "<!-- until here -->\n"
 

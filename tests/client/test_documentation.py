@@ -1,4 +1,4 @@
-"""The programs of docs/client.md, each run by itself as a reader would, and what they print."""
+"""The programs of docs/how-to/use-the-python-client.md, each run by itself as a reader would, and what they print."""
 
 import re
 import subprocess
@@ -13,7 +13,7 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import RetryPolicy, SyncClient
 
-PAGE = Path(__file__).parents[2] / "docs" / "client.md"
+PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "use-the-python-client.md"
 ENDPOINT = '"127.0.0.1:2379"'
 PROGRAMS = dict(re.findall(r"^## \d+\. ([^\n]+)\n.*?^```python\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE))
 WITH_TLS = "TLS, and what a failure proves"

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from plasmacloud.cli.main import cli
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCKS = re.compile(r"^```\w*\n(.*?)^```|((?:^ {4}.*\n)+)", re.DOTALL | re.MULTILINE)
 IN_A_LINE = re.compile(r"`(plasma [^`]+)`")
 BEFORE = r"(?:^ *|[|;&(] *|\$ |/|\./dev )"

@@ -1,4 +1,4 @@
-"""docs/ha-behavior.md is what the lab has measured, and nobody has written into it."""
+"""docs/reference/measured-failures.md is what the lab has measured, and nobody has written into it."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from plasmacloud.lab.report.behavior import RunIdentity, RunReport, read_report, render_faults, render_page, with_later
 from plasmacloud.verify.checks import Verdict
 
-PAGE = Path(__file__).parents[2] / "docs" / "ha-behavior.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "measured-failures.md"
 FACTS = PAGE.with_suffix(".json")
 
 
@@ -25,6 +25,6 @@ def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
 
 
 def test_the_table_of_the_networks_is_made_of_it_too() -> None:
-    assert render_faults(read_report(FACTS)) in PAGE.with_name("network.md").read_text(), (
+    assert render_faults(read_report(FACTS)) in PAGE.with_name("network-failures.md").read_text(), (
         f"plasma lab docs {FACTS} --faults"
     )

@@ -1,4 +1,4 @@
-"""The table of docs/iam.md is what a run of the lab has measured, and nobody has written into it."""
+"""The table of docs/reference/iam-failures.md is what a run of the lab has measured, and nobody has written into it."""
 
 import subprocess
 import sys

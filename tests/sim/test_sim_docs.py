@@ -7,7 +7,7 @@ from pathlib import Path
 import plasmacloud.sim
 from plasmacloud.sim.options import FaultKind
 
-MANUAL = Path(__file__).parents[2] / "docs" / "simulation.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "simulator.md"
 CODE = Path(plasmacloud.sim.__path__[0])
 
 

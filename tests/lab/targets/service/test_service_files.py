@@ -324,7 +324,7 @@ def test_a_class_that_cannot_be_used_is_a_mistake_in_the_file(text: str, said: s
 
 
 def test_the_commands_of_the_manual_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (Path(__file__).parents[4] / "docs/lab-target.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/target-file.md").read_text()
     lines = re.findall(r"plasma lab ((?:init|check|run)\b[^#&`\n]*)", page)
     assert len(lines) > 8
     monkeypatch.chdir(tmp_path)
