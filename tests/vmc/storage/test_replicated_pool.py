@@ -213,7 +213,7 @@ def test_a_replica_that_dies_while_it_catches_up_does_so_the_next_time(store, tm
                 for block in range(800):  # as many times 64 KiB are to be copied
                     await guest.write(4000 + 500 * block + life, b"alone %d" % life)
                 second.process.start()
-                await wait_for(functools.partial(copies_again, first, first.log().count("copying")), first.log)
+                await wait_for(functools.partial(copies_again, first, first.log().count("starting a replica resync")), first.log)
                 writing = asyncio.create_task(write_on(guest, 1000))
                 await asyncio.sleep(delay_s)
                 second.process.kill()
@@ -226,7 +226,7 @@ def test_a_replica_that_dies_while_it_catches_up_does_so_the_next_time(store, tm
             await guest.leave()
 
     async def copies_again(pool: Pool, times: int) -> bool:
-        return pool.log().count("copying") > times
+        return pool.log().count("starting a replica resync") > times
 
     async def write_on(guest: Guest, sector: int) -> None:
         for number in range(500):
