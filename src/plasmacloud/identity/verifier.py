@@ -1,4 +1,4 @@
-"""Identifies callers and checks their permissions without a call to the identity service. See docs/iam.md."""
+"""Identifies callers and checks their permissions without a call to the identity service."""
 
 from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.verifier import Caller, Stale, Verifier, open_verifier

@@ -64,13 +64,13 @@ def show(settings: Settings, name: str) -> None:
         return
     facts = _facts(vm, protections, moves)
     if copies is not None:
-        facts.append(("copies", safe(copies["says"])))
+        facts.append(("replicas", safe(copies["says"])))
     for label, value in facts:
         click.echo(f"{label:<11} {value}")
     if moves:
         click.echo()
         table(
-            ["GEN", "WHEN", "CAUSE", "FROM", "TO", "PROOF", "PLACE", "FENCE", "START", "BOOT", "STILL", "WHOLE"],
+            ["GEN", "WHEN", "CAUSE", "FROM", "TO", "PROOF", "PLACE", "FENCE", "START", "BOOT", "DOWNTIME", "TOTAL"],
             map(_cells, moves[::-1]),
             details=("PROOF", "PLACE", "FENCE", "START", "BOOT"),
         )

@@ -28,7 +28,7 @@ def storage_page(scene: PageContext) -> Page:
             "verdict": components.banner(Level.PASS if safe == len(found) else Level.WARN, said, None),
             "disks": components.listing(
                 "Disks",
-                ["VM", "pool", "size", "copies"],
+                ["VM", "pool", "size", "replicas"],
                 rows,
                 "No disks yet. A VM's disk is created at its first start.",
             ),

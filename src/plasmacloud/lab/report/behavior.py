@@ -69,7 +69,7 @@ COMPONENTS: Final = (
         "capacity allows, and the rest wait.\n\n"
         "**What to do**: nothing. Start the host when it is repaired; VMs do not move back automatically "
         "(`plasma host undrain --bring-back`, `plasma host balance`). If the host is permanently lost, run "
-        "`plasma host remove`. [More](vm.md#when-a-host-dies)",
+        "`plasma host remove`. [More](../concepts/failover-and-fencing.md)",
     ),
     Component(
         "ChainFire (cluster store)",
@@ -77,15 +77,16 @@ COMPONENTS: Final = (
         "**Not survived**: loss of quorum. Writes fail until quorum is restored; no acknowledged write is lost.\n\n"
         "**What to do**: while quorum holds, only restart the members that exited. If a member is permanently lost, "
         "run `plasma chainfire member remove` and join a new one. If quorum is permanently lost, run "
-        "`plasma chainfire recover` on the survivor, or restore [a backup](backup.md#back-from-nothing). "
-        "[More](chainfire.md#members)",
+        "`plasma chainfire recover` on the survivor, or restore [a backup](../how-to/restore.md). "
+        "[More](../how-to/operate-chainfire.md)",
     ),
     Component(
         "LightningStor (object storage)",
         ("lightningstor",),
         "**Not survived**: no requests are served while two of three hosts or the cluster store are down. Objects may "
         "be lost if two disks fail permanently before healing has finished.\n\n"
-        "**What to do**: restart the host, with an empty directory in place of a failed disk. [More](s3.md#bad-days)",
+        "**What to do**: restart the host, with an empty directory in place of a failed disk. "
+        "[More](../how-to/use-object-storage.md)",
     ),
     Component(
         "FlareDB (metrics)",
@@ -93,7 +94,7 @@ COMPONENTS: Final = (
         "**Not survived**: a region with two of its three stores down accepts no samples and answers no queries. If "
         "both stores are permanently lost, the region's tenant must be restored from a backup.\n\n"
         "**What to do**: restart the host, with an empty directory in place of a failed disk. "
-        "[More](flaredb.md#bad-days)",
+        "[More](../how-to/store-metrics.md)",
     ),
     Component(
         "PrismNet (virtual networks)",
@@ -102,7 +103,7 @@ COMPONENTS: Final = (
         "are not applied, so a VM that starts or migrates has no network. NAT connections may break when their gateway "
         "fails.\n\n"
         "**What to do**: restart the host. If it is permanently lost, run `plasma network remove-host`; if two hosts "
-        "are, run `plasma network rebuild`. [Results by fault](network.md#what-survives-what)",
+        "are, run `plasma network rebuild`. [Results by fault](network-failures.md)",
     ),
     Component(
         "IAM",
@@ -110,14 +111,14 @@ COMPONENTS: Final = (
         "**Not survived**: a service rejects all requests if it starts while the cluster store is down, or has not "
         "reached the store for 24 hours.\n\n"
         "**What to do**: start an IAM server on any host; the servers are stateless. "
-        "[More](iam.md#when-something-is-away)",
+        "[More](iam-failures.md)",
     ),
     Component(
         "Leader election on PostgreSQL",
         ("val13",),
         "**Not survived**: loss of the only PostgreSQL server. There is no leader until a standby is promoted.\n\n"
         "**What to do**: restart PostgreSQL or promote a standby. Elections resume automatically, with higher epochs. "
-        "[More](election.md#failover-of-postgresql-itself)",
+        "[More](../how-to/operate-election-servers.md)",
     ),
 )
 
@@ -155,9 +156,9 @@ def render_page(report: RunReport) -> str:
     results = [result for result in report.results if not result.reference]
     run = str(report.run)
     text = (
-        "# High-availability behavior\n\n"
-        f"Measured by [the lab](lab.md) in {run}, and generated from its report by `plasma lab docs`. Each time is the "
-        "median, followed by the maximum and the number of trials.\n"
+        "# Measured failures\n\n"
+        f"Measured by [the lab](../how-to/run-the-lab.md) in {run}, and generated from its report by "
+        "`plasma lab docs`. Each time is the median, followed by the maximum and the number of trials.\n"
     )
     text += "".join(f"`{scenario}` comes from {later}.\n" for scenario, later in report.repeated.items())
     for component in COMPONENTS:

@@ -99,7 +99,7 @@ def _host_lines(snapshot: Snapshot, dangers: list[Risk], incidents: list[Inciden
     for status in host_statuses(snapshot.inventory):
         alive = snapshot.inventory.hosts[status.name].lease is not None
         may_die = status.name not in endangered and not stands if alive else None
-        says = _where_to(snapshot, status) if may_die else _why_not(status, dangers) if alive else "is not responding"
+        says = _where_to(snapshot, status) if may_die else _why_not(status, dangers) if alive else "not responding"
         role = _role(snapshot.store, status.name)
         blocks = _blocks(snapshot, status.name, now)
         lines.append(HostLine(status=status, role=role, may_die=may_die, says=says, blocks=blocks))

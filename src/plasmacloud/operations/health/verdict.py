@@ -183,8 +183,8 @@ def _of_failovers(incidents: list[Incident]) -> Figure:
     done = [each.took_ns for each in incidents if each.took_ns and not each.restarted][:_RECENT]
     if not done:
         return Figure("no", "failover on record; run a drill to measure the recovery time")
-    which = "the last failover" if len(done) == 1 else f"the longest of the last {len(done)} failovers"
-    return Figure(format_elapsed(max(done)), f"until a lost host's VMs are back: {which}")
+    which = "the last failover" if len(done) == 1 else f"the slowest of the last {len(done)} failovers"
+    return Figure(format_elapsed(max(done)), f"to restart the VMs in {which}")
 
 
 def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
