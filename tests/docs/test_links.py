@@ -26,10 +26,11 @@ def test_links_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(target), f"{page.name} links to {link}, a heading that is not there"
 
 
-def test_the_readme_names_every_page() -> None:
-    readme = (ROOT / "README.md").read_text()
-    for page in (ROOT / "docs").rglob("*.md"):
-        assert f"docs/{page.name}" in readme or any(f"]({page.name}" in other.read_text() for other in PAGES), page.name
+def test_an_index_lists_every_page() -> None:
+    listed = {ROOT / "docs" / "index.md"}
+    for index in (ROOT / "docs").rglob("index.md"):
+        listed |= {index.parent / name for name in re.findall(r"\]\(([^)#]+\.md)", index.read_text())}
+    assert set((ROOT / "docs").rglob("*.md")) <= listed
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if page.name != "CHANGELOG.md"], ids=lambda page: page.name)

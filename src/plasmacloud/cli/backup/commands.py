@@ -143,7 +143,7 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
     """Take backups on a schedule, in the foreground. Logs go to stderr.
 
     Run it on several machines, with separate destinations or a shared one. With a shared destination, the first machine
-    to find a backup due takes it. `plasma status` warns when the latest backup is too old.
+    to find a backup due takes it. `plasma doctor` warns when the latest backup is too old.
     """
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
