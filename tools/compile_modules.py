@@ -158,7 +158,9 @@ def try_out() -> None:
 
 def main() -> None:
     """The command line."""
-    parser = argparse.ArgumentParser(prog="./dev compile", description="Compile the hot modules; see docs/how-to/compile-hot-modules.md.")
+    parser = argparse.ArgumentParser(
+        prog="./dev compile", description="Compile the hot modules; see docs/how-to/compile-hot-modules.md."
+    )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="compilers at a time")
     parser.add_argument("--make", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--try", dest="trying", action="store_true", help=argparse.SUPPRESS)

@@ -1,4 +1,4 @@
-"""Writes the table of docs/reference/iam-failures.md that says what works while something is away, from a run of `iam-failover`.
+"""Writes the table of docs/reference/iam-failures.md from a run of `iam-failover`.
 
 Run: ``.venv/bin/python tools/iam_states.py plasma-lab/20260101-120000/report.json``. What the table needs of the report
 is kept beside the page. Without an argument the page is made anew from that; ``--check`` says whether it would change.

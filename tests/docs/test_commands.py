@@ -29,7 +29,7 @@ def words_of(command: str) -> list[str]:
     lexer.whitespace_split = True
     words = []
     for word in lexer:
-        if word in LEFT_OUT or set(word) <= set("();<>|&"):
+        if word.endswith(tuple(LEFT_OUT)) or (word and set(word) <= set("();<>|&")):
             break
         words.append(word)
     return words
@@ -38,9 +38,13 @@ def words_of(command: str) -> list[str]:
 def commands(page: Path) -> list[tuple[str, bool]]:
     """The commands of a page, and whether each is whole: in a sentence, one may lack its arguments."""
     text = page.read_text()
+    if page.parent.name == "cli":  # generated from the help texts, in which only examples are indented like this
+        text = "".join(re.findall(r"^ {4,8}\S.*\n", text, re.MULTILINE))
     blocks = "\n".join(fenced or indented for fenced, indented in BLOCKS.findall(text))
     found = COMMAND.findall(re.sub(r" *\\\n *", " ", blocks))
-    whole = [(command, end.strip() in {"", "#"} and not LEFT_OUT & set(command.split())) for command, end in found]
+    whole = [
+        (command, end.strip() in {"", "#"} and not any(mark in command for mark in LEFT_OUT)) for command, end in found
+    ]
     return whole + [(" ".join(span.split()[1:]), False) for span in IN_A_LINE.findall(BLOCKS.sub("", text))]
 
 

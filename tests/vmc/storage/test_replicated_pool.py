@@ -213,7 +213,9 @@ def test_a_replica_that_dies_while_it_catches_up_does_so_the_next_time(store, tm
                 for block in range(800):  # as many times 64 KiB are to be copied
                     await guest.write(4000 + 500 * block + life, b"alone %d" % life)
                 second.process.start()
-                await wait_for(functools.partial(copies_again, first, first.log().count("starting a replica resync")), first.log)
+                await wait_for(
+                    functools.partial(copies_again, first, first.log().count("starting a replica resync")), first.log
+                )
                 writing = asyncio.create_task(write_on(guest, 1000))
                 await asyncio.sleep(delay_s)
                 second.process.kill()

@@ -58,7 +58,7 @@ def lab() -> None:
     epilog=examples(
         "plasma lab run                                            # all scenarios on ChainFire",
         "plasma lab run leader-kill --target chainfire --target etcd --trials 50",
-        "plasma lab run --preset demo                              # under two minutes",
+        "plasma lab run --preset demo                              # a few minutes",
         "plasma lab run --preset resilience --target chainfire --target etcd",
         "plasma lab run vm-power-cut                               # does a Linux VM survive a power cut?",
         "plasma lab run val13 --trials 20                          # leader election on PostgreSQL",

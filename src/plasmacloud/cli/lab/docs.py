@@ -14,7 +14,7 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.command(
     epilog=examples(
         "plasma lab docs plasma-lab/20260101-120000/report.json > measured-failures.md",
-        "plasma lab docs plasma-lab/20260101-120000/report.json --facts measured-failures.json   # also save the page's data",
+        "plasma lab docs plasma-lab/20260101-120000/report.json --facts facts.json   # also save the page's data",
     )
 )
 @click.argument(

@@ -92,7 +92,7 @@ COMPONENTS: Final = (
         "FlareDB (metrics)",
         ("flaredb",),
         "**Not survived**: a region with two of its three stores down accepts no samples and answers no queries. If "
-        "both stores are permanently lost, the region's tenant must be restored from a backup.\n\n"
+        "both stores are permanently lost, run `plasma flaredb salvage` on the third, or restore a backup.\n\n"
         "**What to do**: restart the host, with an empty directory in place of a failed disk. "
         "[More](../how-to/store-metrics.md)",
     ),
