@@ -1,9 +1,10 @@
 """Options, tiers and settings for all tests. CONTRIBUTING.md describes the tiers."""
 
 import ctypes
+import gc
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import hypothesis
@@ -57,6 +58,22 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if config.getoption("markexpr") == "extended" and collection_path.match("test_*.py"):
         return "mark.extended" not in collection_path.read_text() or None
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Format a failure without garbage collection, or a bug of CPython 3.11 can abort the whole run.
+
+    pytest parses the source of each frame. If a finaliser prints a traceback meanwhile, that parses source too, and
+    the outer call raises "SystemError: AST constructor recursion depth mismatch".
+    """
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        if enabled:
+            gc.enable()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

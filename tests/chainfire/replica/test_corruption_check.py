@@ -57,7 +57,7 @@ def test_who_holds_other_data_is_named_and_rebuilt_with_the_printed_command(tmp_
         fill(cluster)
         wrong = cluster.leader()
         restart_altered(cluster, wrong)
-        wrong.wait_for_log("the data of this member is corrupt")
+        wrong.wait_for_log("this member's data is corrupt")
         corrupt = wait_until("everybody knows", client.alarms)
         assert {alarm.kind.name for alarm in corrupt} == {"CORRUPT"}
         with SyncClient([wrong.client], timeout=2.0) as alone:
