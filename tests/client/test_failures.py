@@ -68,7 +68,7 @@ def test_nobody_listens_fails_long_before_the_deadline_and_says_not_executed(cou
             assert caught.value.exit_code is ExitCode.UNAVAILABLE
             assert {attempt.endpoint for attempt in caught.value.attempts} == set(dead)
             assert all(attempt.problem == "connection refused" for attempt in caught.value.attempts)
-            assert "--endpoints" in (caught.value.hint or "")
+            assert "the endpoints are correct" in (caught.value.hint or "")
 
     run(main)
 

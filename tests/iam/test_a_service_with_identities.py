@@ -186,4 +186,4 @@ def test_it_knows_its_callers_without_the_store(site: Site) -> None:
 
 def test_no_way_around_the_roles(site: Site) -> None:
     refused = site.ann.plasma("vm", "serve", "--iam", "--token-file", "/dev/null")
-    assert (refused.exit_code, "exclude each other" in refused.stderr) == (ExitCode.CONFIG, True)
+    assert (refused.exit_code, "cannot be used together" in refused.stderr) == (ExitCode.CONFIG, True)

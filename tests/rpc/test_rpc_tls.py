@@ -202,7 +202,7 @@ def test_files_that_cannot_be_used_are_named(pki: Path, broken: str) -> None:
         shutil.copy(pki / "client.key", files.key)
     else:
         files = TlsFiles(certificate=files.certificate, authority=files.authority)
-    with pytest.raises(ConfigError, match=r"server\.key|no key"):
+    with pytest.raises(ConfigError, match=r"server\.key|without a key"):
         ServerTls(files)
 
 

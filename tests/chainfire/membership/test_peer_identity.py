@@ -393,7 +393,7 @@ def test_what_a_life_finds_remembered_survives_a_loss_of_power() -> None:
     file = disk.create(path)
     file.pwritev([remembering(claim(7, 100)).encode(CLUSTER)], 0)
     file.fsync()
-    assert disk.surely(path) is None
+    assert disk.durable_bytes(path) is None
     register = PeerRegistry.open(path, CLUSTER, evidence=lambda _: Evidence(), on_fatal=lambda _: None, disk=disk)
     assert register.memory.known(MEMBER) == KnownIdentity(7, 100)
-    assert disk.surely(path) is not None
+    assert disk.durable_bytes(path) is not None

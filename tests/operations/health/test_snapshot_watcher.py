@@ -81,7 +81,7 @@ class Busy:
         self.story.run(**{f"v{number}": 1 for number in range(20)})
         self.looks = 0
 
-    def look(self) -> Snapshot:
+    def current(self) -> Snapshot:
         self.looks += 1
         for number in range(20):
             self.story.cluster.order(f"v{number}", paused=bool(self.looks % 2))

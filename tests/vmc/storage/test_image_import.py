@@ -156,7 +156,7 @@ def test_all_servers_of_a_pool_get_the_image(store, tmp_path):
             assert images(tmp_path) == images(second.directory) == {"debian.raw": len(DISK)}
             (tmp_path / "pool" / "images" / "debian.raw").unlink()
             rows = [line.split() for line in (await plasma(pool, "list")).stdout.splitlines()]
-            assert ["debian", "default", "raw", "5.0", "MiB", "not"] in [row[:6] for row in rows]
+            assert ["debian", "default", "raw", "5.0", "MiB", "missing"] in [row[:6] for row in rows]
             assert (await plasma(pool, "delete", "debian")).returncode == 0
             assert images(second.directory) == {}
         finally:

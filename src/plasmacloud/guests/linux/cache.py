@@ -98,7 +98,11 @@ def _build_entry(recipe: Recipe, entry: Path, progress: Callable[[str], None]) -
         (output / DISK_FILE).chmod(0o444)
         for path in (*output.rglob("*"), output):
             if not path.is_symlink():
-                sync_directory(path)
+                descriptor = os.open(path, os.O_RDONLY)
+                try:
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
         shutil.rmtree(entry, ignore_errors=True)  # The image may have been deleted from it.
         output.rename(entry)
         sync_directory(entry.parent)
