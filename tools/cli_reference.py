@@ -1,6 +1,9 @@
-"""Writes docs/reference/cli/ from the help texts of `plasma`: one page for each top-level command."""
+"""Writes docs/reference/cli/ from the help texts of `plasma`: one page for each top-level command.
 
-import shutil
+An argument names another folder to write to.
+"""
+
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -42,7 +45,9 @@ def pages() -> dict[str, str]:
 
 
 if __name__ == "__main__":
-    shutil.rmtree(FOLDER, ignore_errors=True)
-    FOLDER.mkdir()
+    folder = Path(sys.argv[1]) if len(sys.argv) > 1 else FOLDER
+    for outdated in folder.glob("*.md"):
+        if outdated.read_text().startswith(NOTICE):
+            outdated.unlink()
     for name, text in pages().items():
-        (FOLDER / name).write_text(text)
+        (folder / name).write_text(text)
