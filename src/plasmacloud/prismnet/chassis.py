@@ -145,6 +145,9 @@ class Chassis:
         commands = []
         for name, index in nics.items() - plugged.items():
             shield_host(name)
+            # When the userspace datapath detaches a deleted interface, it writes that interface's last flags back by
+            # name. That takes down a new interface with the same name, such as the TAP of a restarted VM.
+            await self._run("ip", "link", "set", "dev", name, "up")
             marks = f"external_ids:iface-id={json.dumps(name)}", f"external_ids:{_INDEX}={index}"
             commands += [["--may-exist", "add-port", INTEGRATION_BRIDGE, name], ["set", "Interface", name, *marks]]
         if commands:

@@ -169,12 +169,22 @@ def test_names_need_no_router_and_a_card_may_be_made_anew(cloud):
 
     cloud.enter("create island --subnet 10.0.9.0/24")
     cloud.enter("port create alone --network island --host h3")
-    for _ in range(2):
-        plug("alone", "10.0.9.1")
-        ask = ("busybox", "nslookup", "-type=a", "-timeout=1", "alone", "10.0.9.1")
-        eventually("its name is known", lambda ask=ask: "Address: 10.0.9.2" in cloud.on("c", *ask).stdout, 30)
-    plug("c", "10.0.2.1")
+    ask = ("busybox", "nslookup", "-type=a", "-timeout=1", "alone", "10.0.9.1")
+    try:
+        for _ in range(2):
+            plug("alone", "10.0.9.1")
+            eventually("its name is known", lambda: "Address: 10.0.9.2" in cloud.on("c", *ask).stdout, 30)
+    finally:
+        plug("c", "10.0.2.1")
     cloud.carries()
+
+
+def test_an_interface_that_is_down_is_brought_up_when_it_is_attached(cloud):
+    assert cloud.on("h3", "ip", "link", "add", "prism-down", "type", "veth", "peer", "name", "its-peer").returncode == 0
+    try:
+        eventually("it is up", lambda: cloud.on("h3", "ip", "link", "show", "prism-down", "up").stdout, 30)
+    finally:
+        cloud.on("h3", "ip", "link", "del", "prism-down")
 
 
 def test_who_sends_more_than_a_tunnel_takes_is_told_so(cloud):
