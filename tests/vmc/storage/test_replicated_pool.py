@@ -119,6 +119,29 @@ def test_the_one_that_was_killed_gets_a_copy_and_takes_over_again(store, tmp_pat
     asyncio.run(main())
 
 
+def test_a_primary_that_lost_its_file_leaves_an_out_of_sync_replica_alone(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            async with NbdClient(first.address, "web-01234567.g1") as guest:
+                await guest.write(20, b"the last copy of this")
+            second.process.stop()
+            await first.copies("web", lambda copies: not copies.in_sync)
+            first.process.stop()
+            first.disk("web").unlink()
+            kept = second.disk("web").read_bytes()
+            assert kept[20 * 512 :].startswith(b"the last copy of this")
+            second.process.start()
+            first.process.start()
+            await first.export("web", lambda export: "is missing on" in export.problem)
+            await first.spec("other")  # by the time this disk is in sync, a resync of the lost one would have begun
+            await first.owner("other", 1)
+            await first.copies("other", lambda copies: copies.in_sync)
+            assert not first.disk("web").exists()
+            assert second.disk("web").read_bytes() == kept
+
+    asyncio.run(main())
+
+
 def test_many_disks_are_taken_over_at_once(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):

@@ -4,7 +4,7 @@ import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
 from plasmacloud.vmc.storage.replication.steps import Adopt, Commit, PoolView, ReplicaState, Step, StepDown, next_step
-from plasmacloud.vmc.storage.steps import DiskState, Vm
+from plasmacloud.vmc.storage.steps import DiskState, Make, Vm
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")
@@ -89,3 +89,13 @@ def test_a_vm_whose_server_is_gone_can_be_deleted():
     deleted = step(alone, ReplicaState(), vm=vm, disk=DiskState())
     assert isinstance(deleted, Commit)
     assert (deleted.copies.server, deleted.copies.deleted, deleted.copies.holders) == (ME, True, (OTHER,))
+
+
+def test_a_primary_that_lost_its_file_does_not_recreate_the_disk():
+    new = msgspec.structs.replace(COPIES, server=ME, replica=OTHER, in_sync=False)
+    gone = DiskState(generation=3)
+    assert isinstance(step(new, ReplicaState(), disk=gone), Make)
+    existed = msgspec.structs.replace(new, size_bytes=4096)
+    reported = step(existed, ReplicaState(), disk=gone).export
+    assert (reported.generation, reported.name, "is missing on s2" in reported.problem) == (0, "", True)
+    assert step(existed, ReplicaState(shared=True), disk=gone).copies.size_bytes == 4096

@@ -163,6 +163,12 @@ def _remove(vm: Vm, owner: Owner, disk: DiskState) -> Step | None:
     return _write(vm, Export(uuid=owner.uuid, generation=owner.generation, name="", disk_removed=True))
 
 
+def report_problem(vm: Vm, text: str) -> Write | None:
+    """Return the step that tells the VM's user why its disk is not exported, or None if that is already published."""
+    assert vm.owner is not None
+    return _write(vm, _status_only(vm.owner, text))
+
+
 def _status_only(owner: Owner, text: str) -> Export:
     """Return a record that carries only a status message. It has generation 0, because it proves no fence."""
     return Export(uuid=owner.uuid, generation=0, name="", problem=text)

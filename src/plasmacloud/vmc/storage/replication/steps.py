@@ -221,6 +221,10 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     step = steps.next_step(vm, disk, pool=server.pool, address=server.address, tls=server.tls, moving=moving)
     if isinstance(step, Remove) and not copies.deleted:
         return Commit(_delete(copies))
+    if isinstance(step, steps.Make) and copies.size_bytes:
+        # The disk has existed. A new one would be blank, and its resync would overwrite the secondary replica too.
+        missing = f"the disk's file is missing on {server.name}; put it back, or delete the VM and restore a backup"
+        return steps.report_problem(vm, missing)
     if isinstance(step, Close) and mirrored:
         return Close(step.generations)  # The mirror continues, so the file stays open.
     if step is not None or copies.deleted or not disk.exists:
@@ -303,7 +307,7 @@ def _begin_copy(copies: Copies, copy: ReplicaState, server: PoolView) -> Copies:
         in_sync=False,
         durable=False,
         before="",
-        size_bytes=copy.size_bytes,
+        size_bytes=copy.size_bytes or copies.size_bytes,  # the secondary is truncated to this size
         holders=tuple(sorted({*copies.holders, server.name, *others[:1]})),
     )
 
