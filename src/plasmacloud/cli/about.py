@@ -20,7 +20,7 @@ def version(settings: Settings) -> None:
     number, python = metadata.version("plasmacloud"), platform.python_version()
     modules = "compiled" if will_compiled_be_used(os.environ) else "python"
     if settings.output == "table":
-        click.echo(f"plasma {number} (Python {python}, modules of nodes: {modules})")
+        click.echo(f"plasma {number} (Python {python}, ChainFire modules: {modules})")
     else:
         emit({"version": number, "python": python, "modules": modules}, settings.output)
 

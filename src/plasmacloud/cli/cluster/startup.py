@@ -34,7 +34,7 @@ def machine_options(command: Command) -> Command:
         click.option(
             "--roles",
             metavar="ROLE,…",
-            help="Roles to run, such as store,pool,host,network; `plasma server --example` lists all.",
+            help="Roles to run, such as store,pool,host,api.",
         ),
         click.option(
             "--config",

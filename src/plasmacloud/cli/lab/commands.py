@@ -56,7 +56,7 @@ def lab() -> None:
 
 @lab.command(
     epilog=examples(
-        "plasma lab run                                            # all scenarios on ChainFire",
+        "plasma lab run                                            # the default scenarios",
         "plasma lab run leader-kill --target chainfire --target etcd --trials 50",
         "plasma lab run --preset demo                              # a few minutes",
         "plasma lab run --preset resilience --target chainfire --target etcd",

@@ -160,11 +160,13 @@ def render_page(report: RunReport) -> str:
         f"Measured by [the lab](../how-to/run-the-lab.md) in {run}, and generated from its report by "
         "`plasma lab docs`. Each time is the median, followed by the maximum and the number of trials.\n"
     )
-    text += "".join(f"`{scenario}` comes from {later}.\n" for scenario, later in report.repeated.items())
     for component in COMPONENTS:
         own = [result for result in results if _component(result) is component]
         if own:
             text += f"\n## {component.title}\n\n{_table(own)}\n{component.limits}\n"
+    if report.repeated:
+        text += "\n## Results from other runs\n\n"
+        text += "".join(f"- `{scenario}` comes from {later}.\n" for scenario, later in report.repeated.items())
     return text
 
 
