@@ -68,3 +68,6 @@ def test_a_cloud_begins_with_a_backup(tmp_path: Path) -> None:
     finally:
         new.stop(30.0)
     assert new.returncode == 0, log.read_text()
+
+    again = plasma(*command[len(PLASMA) :])
+    assert (again.returncode, "nothing was restored" in again.stderr) == (6, True), again.stderr

@@ -33,7 +33,7 @@ def bootstrap_machine(machine: MachineConfig, roles: Sequence[str], file: Path) 
         pki.init_authority(directory)
     record = describe(machine, roles)
     pki.issue(directory, machine.name, hosts_of(record), replace=True)
-    store = {"join": list(machine.endpoints)} if (machine.directory / _RESTORED).exists() else {"bootstrap": True}
+    store = {"join": list(machine.endpoints)} if is_being_restored(machine) else {"bootstrap": True}
     write_machine(file, render(machine, {role: store if role == "store" else {} for role in roles}))
 
 
@@ -55,6 +55,11 @@ def mark_restored(machine: MachineConfig) -> None:
     """Mark this machine's store as restored from a backup. See `forget_other_machines`."""
     machine.directory.mkdir(parents=True, exist_ok=True)
     (machine.directory / _RESTORED).touch()
+
+
+def is_being_restored(machine: MachineConfig) -> bool:
+    """Return whether a restore of this machine's store has begun and has not finished."""
+    return (machine.directory / _RESTORED).exists()
 
 
 async def forget_other_machines(client: Client, machine: MachineConfig) -> None:

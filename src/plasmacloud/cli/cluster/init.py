@@ -60,6 +60,7 @@ def init(
         bootstrap_machine,
         disable_bootstrap,
         forget_other_machines,
+        is_being_restored,
         own_address,
         register,
     )
@@ -73,6 +74,11 @@ def init(
             raise ConfigError(
                 f"this machine is already configured as {machine.name} at {machine.address}",
                 hint=f"see {config}; to start over, run: plasma cluster leave",
+            )
+        if from_backup is not None and not is_being_restored(machine):
+            raise ConfigError(
+                f"nothing was restored, because {config} already configures this machine",
+                hint="to restore, first move it away, with pki/ and the store's data; otherwise omit --from-backup",
             )
         chosen = tuple(given)
     else:
