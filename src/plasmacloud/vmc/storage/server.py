@@ -48,6 +48,7 @@ from plasmacloud.vmc.storage.registration import Registration
 from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
 from plasmacloud.vmc.storage.replication.relocation import DiskMoves
 from plasmacloud.vmc.storage.replication.steps import Commit, PoolView, Step, next_step
+from plasmacloud.vmc.storage.settings import PoolSettings
 from plasmacloud.vmc.storage.shared_directory import watch_lock
 from plasmacloud.vmc.storage.steps import Vm, Write
 from plasmacloud.vmc.storage.tls import address_of, log_hosts_without_certificates
@@ -78,7 +79,9 @@ class PoolServer:
         qemu: Qemu,
         daemon: StorageDaemon,
         host: str = "",
+        settings: PoolSettings | None = None,
     ) -> None:
+        self._settings = settings or PoolSettings()
         self._client = client
         self._name = name
         self._address = address

@@ -1,0 +1,135 @@
+"""The records that storage servers write. `plasmacloud.vmc.model.records` lists their keys and writers.
+
+A VM's *disk* is a group of *volumes*: the root volume, further disks, and firmware state. The group has one set of
+replicas, one primary and one fence, so it fails over as a unit.
+"""
+
+from typing import Final
+
+import msgspec
+
+ROOT: Final = ""
+"""The name of the volume that every VM has."""
+
+DEFAULT_REPLICAS: Final = 2
+MAX_REPLICAS: Final = 3
+DEFAULT_OVERCOMMIT: Final = 3.0
+
+PROTOCOL: Final = 2
+"""Protocol 1 (release 0.2.0) has one volume and one secondary. Protocol 2 has any number of both."""
+
+
+class ResyncProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a resync, for display."""
+
+    to: str  # `DiskServer.name`
+    done_bytes: int = 0
+    total_bytes: int = 0
+    left_s: int | None = None  # the estimated remaining time
+
+
+class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A storage pool, as advertised by the server that creates its disks."""
+
+    name: str
+    address: str  # advertised host:port of its NBD server
+    free_bytes: int = 0
+    images: tuple[str, ...] = ()
+    unbootable: dict[str, str] = {}  # by image: why it cannot boot, and what to do
+    min_memory_mib: dict[str, int] = {}  # by image: the least memory it boots with, if known
+    default_memory_mib: dict[str, int] = {}  # by image: the default memory size, if higher than usual
+    tls: bool = False  # whether it uses TLS
+    replicas: int = DEFAULT_REPLICAS  # for disks that do not set their own number
+    overcommit: float = DEFAULT_OVERCOMMIT  # the limit on the sum of a server's disk sizes, relative to its capacity
+
+
+class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
+    """One of a pool's storage servers."""
+
+    name: str  # permanent; stored in the server's data directory
+    pool: str
+    address: str  # advertised host:port of its NBD server, for hosts and other servers
+    host: str = ""  # the VM host on the same machine
+    stands_in_for: str = ""  # if set, it is a standby for the shared directory of that server
+    free_bytes: int = 0
+    tls: bool = False  # whether it uses TLS
+    total_bytes: int = 0  # the capacity of its file system; 0 if unknown
+    full: bool = False  # its file system has too little free space for another replica
+    problem: str = ""  # why its disk is failing; it then gives up every replica that has an in-sync peer
+    resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
+    protocol: int = 1  # the newest replication protocol that it speaks; see `PROTOCOL`
+
+
+class Copies(msgspec.Struct, frozen=True, kw_only=True):
+    """The replicas of a disk. Only its pool's servers change this record, and only by compare-and-swap.
+
+    Only the primary (``server``) exports the disk to hosts. Each secondary in `synced` has every acknowledged write,
+    so it may take over. If the record is also ``durable``, it may do so even after losing power.
+
+    Read the secondaries through `synced` and `joining`. Fields ``replica`` and ``in_sync`` describe the first one in
+    the way that release 0.2.0 understands.
+    """
+
+    vm: str
+    uuid: str
+    pool: str
+    epoch: int  # raised on each change of primary, and whenever a resync has to start over
+    server: str  # `DiskServer.name`
+    replica: str = ""
+    in_sync: bool = False
+    others: tuple[str, ...] = ()  # further in-sync secondaries
+    newcomer: str = ""  # the target of a resync, if ``replica`` is in sync
+    durable: bool = False  # the primary forwards each flush; servers of release 0.2.0 do not, and drop this field
+    before: str = ""  # the previous primary, whose data is identical until the new one opens the disk
+    size_bytes: int = 0  # of the root volume
+    volumes: dict[str, int] = {}  # the size of each other volume, by name
+    holders: tuple[str, ...] = ()  # servers that may have a file for this disk
+    deleted: bool = False  # the VM is deleted; each holder removes its file, and the last removes this record
+    since_ns: int = 0
+
+    @property
+    def synced(self) -> tuple[str, ...]:
+        """The secondaries that have every acknowledged write."""
+        return (self.replica, *self.others) if self.in_sync else ()
+
+    @property
+    def joining(self) -> str:
+        """The secondary that is being resynced and may not take over yet, or an empty string."""
+        return self.newcomer if self.in_sync else self.replica
+
+    @property
+    def complete(self) -> tuple[str, ...]:
+        """The servers that have every acknowledged write, beginning with the primary."""
+        return (self.server, *self.synced)
+
+    @property
+    def total_bytes(self) -> int:
+        """The sum of the sizes of all volumes."""
+        return self.size_bytes + sum(self.volumes.values())
+
+
+class Export(msgspec.Struct, frozen=True, kw_only=True):
+    """The NBD export of a VM's disk.
+
+    This record is the fence proof of a failover: it is written only after the exports of all lower generations are
+    closed and none of their writes can still arrive.
+    """
+
+    uuid: str
+    generation: int
+    name: str  # see `export_name`; empty if no export is open
+    address: str = ""  # host:port of the NBD server
+    tls: bool = False  # whether the server requires TLS
+    closed: tuple[str, ...] = ()  # the exports that were closed to make way for this one
+    closed_ns: int = 0
+    opened_ns: int = 0
+    problem: str = ""  # why there is no export, such as a missing image
+    moving: bool = False  # the disk or its replica is about to change servers; the guest must pause until then
+    writes_lost: bool = False  # the server lost power, so the previous generation must not continue
+    disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
+    volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
+
+
+def volume_export_name(export: str, volume: str) -> str:
+    """Return the name of a volume's NBD export, given that of the root volume."""
+    return f"{export}.{volume}" if volume else export
