@@ -48,6 +48,11 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from plasmacloud.vmc.model.storage_records import Copies as Copies
+from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
+from plasmacloud.vmc.model.storage_records import Export as Export
+from plasmacloud.vmc.model.storage_records import PoolRecord as PoolRecord
+
 PREFIX = "/plasmacloud/vmc/v1/"
 """The prefix includes the format version. A record that older readers would misread needs a new version."""
 HOSTS = PREFIX + "hosts/"
@@ -158,31 +163,6 @@ class ConfirmedDeath(msgspec.Struct, frozen=True, kw_only=True):
     since_ns: int = 0
 
 
-class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A storage pool, as advertised by the server that creates its disks."""
-
-    name: str
-    address: str  # advertised host:port of its NBD server
-    free_bytes: int = 0
-    images: tuple[str, ...] = ()
-    unbootable: dict[str, str] = {}  # by image: why it cannot boot, and what to do
-    min_memory_mib: dict[str, int] = {}  # by image: the least memory it boots with, if known
-    default_memory_mib: dict[str, int] = {}  # by image: the default memory size, if higher than usual
-    tls: bool = False  # whether it uses TLS
-
-
-class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
-    """One of a pool's storage servers."""
-
-    name: str  # permanent; stored in the server's data directory
-    pool: str
-    address: str  # advertised host:port of its NBD server, for hosts and other servers
-    host: str = ""  # the VM host on the same machine
-    stands_in_for: str = ""  # if set, it is a standby for the shared directory of that server
-    free_bytes: int = 0
-    tls: bool = False  # whether it uses TLS
-
-
 class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
     """The endpoint at which a storage server accepts images. See `vmc.storage.images.protocol`."""
 
@@ -191,27 +171,13 @@ class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
     tls: bool = False  # whether it uses TLS
 
 
-class Copies(msgspec.Struct, frozen=True, kw_only=True):
-    """The replicas of a disk. Only its pool's servers change this record, and only by compare-and-swap.
+class Volume(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume of a VM other than its root disk. All volumes of a VM are replicated and fail over together."""
 
-    Only the primary (``server``) exports the disk to hosts. While ``in_sync``, it acknowledges no write that the
-    secondary (``replica``) lacks, so the secondary may take over. If the record is also ``durable``, the secondary may
-    do so even after losing power itself.
-    """
-
-    vm: str
-    uuid: str
-    pool: str
-    epoch: int  # raised on each change of primary, and whenever a resync has to start over
-    server: str  # `DiskServer.name`
-    replica: str = ""
-    in_sync: bool = False
-    durable: bool = False  # the primary forwards each flush; servers of release 0.2.0 do not, and drop this field
-    before: str = ""  # the previous primary, whose data is identical until the new one opens the disk
-    size_bytes: int = 0
-    holders: tuple[str, ...] = ()  # servers that may have a file for this disk
-    deleted: bool = False  # the VM is deleted; each holder removes its file, and the last removes this record
-    since_ns: int = 0
+    name: str  # lower-case letters, digits and hyphens
+    size_bytes: int = 0  # 0: as large as the image; it can grow, but never shrink
+    image: str = ""  # the image that it is created from; empty for a blank volume
+    deleted: bool = False  # only this removes the data; a volume that is merely missing from the spec is kept
 
 
 class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -224,6 +190,9 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     memory_mib: Annotated[int, msgspec.Meta(ge=1)] = 64
     disk_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0  # 0: as large as the image
     pool: str = "default"
+    replicas: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """How many replicas its volumes have. 0 selects the pool's setting."""
+    volumes: tuple[Volume, ...] = ()
     running: bool = True
     """Whether it should run."""
     deleted: bool = False
@@ -293,27 +262,6 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     migrations: int = 0  # the last `VmSpec.migrations` that was handled
     stayed: str = ""  # why the last migration did not happen
     drain_attempts: int = 0  # how often a drain has tried to live-migrate this generation
-
-
-class Export(msgspec.Struct, frozen=True, kw_only=True):
-    """The NBD export of a VM's disk.
-
-    This record is the fence proof of a failover: it is written only after the exports of all lower generations are
-    closed and none of their writes can still arrive.
-    """
-
-    uuid: str
-    generation: int
-    name: str  # see `export_name`; empty if no export is open
-    address: str = ""  # host:port of the NBD server
-    tls: bool = False  # whether the server requires TLS
-    closed: tuple[str, ...] = ()  # the exports that were closed to make way for this one
-    closed_ns: int = 0
-    opened_ns: int = 0
-    problem: str = ""  # why there is no export, such as a missing image
-    moving: bool = False  # the disk or its replica is about to change servers; the guest must pause until then
-    writes_lost: bool = False  # the server lost power, so the previous generation must not continue
-    disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
