@@ -83,6 +83,7 @@ class PlasmaGroup(LazyGroup):
         "flaredb": Lazy("plasmacloud.cli.flaredb.commands:flaredb", "Run a Prometheus-compatible metrics store."),
         "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long-running VM and host tasks."),
         "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Serve and manage storage pools for VM disks."),
+        "disk": Lazy("plasmacloud.cli.storage.disk:disk", "Accept a replaced disk for a data directory."),
         "image": Lazy("plasmacloud.cli.storage.image:image", "Import and manage VM images."),
         "backup": Lazy("plasmacloud.cli.backup.commands:backup", "Create, verify and restore backups."),
         "kv": Lazy("plasmacloud.cli.kv.commands:kv", "Read and write keys."),

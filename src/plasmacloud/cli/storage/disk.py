@@ -1,0 +1,30 @@
+"""`plasma disk`: tell the services that a physical disk was replaced."""
+
+from pathlib import Path
+
+import click
+
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+
+
+@click.group(cls=LazyGroup, epilog=examples("plasma disk replaced /srv/pool"))
+def disk() -> None:
+    """Manage the physical disks that hold data directories."""
+
+
+@disk.command(epilog=examples("plasma disk replaced /srv/pool", "plasma disk replaced /mnt/nas/backups"))
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+def replaced(directory: Path) -> None:
+    """Allow a service to use a data directory whose disk was replaced.
+
+    A service refuses a directory that it has used before and that is now empty or holds other data, because that
+    usually means that a disk is not mounted. Mount the new disk first, and then run this command on the same machine.
+    It deletes nothing. The service rebuilds the missing data from the other machines, where they have it.
+    """
+    import os
+
+    from plasmacloud.base.files.identity import accept_replacement
+
+    accept_replacement(directory)
+    mount = next(path for path in (directory.resolve(), *directory.resolve().parents) if os.path.ismount(path))
+    click.echo(f"{directory} is accepted as a replacement. It is on the file system mounted at {mount}.")
