@@ -57,6 +57,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     full: bool = False  # its file system has too little free space for another replica
     problem: str = ""  # why its disk is failing; it then gives up every replica that has an in-sync peer
     resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
+    images: tuple[str, ...] = ()  # the images that it has; not reported by protocol 1
     protocol: int = 1  # the newest replication protocol that it speaks; see `PROTOCOL`
 
 
