@@ -39,6 +39,8 @@ class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
     min_memory_mib: dict[str, int] = {}  # by image: the least memory it boots with, if known
     default_memory_mib: dict[str, int] = {}  # by image: the default memory size, if higher than usual
     tls: bool = False  # whether it uses TLS
+    isos: tuple[str, ...] = ()  # the images that are CDs or DVDs
+    uefi_only: tuple[str, ...] = ()  # the images that boot only with UEFI firmware
     replicas: int = DEFAULT_REPLICAS  # for disks that do not set their own number
     overcommit: float = DEFAULT_OVERCOMMIT  # the limit on the sum of a server's disk sizes, relative to its capacity
 
@@ -74,16 +76,19 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     vm: str
     uuid: str
     pool: str
-    epoch: int  # raised on each change of primary, and whenever a resync has to start over
+    epoch: int  # raised on each change of primary or of the set of secondaries
     server: str  # `DiskServer.name`
     replica: str = ""
     in_sync: bool = False
     others: tuple[str, ...] = ()  # further in-sync secondaries
     newcomer: str = ""  # the target of a resync, if ``replica`` is in sync
+    joined: dict[str, int] = {}  # by secondary: the epoch in which its resync began; the default is ``epoch``
+    term: int = 0  # the epoch in which the primary took over or restarted
     durable: bool = False  # the primary forwards each flush; servers of release 0.2.0 do not, and drop this field
     before: str = ""  # the previous primary, whose data is identical until the new one opens the disk
     size_bytes: int = 0  # of the root volume
     volumes: dict[str, int] = {}  # the size of each other volume, by name
+    restored: str = ""  # the last `VmSpec.rollback` that was carried out
     holders: tuple[str, ...] = ()  # servers that may have a file for this disk
     deleted: bool = False  # the VM is deleted; each holder removes its file, and the last removes this record
     since_ns: int = 0
@@ -102,6 +107,14 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     def complete(self) -> tuple[str, ...]:
         """The servers that have every acknowledged write, beginning with the primary."""
         return (self.server, *self.synced)
+
+    def joined_in(self, secondary: str) -> int:
+        """Return the epoch in which a secondary's latest resync began."""
+        return self.joined.get(secondary, self.epoch)
+
+    def link_epoch(self, secondary: str) -> int:
+        """Return the epoch that names the export through which the primary writes to a secondary."""
+        return max(self.term, self.joined_in(secondary))
 
     @property
     def total_bytes(self) -> int:
@@ -129,6 +142,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     writes_lost: bool = False  # the server lost power, so the previous generation must not continue
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
     volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
+    volume_problem: str = ""  # why a volume cannot be created or grown
 
 
 def volume_export_name(export: str, volume: str) -> str:

@@ -15,6 +15,8 @@ from plasmacloud.vmc.storage.tls import PoolTls, parse_server
 
 ANSWER_S: Final = 1.0
 """The timeout for a server's response."""
+PULSE: Final = "pulse"
+"""The name of an export without a disk, which peers and hosts read as a health check."""
 _GRACE_S: Final = 0.05
 _FLUSH_S: Final = 600.0
 _SECTOR: Final = 512
@@ -67,7 +69,7 @@ class NbdReader:
 @asynccontextmanager
 async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
     """Connect to an export. Raises ``OSError``, ``EOFError`` or ``TimeoutError`` if it is missing or unreachable."""
-    async with _greeted(address, tls) as (reader, writer, flags):
+    async with greeted(address, tls) as (reader, writer, flags):
         async with asyncio.timeout(ANSWER_S):
             name = export.encode()
             writer.write(_OPTION + struct.pack(">II", _EXPORT_NAME, len(name)) + name)
@@ -87,10 +89,10 @@ async def describe(address: str, export: str, tls: PoolTls) -> str | None:
     question = struct.pack(">I", len(name)) + name + struct.pack(">HH", 1, _DESCRIPTION)
     about = ""
     try:
-        async with asyncio.timeout(ANSWER_S), _greeted(address, tls) as (reader, writer, _):
+        async with asyncio.timeout(ANSWER_S), greeted(address, tls) as (reader, writer, _):
             writer.write(_OPTION + struct.pack(">II", _INFO, len(question)) + question)
             while True:
-                kind, data = await _answer(reader)
+                kind, data = await option_reply(reader)
                 if kind == _ACK:
                     return about
                 if kind != _REP_INFO:
@@ -102,7 +104,7 @@ async def describe(address: str, export: str, tls: PoolTls) -> str | None:
 
 
 @asynccontextmanager
-async def _greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
+async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
     """Yield a connection in the option phase, with the server's flags. TLS is started if the address requires it."""
     place, secure = parse_server(address)
     context = tls.context() if secure else None
@@ -114,7 +116,7 @@ async def _greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.St
             writer.write(struct.pack(">I", 1 | (flags & _NO_ZEROES)))
             if context is not None:
                 writer.write(_OPTION + struct.pack(">II", _START_TLS, 0))
-                kind, _ = await _answer(reader)
+                kind, _ = await option_reply(reader)
                 if kind != _ACK:
                     raise ConnectionError("the NBD server does not support TLS")
                 await writer.start_tls(context, server_hostname=place.host)
@@ -123,7 +125,7 @@ async def _greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.St
         writer.close()
 
 
-async def _answer(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+async def option_reply(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Read the reply to an option, and return its type and data."""
     _, _, kind, length = _OPTION_REPLY.unpack(await reader.readexactly(_OPTION_REPLY.size))
     return kind, await reader.readexactly(length)
