@@ -17,6 +17,7 @@
     /plasmacloud/vmc/v1/reports/VM      `Report`       the agent of the VM's host: the observed state
     /plasmacloud/vmc/v1/arrivals/VM     `MigrationTarget`      the agent of a migration's target host
     /plasmacloud/vmc/v1/departures/VM   `Departure`    the agent of a migration's source host
+    /plasmacloud/vmc/v1/freezes/VM      `Freeze`       snapshots and backups, on a lease: freeze the file systems
     /plasmacloud/vmc/v1/moves/VM/GEN    `Move`         the controller: why a generation began, and the time of each step
     /plasmacloud/vmc/seeds/v1/VM        `CloudInit`    users, with a new VM; read only by a host that starts it
 
@@ -48,6 +49,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.storage_records import Copies as Copies
 from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
 from plasmacloud.vmc.model.storage_records import Export as Export
@@ -70,6 +72,7 @@ EXPORTS = PREFIX + "exports/"
 REPORTS = PREFIX + "reports/"
 ARRIVALS = PREFIX + "arrivals/"
 DEPARTURES = PREFIX + "departures/"
+FREEZES = PREFIX + "freezes/"
 MOVES = PREFIX + "moves/"
 SEEDS = "/plasmacloud/vmc/seeds/v1/"
 """This is outside `PREFIX`, because every host mirrors that prefix."""
@@ -129,6 +132,10 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     tls: bool = False  # whether its console server and incoming migrations use TLS
     certificate: bool = False  # whether it has a certificate for servers that require TLS
     hardware: int = 1  # the newest hardware version that it can provide; see `hardware`
+    features: tuple[str, ...] = ()  # see `Devices.features`
+    cpu_models: tuple[str, ...] = ()  # the named CPU models that it can provide
+    cpu_vendor: str = ""
+    failover_settings: bool = False
     started_ns: int = 0
 
 
@@ -169,6 +176,7 @@ class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
     pool: str
     address: str
     tls: bool = False  # whether it uses TLS
+    server: str = ""  # `DiskServer.name`; empty in release 0.2.0
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True):
@@ -227,6 +235,14 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The hardware version that it gets at its next start. See `hardware`."""
     cloud_init: str = ""
     """The `cloud_init.digest` of the VM's `CloudInit` record, or empty if it has none."""
+    instance_id: str = ""
+    """The instance ID for cloud-init, which repeats its first-boot steps for a new one. Empty means ``uuid``."""
+    cpu_model: str = ""
+    """The CPU model that it gets at its next start. Empty or ``host`` passes the host's CPU through."""
+    devices: Devices = Devices()
+    health_check: str = ""
+    """``agent``, ``tcp:PORT`` or ``tcp:ADDRESS:PORT``. A guest that stops passing it is reset."""
+    tags: tuple[str, ...] = ()
     created_ns: int = 0
 
 
@@ -236,6 +252,15 @@ class CloudInit(msgspec.Struct, frozen=True, kw_only=True):
     user_data: str
     meta_data: str = ""
     network_config: str = ""
+    ssh_keys: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Public keys for the image's default user."""
+
+
+class Freeze(msgspec.Struct, frozen=True, kw_only=True):
+    """While this record exists, the VM's host keeps the guest's file systems frozen. See `vmc.service.freeze`."""
+
+    uuid: str
+    id: str
 
 
 class Owner(msgspec.Struct, frozen=True, kw_only=True):
@@ -255,6 +280,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     network: Network | None = None  # None: as in `VmSpec`, and so is `segment`
     segment: str = ""
     screen: bool | None = None  # None: as in `VmSpec`
+    cpu_model: str | None = None  # None: as in `VmSpec`
     failures: int = 0  # consecutive failed starts and early crashes
     next_host: str = ""  # the target of a move, which reserves capacity for the VM
     next_incarnation: str = ""  # during a migration: the incarnation of the target's keeper
@@ -277,6 +303,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     status: str = ""  # after it exits: "powered off", "exit 1: MESSAGE" or "signal 9"
     clean: bool = False  # it exited because the guest powered off or the host was told to stop it
     hardware: int = 1  # the hardware version that the guest runs with, which may differ from `VmSpec.hardware`
+    plugged: Plugged | None = None  # None if its hardware version has no configurable devices
+    guest: GuestStatus = GuestStatus()
 
 
 class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -288,6 +316,7 @@ class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):
     address: str = ""  # host:port where QEMU waits for the guest's memory
     tls: bool = False  # whether it requires TLS
     hardware: int = 1  # the hardware version that this QEMU was started with
+    plugged: Plugged | None = None  # and its devices
     problem: str = ""
 
 
@@ -299,6 +328,7 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     copied_bytes: int = 0
     left_bytes: int = 0
+    throttle_percent: int = 0  # how much auto-converge slows the guest
     complete: bool = False  # all memory is copied, and the source guest is paused
     stopped_ns: int = 0  # when the source guest was paused
     problem: str = ""  # why the copy failed; the guest keeps running on the source
@@ -338,6 +368,7 @@ AnyRecord = (
     | Copies
     | VmSpec
     | CloudInit
+    | Freeze
     | Owner
     | Export
     | Report
@@ -358,6 +389,7 @@ Record = TypeVar(
     Copies,
     VmSpec,
     CloudInit,
+    Freeze,
     Owner,
     Export,
     Report,

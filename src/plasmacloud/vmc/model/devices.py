@@ -1,0 +1,147 @@
+"""The devices of a VM as they are stored, and which of their changes reach a running guest.
+
+`VmSpec.volumes` says which data a VM has, and `Devices` says how the guest sees it. A volume that no device names is
+detached. Each device keeps its slot for life, because a live migration needs equal addresses on both hosts.
+"""
+
+import hashlib
+from collections.abc import Collection
+from typing import Final, Literal
+
+import msgspec
+
+from plasmacloud.common.network_model.nics import mac_address
+
+Bus = Literal["virtio", "sata"]
+NicModel = Literal["virtio", "e1000"]
+Firmware = Literal["bios", "uefi", "uefi-secure"]
+Health = Literal["", "starting", "healthy", "unhealthy"]
+
+ROOT_DISK: Final = "root"
+"""What users call the volume `storage_records.ROOT`."""
+CDROM: Final = "cdrom"
+DEFAULT_BOOT: Final = (ROOT_DISK, CDROM)
+"""An empty disk falls through to the installer, and an installed system boots itself."""
+
+DISK_SLOTS: Final[dict[Bus, range]] = {"virtio": range(1, 17), "sata": range(1, 5)}
+"""The SATA controller has six ports, of which the first is for the root disk and the last for the CD drive."""
+NIC_SLOTS: Final = range(1, 8)
+
+CD_PREFIX: Final = "cd-"
+VARIABLES_VOLUMES: Final[dict[Firmware, str]] = {"uefi": "uefi-vars", "uefi-secure": "uefi-secure-vars"}
+"""Each firmware has its own variables, because only those for Secure Boot have keys enrolled."""
+VARIABLES_BYTES: Final = 528 << 10
+"""The size of the variable store of OVMF's 4 MiB builds."""
+TPM_VOLUME: Final = "tpm-state"
+TPM_BYTES: Final = 1 << 20
+
+BASE_FEATURE: Final = "devices"
+"""Every host that knows this module has this feature. Hosts of release 0.2.0 have none."""
+
+
+class Disk(msgspec.Struct, frozen=True, kw_only=True):
+    """The attachment of a volume other than the root disk."""
+
+    volume: str
+    bus: Bus = "virtio"
+    slot: int
+
+
+class Nic(msgspec.Struct, frozen=True, kw_only=True):
+    """A NIC. The one in slot 0 has its network in `VmSpec.network` and `VmSpec.segment`."""
+
+    slot: int
+    network: str  # user, bridge:NAME or a VM network
+    mac: str = ""  # empty: derived from the VM's UUID
+    vlan: int = 0  # 0: untagged
+    model: NicModel = "virtio"
+
+    @property
+    def name(self) -> str:
+        return f"nic{self.slot}"
+
+    def mac_address(self, vm_uuid: str) -> str:
+        """Return the fixed MAC address, or else the one that is derived from the VM's UUID."""
+        seed = hashlib.sha256(f"{vm_uuid}/{self.slot}".encode()).hexdigest() if self.slot else vm_uuid
+        return self.mac or mac_address(seed)
+
+
+class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A VM's configurable devices. Anything but the defaults needs a hardware version with `Hardware.hot_plug`."""
+
+    disk_bus: Bus = "virtio"  # of the root disk
+    disks: tuple[Disk, ...] = ()
+    cdrom: str = ""  # the volume in the CD drive
+    boot: tuple[str, ...] = DEFAULT_BOOT
+    mac: str = ""  # this and the next two describe the NIC in slot 0
+    vlan: int = 0
+    nic_model: NicModel = "virtio"
+    nics: tuple[Nic, ...] = ()  # the further NICs
+    firmware: Firmware = "bios"
+    tpm: bool = False
+    watchdog: bool = False
+
+    def first_nic(self, network: str) -> Nic:
+        """Return the NIC in slot 0 for a VM on this network."""
+        return Nic(slot=0, network=network, mac=self.mac, vlan=self.vlan, model=self.nic_model)
+
+    @property
+    def drive_volumes(self) -> tuple[str, ...]:
+        """The volumes of the further disks and of the CD."""
+        return (*(disk.volume for disk in self.disks), *filter(None, [self.cdrom]))
+
+    @property
+    def state_volumes(self) -> tuple[str, ...]:
+        """The volumes that hold the UEFI variables and the TPM's state."""
+        return tuple(filter(None, [VARIABLES_VOLUMES.get(self.firmware), TPM_VOLUME if self.tpm else ""]))
+
+    @property
+    def features(self) -> tuple[str, ...]:
+        """The `HostRecord.features` that a host needs for these devices."""
+        return (*([self.firmware] if self.firmware != "bios" else []), *(["tpm"] if self.tpm else []))
+
+
+class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The devices that a running guest has. A migration target is built from this record."""
+
+    devices: Devices = Devices()
+    sizes: dict[str, int] = {}  # by volume: the size that the guest has been told
+    problem: str = ""  # why a change has not been applied
+
+
+class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a host knows about the operating system in a guest."""
+
+    agent: bool = False  # the QEMU guest agent answers
+    addresses: tuple[str, ...] = ()  # as the guest agent reports them
+    health: Health = ""  # empty: there is neither a health check nor a guest agent
+    resets: int = 0  # how often the host has reset this generation because it hung
+    last_reset: str = ""  # the reason
+    frozen: str = ""  # the `Freeze.id` for which its file systems are frozen
+    not_frozen: str = ""  # the `Freeze.id` that has failed or timed out
+
+
+def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str]) -> Devices:
+    """Return the devices that a guest with ``running`` should have now. The rest of ``wanted`` needs a restart.
+
+    SATA has no hot-plug, and a volume is plugged in only once it is ``exported``.
+    """
+    names = {disk.volume for disk in wanted.disks}
+    disks = [disk for disk in running.disks if disk.bus == "sata" or disk.volume in names]
+    for disk in wanted.disks:
+        taken = any(disk.volume == each.volume or (disk.bus, disk.slot) == (each.bus, each.slot) for each in disks)
+        if disk.bus == "virtio" and disk.volume in exported and not taken:
+            disks.append(disk)
+    cdrom = wanted.cdrom if wanted.cdrom in exported else ""
+    return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, nics=wanted.nics)
+
+
+def in_order(disks: Collection[Disk]) -> tuple[Disk, ...]:
+    """Sort disks by address, so that equal sets compare equal."""
+    return tuple(sorted(disks, key=lambda disk: (disk.bus, disk.slot)))
+
+
+def for_clone(devices: Devices) -> Devices:
+    """Return the devices without their fixed MAC addresses, which two VMs must not share."""
+    nics = tuple(msgspec.structs.replace(nic, mac="") for nic in devices.nics)
+    return msgspec.structs.replace(devices, mac="", nics=nics)
