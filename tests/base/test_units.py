@@ -37,13 +37,22 @@ def test_durations_are_shown_short(seconds: float, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "size"), [("512B", 512), ("64MiB", 64 << 20), ("1.5GB", 1_500_000_000), ("2 KiB", 2048)]
+    ("text", "size"),
+    [
+        ("512B", 512),
+        ("64MiB", 64 << 20),
+        ("1.5GB", 1_500_000_000),
+        ("2 KiB", 2048),
+        ("4G", 4 << 30),
+        ("1.5g", 3 << 29),
+        ("4gib", 4 << 30),
+    ],
 )
 def test_a_size_is_a_number_with_a_unit(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "64", "MiB", "64Mib", "-1MiB"])
+@pytest.mark.parametrize("text", ["", "64", "MiB", "64Mx", "-1MiB"])
 def test_other_sizes_are_refused(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_size(text)

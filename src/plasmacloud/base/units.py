@@ -8,25 +8,28 @@ import re
 
 from plasmacloud.base.errors import ConfigError
 
-_DURATION_UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_SIZE_UNITS = {
-    "B": 1,
-    "kB": 1000,
-    "KB": 1000,
-    "MB": 1000**2,
-    "GB": 1000**3,
-    "TB": 1000**4,
-    "KiB": 1024,
-    "MiB": 1024**2,
-    "GiB": 1024**3,
-    "TiB": 1024**4,
+_DURATION_UNITS = {
+    "us": 1e-6,
+    "ms": 1e-3,
+    "s": 1.0,
+    "m": 60.0,
+    "h": 3600.0,
+    "d": 86400.0,
+    "w": 7 * 86400.0,
+    "y": 365 * 86400.0,
 }
-_DURATION = re.compile(r"(\d+(?:\.\d+)?)(us|ms|s|m|h|d)")
+_SIZE_UNITS = {
+    "b": 1,
+    **{f"{prefix}b": 1000**power for power, prefix in enumerate("kmgtp", 1)},
+    **{prefix + rest: 1024**power for power, prefix in enumerate("kmgtp", 1) for rest in ("", "i", "ib")},
+}
+"""Units in lower case. A single letter is binary, as in QEMU, virsh and Docker."""
+_DURATION = re.compile(r"(\d+(?:\.\d+)?)(us|ms|s|m|h|d|w|y)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([A-Za-z]+)")
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration such as ``200ms``, ``1.5s`` or ``1h30m`` into seconds.
+    """Parse a duration such as ``200ms``, ``1h30m`` or ``2w`` into seconds.
 
     Raises `ConfigError` for anything else, including a bare number.
     """
@@ -58,11 +61,11 @@ def format_duration(seconds: float) -> str:
 
 
 def parse_size(text: str) -> int:
-    """Parse a size such as ``64MiB`` or ``1.5GB`` into bytes. Raises `ConfigError` for anything else."""
+    """Parse a size such as ``4G``, ``64MiB`` or ``1.5GB`` into bytes. Raises `ConfigError` for anything else."""
     match = _SIZE.fullmatch(text.strip())
-    if match is None or match[2] not in _SIZE_UNITS:
-        raise ConfigError(f"{text!r} is not a size", hint=f"write a number with one of {', '.join(_SIZE_UNITS)}")
-    return round(float(match[1]) * _SIZE_UNITS[match[2]])
+    if match is None or match[2].lower() not in _SIZE_UNITS:
+        raise ConfigError(f"{text!r} is not a size", hint="write a number with a unit, such as 512M, 4GiB or 1.5TB")
+    return round(float(match[1]) * _SIZE_UNITS[match[2].lower()])
 
 
 def format_size(size_bytes: int) -> str:

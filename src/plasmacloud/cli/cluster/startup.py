@@ -134,9 +134,9 @@ def check_machine(roles: Sequence[str], places: Sequence[Path], *, systemd: bool
 
 def parse_roles(text: str | None) -> tuple[str, ...]:
     """Parse ``--roles``, returning an empty tuple if it was not given. Raises `ConfigError`."""
-    from plasmacloud.cluster.join.admission import ALL_ROLES
+    from plasmacloud.cluster.roles import KINDS, ON_EVERY_MACHINE
 
-    known = (*ALL_ROLES, "objects", "metrics")
+    known = [role for role in KINDS if role != ON_EVERY_MACHINE]
     wanted = [role.strip() for role in (text or "").split(",") if role.strip()]
     if unknown := [role for role in wanted if role not in known]:
         raise ConfigError(f"unknown role {unknown[0]!r}", hint=f"known roles: {', '.join(known)}")

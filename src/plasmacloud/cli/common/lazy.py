@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import click
 from click.core import ParameterSource
 
+from plasmacloud.cli.common.user_path import expand_paths_of
+
 
 class Lazy(NamedTuple):
     """The import path (``module:attribute``) and one-line summary of a command."""
@@ -26,6 +28,7 @@ class Lazy(NamedTuple):
         command = getattr(importlib.import_module(self.module), self.path.partition(":")[2])
         assert isinstance(command, click.Command), self.path
         command.short_help = self.summary
+        expand_paths_of(command)
         return command
 
 
@@ -35,6 +38,7 @@ class LazyGroup(click.Group):
     def __init__(self, *args: Any, lazy: Mapping[str, Lazy] | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.lazy = dict(lazy or {})
+        expand_paths_of(self)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the command names in definition order, which is the intended reading order."""

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import read_text_file
 
 PASSWORD_VARIABLE = "PLASMA_PASSWORD"
 _HINT = f"pass --password-file FILE, set {PASSWORD_VARIABLE}, or run in a terminal to be prompted"
@@ -20,10 +21,10 @@ def read_user(user: str | None, password_file: Path | None) -> tuple[str, str] |
     if not user:
         return None
     name, colon, password = user.partition(":")
-    if password_file is not None:
-        return name, read_password(password_file)
     if colon:
         return name, password
+    if password_file is not None:
+        return name, read_password(password_file)
     if PASSWORD_VARIABLE in os.environ:
         return name, os.environ[PASSWORD_VARIABLE]
     if not sys.stdin.isatty():
@@ -33,8 +34,10 @@ def read_user(user: str | None, password_file: Path | None) -> tuple[str, str] |
 
 def read_password(file: Path) -> str:
     """Return the first line of a file, or of standard input for ``-``. Raises `ConfigError`."""
+    if str(file) != "-":
+        return read_text_file(file, "the password").partition("\n")[0]
     try:
-        text = sys.stdin.readline() if str(file) == "-" else file.read_text()
+        text = sys.stdin.readline().removeprefix("\ufeff")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"cannot read the password in {file}: {error}") from error
     return text.partition("\n")[0].rstrip("\r")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.files.text_file import decode_text
@@ -83,6 +84,8 @@ class Settings:
             errors.use_color(False)
         errors.use_json((output or self.output) == "json")
         elsewhere = self.own_cluster and endpoints is not None
+        if password_file is not None:
+            user = (user or self.user or "").partition(":")[0]
         return Settings(
             endpoints=endpoints or self.endpoints,
             timeout_s=self.timeout_s if timeout is None else timeout,
@@ -269,6 +272,9 @@ def make_settings(
     errors.use_color(not (no_color or os.environ.get("NO_COLOR")))
     errors.use_json(output == "json")
     tls = _tls_files(cacert, cert, key, None)
+    ctx = click.get_current_context(silent=True)
+    if user and ctx is not None and ctx.get_parameter_source("password_file") is ParameterSource.COMMANDLINE:
+        user = user.partition(":")[0]  # only the flag overrides a password in --user, not the variable
     return Settings(
         endpoints=endpoints, timeout_s=timeout, output=output, tls=tls, user=user, password_file=password_file
     )

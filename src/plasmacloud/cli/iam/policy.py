@@ -1,11 +1,10 @@
 """`plasma iam policy`: put, delete, list."""
 
-import sys
 from pathlib import Path
 
 import click
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
@@ -34,10 +33,7 @@ def policy() -> None:
 @iam_command
 def put(client: IamClient, name: str, file: Path) -> None:
     """Create or update a policy from FILE; - for standard input."""
-    try:
-        text = sys.stdin.read() if str(file) == "-" else file.read_text()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot read {file}: {error}") from error
+    text = read_text_file(file)
     done(client, f"policy {name} is in effect", client.call("PUT", at("policies", name), {"text": text}))
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
@@ -88,7 +89,7 @@ def put(
         "groups": dict(map(_pair, groups)),
         "make_users": make_users,
         "login_s": lifetime,
-        "ca": "" if ca is None else _read(ca),
+        "ca": "" if ca is None else read_text_file(ca),
     }
     done(client, f"users log in with: plasma login --provider {name}", client.call("PUT", at("providers", name), body))
 
@@ -131,10 +132,3 @@ def _pair(text: str) -> tuple[str, str]:
     if not (theirs and equals and ours):
         raise ConfigError(f"--group {text!r} is not of the form THEIRS=OURS")
     return theirs, ours
-
-
-def _read(file: Path) -> str:
-    try:
-        return file.read_text()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot read {file}: {error}") from error

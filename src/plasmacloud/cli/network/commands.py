@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -79,6 +80,11 @@ def apply(file: Path, *, prune: bool) -> Edit:
     from plasmacloud.common.network_model.topology_file import read_topology
 
     described = read_topology(file)
+    if prune and not any(described.of(kind) for kind in KINDS):
+        raise ConfigError(
+            f"{file} describes nothing, so --prune would delete every network resource",
+            hint="check the file; to remove resources, use their delete commands",
+        )
     return lambda topology: described if prune else topology.with_all(described)
 
 

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.http_api.http_session import Attempt, open_session
 from plasmacloud.common.http_api.http_session import HttpFailed as HttpFailed
@@ -66,6 +67,16 @@ def parse_url(text: str, *, what: str = "URL") -> Url:
     return Url(full, secure, parts.hostname, port or (443 if secure else 80), target or "/", parts.netloc)
 
 
+def proxy_for(url: Url) -> str | None:
+    """Return the proxy that ``HTTPS_PROXY``, ``HTTP_PROXY`` and ``NO_PROXY`` select. Loopback is never proxied."""
+    import urllib.request
+
+    proxy = urllib.request.getproxies().get("https" if url.secure else "http")
+    if not proxy or is_loopback(url.host) or urllib.request.proxy_bypass(url.netloc):
+        return None
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
 def client_tls(*, ca: Path | None = None, cert: Path | None = None, key: Path | None = None) -> ssl.SSLContext:
     """Return a client context with this CA and certificate. Raises `ConfigError` if a file is unusable."""
     try:
@@ -86,12 +97,13 @@ async def fetch(
     timeout_s: float,
     tls: ssl.SSLContext | None = None,
     max_answer_bytes: int = MAX_ANSWER_BYTES,
+    external: bool = False,
 ) -> Answer:
     """Send one request and return the response, whatever its status, or raise `HttpFailed`.
 
-    Redirects are not followed.
+    Redirects are not followed. An ``external`` request leaves the cluster, so it uses the environment's proxy.
     """
-    attempt = Attempt(url.netloc)
+    attempt = Attempt(url.netloc, proxy_for(url) if external else None)
     fields = {"accept": "application/json"} | ({} if body is None else {"content-type": "application/json"})
     fields |= {name.lower(): value for name, value in (headers or {}).items()}
     context = (tls or client_tls()) if url.secure else None

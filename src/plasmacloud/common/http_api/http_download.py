@@ -8,7 +8,7 @@ from urllib.parse import urljoin
 
 import aiohttp
 
-from plasmacloud.common.http_api.http_client import client_tls, parse_url
+from plasmacloud.common.http_api.http_client import client_tls, parse_url, proxy_for
 from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 
 _REDIRECTS: Final = 5
@@ -40,7 +40,7 @@ async def download(text: str) -> AsyncIterator[Download]:
     """Request a URL and follow its redirects, but never from HTTPS to HTTP. Raises `ConfigError` and `HttpFailed`."""
     url = parse_url(text)
     for _ in range(_REDIRECTS):
-        attempt = Attempt(url.netloc)
+        attempt = Attempt(url.netloc, proxy_for(url))
         tls = client_tls() if url.secure else None
         async with open_session() as session, contextlib.AsyncExitStack() as stack:
             async with _unless_idle(attempt):

@@ -32,8 +32,9 @@ class HttpFailed(PlasmaError):
 class Attempt:
     """One request to ``server`` (``host:port``). ``sent`` becomes true as soon as the request has a connection."""
 
-    def __init__(self, server: str) -> None:
+    def __init__(self, server: str, proxy: str | None = None) -> None:
         self.server = server
+        self.proxy = proxy
         self.sent = False
 
     @contextlib.asynccontextmanager
@@ -65,6 +66,7 @@ class Attempt:
                 headers=headers,
                 data=body or None,
                 ssl=tls or True,
+                proxy=self.proxy,
                 allow_redirects=False,
                 middlewares=(without_retry,),
                 trace_request_ctx={"attempt": self},
@@ -95,6 +97,10 @@ class Attempt:
             reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
             hint = "--ca FILE"
             raise self.failed(f"its certificate is not trusted: {reason}", hint) from None
+        except aiohttp.ClientHttpProxyError as error:
+            raise self.failed(f"the proxy refused the connection with status {error.status}") from None
+        except aiohttp.ClientProxyConnectionError as error:
+            raise self.failed(f"cannot connect to the proxy: {_describe(error.os_error)}") from None
         except aiohttp.ClientConnectorError as error:
             refused = isinstance(error.os_error, ConnectionRefusedError)
             raise self.failed("connection refused" if refused else _describe(error.os_error)) from None

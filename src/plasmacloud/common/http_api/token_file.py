@@ -3,17 +3,14 @@
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import read_text_file
 
 MIN_TOKEN_CHARS = 16
 
 
 def read_token(path: Path) -> str:
     """Return the token in a file, or raise `ConfigError` if it is missing, malformed or too short."""
-    try:
-        token = path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not text"
-        raise ConfigError(f"cannot read the token in {path}: {reason}") from None
+    token = read_text_file(path, "the token").strip()
     if len(token) < MIN_TOKEN_CHARS or not token.isascii() or any(c.isspace() or not c.isprintable() for c in token):
         raise ConfigError(
             f"{path} does not hold a token: one line of at least {MIN_TOKEN_CHARS} printable characters",

@@ -1,4 +1,8 @@
-"""A minimal asyncio S3 client that transfers objects of any size in bounded memory."""
+"""An asyncio transport for S3 that streams objects of any size in bounded memory.
+
+botocore decides which failures are retried and how long to back off. Its own client is not used, because it blocks, and
+because it cannot send the requests of Ceph's admin API.
+"""
 
 import asyncio
 import contextlib
@@ -18,7 +22,7 @@ import aiohttp
 from yarl import URL
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError, StorageError
-from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.common.http_api.http_client import parse_url, proxy_for
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.documents import document, fields, parse
 from plasmacloud.common.s3_protocol.signing import TIME_FORMAT, Signer
@@ -26,6 +30,8 @@ from plasmacloud.common.s3_protocol.signing import TIME_FORMAT, Signer
 _PART_BYTES: Final = 16 << 20
 _MOST_PARTS: Final = 10_000
 _READ_BYTES: Final = 1 << 20
+_FIRST_CONTACT_ATTEMPTS: Final = 3
+"""The attempts at an endpoint that has never answered, which is more likely misspelled than briefly down."""
 
 
 class S3Failed(PlasmaError):
@@ -41,14 +47,16 @@ class S3Failed(PlasmaError):
 class S3Client:
     """An S3 client, used with ``async with``. Requests raise `S3Failed`; ``timeout_s`` is an idle timeout."""
 
-    def __init__(self, account: S3Account, *, attempts: int = 4, timeout_s: float = 60.0) -> None:
+    def __init__(self, account: S3Account, *, attempts: int = 0, timeout_s: float = 60.0) -> None:
         url = parse_url(account.endpoint, what="the S3 endpoint")
         try:
             tls = ssl.create_default_context(cadata=account.ca) if account.ca and url.secure else True
         except (ssl.SSLError, TypeError) as error:
             raise ConfigError(f"the ca_bundle for {account.endpoint} cannot be used: {error}") from None
         self._account = account
-        self._attempts = attempts
+        self._attempts = attempts or account.max_attempts
+        self._answered = False
+        self._proxy = proxy_for(url)
         self._timeout_s = timeout_s
         self._host = url.netloc
         self._origin = f"{'https' if url.secure else 'http'}://{url.netloc}"
@@ -71,8 +79,16 @@ class S3Client:
         self, method: str, path: S3Path, body: bytes = b"", headers: Mapping[str, str] | None = None, **query: str
     ) -> bytes:
         """Send a request and return the whole response body. Header names must be lower case."""
-        async with self.open(method, path, body, headers, **query) as answer:
-            return await answer.read()
+        attempt = 1
+        while True:
+            async with self.open(method, path, body, headers, **query) as answer:
+                try:
+                    return await answer.read()
+                except (aiohttp.ClientError, TimeoutError):  # the body broke off
+                    if method != "GET" or attempt >= self._attempts:
+                        raise
+            await asyncio.sleep(_backoff_s(attempt))
+            attempt += 1
 
     @contextlib.asynccontextmanager
     async def open(
@@ -82,20 +98,19 @@ class S3Client:
         target = quote(f"/{path.bucket}/{path.key}" if path.key else f"/{path.bucket}")
         target += f"?{urlencode(query, quote_via=quote)}" if query else ""
         try:
-            async with await self._persist(method, target, body, headers or {}) as answer:
-                if answer.status >= 300:
-                    raise _refusal(path, await answer.content.read(_READ_BYTES), answer.status)
+            async with await self._persist(method, path, target, body, headers or {}) as answer:
                 yield answer
         except (aiohttp.ClientError, TimeoutError) as error:
             raise S3Failed(f"{path} at {self._origin}: {str(error) or 'no answer in time'}") from error
 
-    async def names(self, folder: S3Path) -> list[str]:
-        """Return the names of the objects directly in ``folder``."""
+    async def names(self, folder: S3Path, *, folders: bool = False) -> list[str]:
+        """Return the names of the objects directly in ``folder``, or with ``folders`` those of its subfolders."""
         prefix, found = folder.below("").key, list[str]()
         query = {"list-type": "2", "prefix": prefix, "delimiter": "/", "encoding-type": "url"}
         while True:
             page = _result(folder, await self.ask("GET", S3Path(folder.bucket), b"", None, **query))
-            found += [unquote_plus(key.text or "").removeprefix(prefix) for key in page.iterfind("Contents/Key")]
+            keys = page.iterfind("CommonPrefixes/Prefix" if folders else "Contents/Key")
+            found += [unquote_plus(key.text or "").removeprefix(prefix).removesuffix("/") for key in keys]
             if not (token := page.findtext("NextContinuationToken")):
                 return found
             query["continuation-token"] = token
@@ -145,16 +160,28 @@ class S3Client:
             raise StorageError(f"cannot write {file}: {error.strerror}") from error
 
     async def _persist(
-        self, method: str, target: str, body: bytes, headers: Mapping[str, str]
+        self, method: str, path: S3Path, target: str, body: bytes, headers: Mapping[str, str]
     ) -> aiohttp.ClientResponse:
-        for attempt in range(self._attempts - 1):
-            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+        """Send a request until it succeeds, fails permanently, or has used all attempts."""
+        attempt = 1
+        while True:
+            try:
                 answer = await self._send(method, target, body, headers)
-                if answer.status not in (500, 502, 503, 504):
+                self._answered, status = True, answer.status
+                if status >= 300:
+                    async with answer:
+                        refusal = _refusal(path, await answer.content.read(_READ_BYTES), status)
+                elif method == "POST" and b"<Error>" in (content := await answer.read()):
+                    refusal, status = _refusal(path, content, status), 500  # S3 reports late errors with status 200
+                else:
                     return answer
-                answer.close()
-            await asyncio.sleep(0.25 * 2**attempt)
-        return await self._send(method, target, body, headers)
+                if attempt >= self._attempts or not _is_transient(status, refusal.code):
+                    raise refusal
+            except (aiohttp.ClientError, TimeoutError):
+                if attempt >= (self._attempts if self._answered else min(self._attempts, _FIRST_CONTACT_ATTEMPTS)):
+                    raise
+            await asyncio.sleep(_backoff_s(attempt))
+            attempt += 1
 
     async def _send(self, method: str, target: str, body: bytes, given: Mapping[str, str]) -> aiohttp.ClientResponse:
         account, now = self._account, time.strftime(TIME_FORMAT, time.gmtime())
@@ -168,7 +195,9 @@ class S3Client:
         headers["authorization"] = signer.authorization(account.access_key, method, target, headers)
         url, data = URL(self._origin + target, encoded=True), io.BytesIO(body) if body else None
         async with asyncio.timeout(self._timeout_s * (1 + len(body) // _READ_BYTES)):
-            return await self._session.request(method, url, data=data, headers=headers, allow_redirects=False)
+            return await self._session.request(
+                method, url, data=data, headers=headers, allow_redirects=False, proxy=self._proxy
+            )
 
 
 async def cut(data: AsyncIterator[bytes | memoryview], size: int) -> AsyncIterator[bytes]:
@@ -186,6 +215,23 @@ async def cut(data: AsyncIterator[bytes | memoryview], size: int) -> AsyncIterat
             held = [memoryview(b"".join(held))]
     if missing < size:
         yield b"".join(held)
+
+
+def _is_transient(status: int, code: str) -> bool:
+    """Return whether botocore retries this response: in its standard mode, or for status 429 in its legacy mode."""
+    from botocore.awsrequest import AWSResponse
+    from botocore.retries import standard
+
+    response = AWSResponse("", status, {}, None)
+    context = standard.RetryContext(1, parsed_response={"Error": {"Code": code}}, http_response=response)
+    checkers = standard.TransientRetryableChecker(), standard.ThrottledRetryableChecker()
+    return status == 429 or any(checker.is_retryable(context) for checker in checkers)
+
+
+def _backoff_s(attempt: int) -> float:
+    from botocore.retries import standard
+
+    return float(standard.ExponentialBackoff().delay_amount(standard.RetryContext(attempt)))
 
 
 def _result(path: S3Path, body: bytes) -> Element:

@@ -127,7 +127,9 @@ class Hooks:
     async def _call(self, hook: Hook, facts: HookPayload) -> str:
         assert hook.url is not None
         try:
-            answer = await fetch("POST", hook.url, body=msgspec.json.encode(facts), timeout_s=self._timeout_s)
+            answer = await fetch(
+                "POST", hook.url, body=msgspec.json.encode(facts), timeout_s=self._timeout_s, external=True
+            )
         except HttpFailed as error:
             return str(error)
         if answer.status >= 300:

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.text_file import decode_text
 
 _MAGIC: Final = b"PLASMSEA"
 _VERSION: Final = 1
@@ -47,7 +48,7 @@ def make_key(path: Path) -> None:
 def read_key(path: Path) -> bytes:
     """Read a key file. Raises `ConfigError` if it is unreadable or invalid."""
     try:
-        key = bytes.fromhex(path.read_text(encoding="ascii"))
+        key = bytes.fromhex(decode_text(path.read_bytes()))
     except OSError as error:
         raise ConfigError(f"cannot read the key file {path}: {error.strerror}") from error
     except ValueError:
