@@ -12,6 +12,8 @@
     switch.lock             held by the switch
     gateway.log             output of the VM networks' gateways
     accelerator.json        the accelerator that was verified, and during which boot
+    cpu-models.json         the CPU models that this host provides
+    guest-tls/              copies of the host's certificate and key that confined guests can read
     vms/VM-UUID.console     the guest's serial console log
     vms/VM-UUID.tap         the name of the VM's TAP interface
     vms/VM-UUID.gN.log      QEMU's output
@@ -34,6 +36,7 @@ import time
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.qemu_programs import GUEST_GROUP
 
 _POLL_S = 0.02
 
@@ -45,7 +48,7 @@ class DataDir:
         self.path = path.absolute()
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.path.chmod(0o700)
+            self.path.chmod(self.path.stat().st_mode & _guests_may_enter(self.path) | 0o700)
             self.vms.mkdir(mode=0o700, exist_ok=True)
             self._fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
@@ -109,6 +112,11 @@ class DataDir:
             *left,
         ):
             file.unlink(missing_ok=True)
+
+
+def _guests_may_enter(path: Path) -> int:
+    """Return the permission bit that `qemu.confinement` has given to the guests' group, or 0."""
+    return 0o010 if path.stat().st_gid == GUEST_GROUP else 0
 
 
 def file_stem(vm: str, uuid: str) -> str:

@@ -25,6 +25,7 @@ from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, LeaseGuard
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.priority import protect_this_process
 from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
+from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.qemu_programs import find_qemu
 
 _LOCKED_WITHIN_S = 2.0
@@ -49,6 +50,8 @@ def _run_keeper(config: HostConfig, listen: Address) -> None:
     data_dir.clear()
     qemu = find_qemu()
     accelerator = find_accelerator(qemu, data_dir.path / "accelerator.json")
+    for gap in GuestSandbox(qemu, data_dir.path, accelerator).gaps():
+        log.warning("guests are only partly confined", why=gap)
     before = data_dir.exchange_incarnation(incarnation)
     raise_descriptor_limit()
     protect_this_process()
@@ -79,6 +82,7 @@ def take_over(file: int, *, trial: bool) -> None:
 def _keep(initial: HandoverState, data_dir: DataDir, before: str) -> None:
     """Build and run the keeper. ``before`` is the previous incarnation (see `LeaseHolder`)."""
     config = initial.config
+    os.umask(0o077)  # Guests can enter the data directory, so every file in it must be private.
     log_fd = os.dup(sys.stderr.fileno())
     encoded = msgspec.json.encode(
         AgentConfig(

@@ -1,0 +1,194 @@
+"""Confines each guest's QEMU, so that a guest that breaks out of it gains as little as possible.
+
+- QEMU runs under a user ID of its own, without capabilities. A VM's files belong to that user and are private.
+- Landlock limits it to system files and to the directory ``vms``, which it cannot list.
+- QEMU's seccomp filter denies starting programs, changing privileges, and obsolete system calls.
+
+All guests share one group, which lets them enter the data directory and create their sockets in ``vms``. That directory
+is sticky, so no guest can remove or replace another's files. TAP interfaces are passed as open descriptors.
+
+A mechanism that the machine cannot provide is left out, and `GuestSandbox.gaps` says why.
+"""
+
+import contextlib
+import glob
+import os
+import re
+import stat
+import subprocess
+import zlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.sandbox import can_become, landlock_version, open_tap, sandbox_command
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.vmc.qemu_programs import GUEST_GROUP, Qemu
+from plasmacloud.vmc.tls_credentials import TlsCredentials
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
+
+SECCOMP: Final = ("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny")
+
+_USERS: Final = range(GUEST_GROUP + 1, 0x7FFE_0000)
+_KVM: Final = Path("/dev/kvm")
+_TLS: Final = "guest-tls"
+_FIRST_TAP_FD: Final = 700
+_PROBE_S: Final = 20.0
+_STEM: Final = re.compile(r".*-[0-9a-f]{8}(?=\.|$)")
+_TAP: Final = re.compile(r"(tap,id=[^,]+),ifname=([^,]+),script=no,downscript=no(,vnet_hdr=off)?")
+_RESOLVER: Final = ("/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf", "/etc/host.conf", "/etc/gai.conf")
+_RESOLVER_DIRECTORIES: Final = ("/run/systemd/resolve", "/run/NetworkManager", "/run/resolvconf")
+
+
+def guest_user(name: str) -> int:
+    """Return the user ID of the VM that a file name or `data_dir.file_stem` belongs to."""
+    stem = _STEM.match(name)
+    return _USERS[zlib.crc32((stem[0] if stem else name).encode()) % len(_USERS)]
+
+
+def give_to_guest(file: Path) -> None:
+    """Make a file or socket in ``vms`` private to the VM that it is named after. Raises `OSError`."""
+    if file.parent.stat().st_gid == GUEST_GROUP and not file.is_symlink():
+        os.chown(file, guest_user(file.name), GUEST_GROUP, follow_symlinks=False)
+        file.chmod(0o700 if file.is_dir() else 0o600)
+
+
+async def pass_tap(monitor: "GuestMonitor", name: str, *, vnet_hdr: bool = True) -> str:
+    """Open a TAP interface for a running QEMU, and return the ``fd`` for `netdev_add`.
+
+    Raises `OSError` or `MonitorError`.
+    """
+    tap = open_tap(name, vnet_header=vnet_hdr)
+    try:
+        monitor.send_descriptor(tap)
+        await monitor.execute("getfd", {"fdname": name})
+    finally:
+        os.close(tap)
+    return name
+
+
+class GuestSandbox:
+    """Wraps the command lines of programs that are started in the data directory ``directory``."""
+
+    def __init__(self, qemu: Qemu, directory: Path, accelerator: str) -> None:
+        self._qemu = qemu
+        self._directory = directory
+        self._kvm = accelerator == "kvm"
+        self._shares_user = self._why_no_user()
+        self._seccomp = self._has_seccomp()
+
+    def _has_seccomp(self) -> bool:
+        """Return whether this build of QEMU has a seccomp filter."""
+        argv = [str(self._qemu.system), *SECCOMP, "-version"]
+        try:
+            done = subprocess.run(argv, env=self._qemu.full_environment(), capture_output=True, timeout=_PROBE_S)
+        except (OSError, subprocess.SubprocessError):
+            return True  # QEMU's own error is then reported for the VM.
+        return done.returncode == 0
+
+    def gaps(self) -> list[str]:
+        """Describe each mechanism that this machine cannot provide."""
+        gaps = [f"guests do not get their own user IDs, because {self._shares_user}"] if self._shares_user else []
+        gaps += [] if landlock_version() else ["the kernel has no Landlock, which would limit their file access"]
+        return gaps + ([] if self._seccomp else [f"{self._qemu} was built without seccomp"])
+
+    def guest(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
+        """Return the confined form of QEMU's command line, and give the VM its files. Raises `ConfigError`."""
+        words, taps = [*argv, *(SECCOMP if self._seccomp else ())], []
+        for index, word in enumerate(argv):
+            if argv[index - 1] == "-netdev" and (tap := _TAP.match(word)):
+                number = _FIRST_TAP_FD + index % 300
+                taps.append((number, tap[2], not tap[3]))
+                words[index] = f"{tap[1]},fd={number}{word[tap.end() :]}"
+        return self._wrap(stem, words, tuple(taps))
+
+    def helper(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
+        """Return the command line of a program that serves one VM, such as swtpm. Raises `ConfigError`."""
+        return self._wrap(stem, argv, ())
+
+    def _wrap(self, stem: str, argv: Sequence[str], taps: tuple[tuple[int, str, bool], ...]) -> tuple[str, ...]:
+        vms = self._directory / "vms"
+        read = (*self._qemu.own_files, str(self._directory / _TLS), *_RESOLVER, *_RESOLVER_DIRECTORIES)
+        user: tuple[int, ...] = ()
+        if not self._shares_user:
+            try:
+                _share(self._directory, 0o710)
+                _share(vms, 0o1730)
+                for file in vms.glob(f"{glob.escape(stem)}.*"):
+                    with contextlib.suppress(FileNotFoundError):  # It belonged to a generation that has just ended.
+                        if file.suffix not in (".tap", ".port"):  # The agent and the switch rely on these.
+                            give_to_guest(file)
+            except OSError as error:
+                raise ConfigError(f"cannot give the VM its files in {vms}: {error.strerror}") from error
+            kvm_group = _KVM.stat().st_gid if self._kvm else 0
+            user = (guest_user(stem), GUEST_GROUP, *([kvm_group] if kvm_group else []))
+            read += ("/etc",)  # A rule for resolv.conf alone ends when the file is replaced. Keys are private to root.
+        write = (str(vms), *([str(_KVM)] if self._kvm else []))
+        return tuple(sandbox_command(tuple(argv), read=read, write=write, user=user, taps=taps))
+
+    def _why_no_user(self) -> str:
+        if not (can_become(_USERS[0]) and can_become(_USERS[-1])):
+            return "the host does not run as root, or runs in a container with few user IDs"
+        if private := _first_private(Path(path) for path in self._qemu.own_files if not os.path.isdir(path)):
+            return f"QEMU is installed below {private}, which other users cannot enter"
+        if self._kvm and not _open_to_users(_KVM):
+            return f"only root may open {_KVM}; give it to a group such as kvm, with mode 0660"
+        return ""
+
+
+class GuestCredentials(TlsCredentials):
+    """TLS credentials that confined guests can read: copies that are refreshed after a renewal.
+
+    ``directory`` is a subdirectory of the host's data directory.
+    """
+
+    def __init__(self, files: TlsFiles, directory: Path) -> None:
+        super().__init__(files, directory)
+        self._copies = directory.parent / _TLS
+        self._copied: object = None
+        self._refresh()
+
+    def _object(self, endpoint: str) -> dict[str, object]:
+        self._refresh()
+        return {**super()._object(endpoint), "dir": _TLS}
+
+    def _refresh(self) -> None:
+        stamp = self.files.stamp()
+        if stamp == self._copied:
+            return
+        group = GUEST_GROUP if can_become(GUEST_GROUP) else -1
+        try:
+            self._copies.mkdir(mode=0o700, exist_ok=True)
+            if group >= 0:
+                _share(self._copies, 0o710)
+            for source in self._directory.glob("*.pem"):
+                draft = self._copies / f"{source.name}.new"
+                draft.write_bytes(source.read_bytes())
+                os.chown(draft, -1, group)
+                draft.chmod(0o640 if group >= 0 else 0o600)
+                draft.replace(self._copies / source.name)
+        except OSError as error:
+            raise ConfigError(f"cannot copy the host's certificate to {self._copies}: {error.strerror}") from error
+        self._copied = stamp
+
+
+def _share(directory: Path, mode: int) -> None:
+    os.chown(directory, -1, GUEST_GROUP)
+    directory.chmod(mode)
+
+
+def _first_private(programs: Iterable[Path]) -> Path | None:
+    """Return the first of the programs, or of the directories above them, that other users cannot use."""
+    paths = (path for program in programs for path in (*reversed(program.parents), program))
+    return next((path for path in paths if not path.stat().st_mode & stat.S_IXOTH), None)
+
+
+def _open_to_users(device: Path) -> bool:
+    try:
+        status = device.stat()
+    except OSError:
+        return False
+    return status.st_mode & 0o006 == 0o006 or (status.st_gid != 0 and status.st_mode & 0o060 == 0o060)
