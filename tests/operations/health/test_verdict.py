@@ -150,7 +150,7 @@ def test_the_only_copy_of_a_disk() -> None:
     assert alone.look().advice[0].command.startswith("plasma pool serve --name default")
     alone.cluster.order("db1", running=False)
     alone.cluster.settle()
-    assert alone.sentence == "✓ Any one host may die"
+    assert alone.sentence == "! s1 must not die: it has the only copy of the disk of db1", "a stopped VM has data too"
 
 
 def test_several_that_must_not_die_are_named_together() -> None:

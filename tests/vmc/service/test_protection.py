@@ -6,6 +6,7 @@ from vm_cluster import Cluster
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.service.protection import Protection, Protections, vms_without_failover, warning
+from plasmacloud.vmc.service.store_health import Member, StoreHealth
 
 
 def inventory(cluster: Cluster) -> Inventory:
@@ -14,7 +15,8 @@ def inventory(cluster: Cluster) -> Inventory:
 
 def protection(cluster: Cluster, name: str, *silent: str) -> Protection | None:
     now = inventory(cluster)
-    return Protections(now, silent).of(now.vms[name])
+    members = tuple(Member(name, name not in silent) for name in ("n1", "n2", "n3"))
+    return Protections(now, StoreHealth(members=members, leader="n1")).of(now.vms[name])
 
 
 def running(*memory_mib: int, hosts: int = 3) -> Cluster:

@@ -6,7 +6,7 @@ import pytest
 
 from plasmacloud.client import ClientError
 from plasmacloud.client.types import ClusterView, MemberProgress
-from plasmacloud.vmc.service.what_if import missing_members
+from plasmacloud.vmc.service.store_health import store_health_if_known
 
 
 def member(number: int, *, active: bool, role: str = "voter") -> MemberProgress:
@@ -45,9 +45,10 @@ LOST = [member(number, active=False) for number in (1, 2, 3, 4, 5)]
         (Store(ALL[0]), []),
         (Store(*ALL[:2]), ["a third member"]),
         (Store(*ALL[:3], member(4, active=False, role="learner")), []),
-        (Store(*ALL[:2], LOST[2], from_leader=False), []),
+        (Store(*ALL[:3], from_leader=False), ["n1", "n2", "n3"]),  # each is asked directly, and has no address
         (Etcd(), []),
     ],
 )
 def test_members_are_missing_when_the_store_could_lose_no_other(store: Store | Etcd, missing: list[str]) -> None:
-    assert asyncio.run(missing_members(store)) == missing
+    health = asyncio.run(store_health_if_known(store))
+    assert (health.missing if health else []) == missing

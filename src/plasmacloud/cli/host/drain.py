@@ -97,13 +97,13 @@ def _print_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     from plasmacloud.vmc.model.replica_status import read_replica_status
     from plasmacloud.vmc.service.hosts import no_such_host
     from plasmacloud.vmc.service.vms import read_inventory
-    from plasmacloud.vmc.storage.replication.relocation import DiskMoves
+    from plasmacloud.vmc.storage.placement import Placement
 
     inventory = settings.run(read_inventory)
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)
     choices = departures(inventory, name)
-    disks = sorted(DiskMoves(inventory, settings.run(read_replica_status)).on_host(name))
+    disks = sorted(Placement(inventory, settings.run(read_replica_status)).on_host(name))
     staying = sum(not choice.host for choice in choices.values())
     if settings.output != "table":
         emit({"name": name, "empty": not staying, "vms": choices_plain(choices)}, settings.output)

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 def what_if(settings: Settings, name: str | None) -> int:
     """Show what would happen if the host NAME, or any one host, died now.
 
-    Uses the same placement as a real failover. The exit code is 1 if a VM could not be placed or the store would lose
-    quorum.
+    Uses the same placement as a real failover. The whole machine counts: the exit code is 1 if a VM could not
+    restart, if the only copy of a disk or an image would be lost, or if the store would lose quorum.
     """
     import msgspec
 
@@ -43,6 +43,8 @@ def what_if(settings: Settings, name: str | None) -> int:
     if rows:
         table(["HOST", "VM", "GOES TO", "WHY"], rows)
         click.echo()
+    for risk in outlook.others:
+        click.echo(safe(f"{risk.machine} runs no VMs, but must not die: {risk.why}"))
     subject = "any one of the hosts may die"
     if name is not None:
         alive = outlook.hosts[0].alive
@@ -52,18 +54,18 @@ def what_if(settings: Settings, name: str | None) -> int:
 
 
 def _why_not(outlook: "Outlook") -> str:
+    from plasmacloud.vmc.service.machine_loss import Kind
+
     reasons = []
-    for host in outlook.hosts:
-        if not host.may_die:
-            homeless = sum(not vm.to for vm in host.vms)
-            reasons.append(
-                f"{homeless} VM{'s' if homeless > 1 else ''} of {safe(host.name)} would not fit on another host"
-            )
+    for risk in (risk for host in outlook.hosts for risk in host.risks):
+        if risk.kind is Kind.HOST:
+            count = len(risk.vms)
+            reasons.append(f"{count} VM{'s' if count > 1 else ''} of {risk.machine} would not fit on another host")
+        elif risk.kind is not Kind.STORE or not outlook.store_waits_for:
+            reasons.append(risk.why if len(outlook.hosts) == 1 else f"{risk.machine}: {risk.why}")
     if outlook.store_waits_for:
-        reasons.append(
-            f"the store cannot lose another member while {safe(', '.join(outlook.store_waits_for))} is missing"
-        )
-    return "; ".join(reasons) or "no host is alive"
+        reasons.append(f"the store cannot lose another member while {', '.join(outlook.store_waits_for)} is missing")
+    return safe("; ".join(reasons)) or "no host is alive"
 
 
 def choice_cells(choices: "Mapping[str, Choice]", *, nowhere: str) -> list[list[object]]:

@@ -1,19 +1,14 @@
-"""`plasma pool`: run a storage server for VM disks, and list pools."""
+"""`plasma pool`: run a storage server for VM disks, and list and rebalance pools."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.units import format_size
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
-
-if TYPE_CHECKING:
-    from plasmacloud.client import Client
-    from plasmacloud.vmc.model.records import PoolRecord
-    from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 
 
 @click.group(
@@ -64,6 +59,29 @@ def pool() -> None:
     is_flag=True,
     help="The directory is shared with other servers (NFSv4, CephFS): one is active, the others stand by.",
 )
+@click.option(
+    "--replicas",
+    type=click.IntRange(1, 3),
+    default=2,
+    show_default=True,
+    help="Replicas of each disk, unless its VM sets a number. Give all servers of a pool the same value.",
+)
+@click.option(
+    "--overcommit",
+    type=float,
+    default=3.0,
+    show_default=True,
+    metavar="FACTOR",
+    help="Refuse disks whose sizes add up to more than this multiple of a server's capacity. The same on all servers.",
+)
+@click.option(
+    "--resync-rate",
+    type=Size(),
+    default="100MiB",
+    show_default=True,
+    metavar="SIZE",
+    help="Most data per second that this server sends for resyncs. 0 means no limit.",
+)
 @cluster_command
 def serve(
     settings: Settings,
@@ -76,14 +94,20 @@ def serve(
     insecure: bool,
     host: str,
     shared: bool,
+    replicas: int,
+    overcommit: float,
+    resync_rate: int,
 ) -> None:
     """Run a storage server, which creates disks from images and exports them over NBD.
 
     Each disk is exported to one generation of its VM at a time. When a VM moves to another host, the server first
     fences the old host from the disk, and records that as proof that the old host can no longer write.
+
+    A directory that was used before and is now empty counts as an unmounted disk; see `plasma disk replaced`.
     """
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.vmc.storage.main import make_config, run
+    from plasmacloud.vmc.storage.settings import PoolSettings
 
     configure_logging()
     config = make_config(
@@ -97,6 +121,7 @@ def serve(
         host=host,
         shared=shared,
         files=settings.tls,
+        settings=PoolSettings(replicas=replicas, overcommit=overcommit, resync_rate=resync_rate),
     )
     settings.run(lambda client: run(config, client), service=True)
 
@@ -104,45 +129,53 @@ def serve(
 @pool.command("list", epilog=examples("plasma pool list", "plasma pool list -o json"))
 @cluster_command
 def list_pools(settings: Settings) -> None:
-    """List pools with their servers and images, and any disks that are not replicated.
+    """List pools with their servers and images, and any disks that lack a replica.
 
     \b
-    ADDRESS  the server that creates the disks of new VMs
-    SERVERS  all storage servers that are online
-    DISKS    number of disks; "in sync" disks are on two servers and survive the loss of one
+    ADDRESS   the server that holds the pool's record and settings
+    DISKS     number of disks; "in sync" disks survive the loss of any one machine
+    PROMISED  the sum of the sizes to which a server's thin disks may grow
     """
-    import msgspec
+    from plasmacloud.cli.storage.pool_listing import pools_plain, print_pools
+    from plasmacloud.vmc.storage.placement_rebalance import read_placement
 
-    pools, places = settings.run(_read)
-    if settings.output != "table":
-        plain = [
-            {
-                **msgspec.to_builtins(found),
-                "servers": [msgspec.to_builtins(each) for each in places.servers.values() if each.pool == found.name],
-                "disks": {disk: places.plain(copies) for disk, copies in places.of(found.name).items()},
-            }
-            for found in pools
-        ]
-        emit({"pools": plain}, settings.output)
+    placement = settings.run(read_placement)
+    if settings.output == "table":
+        print_pools(placement)
+    else:
+        emit({"pools": pools_plain(placement)}, settings.output)
+
+
+@pool.command(epilog=examples("plasma pool rebalance --dry-run", "plasma pool rebalance fast --wait 8h"))
+@click.argument("name", default="default")
+@click.option("--dry-run", is_flag=True, help="Only show which replicas would move.")
+@click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Follow the task for up to this long.")
+@cluster_command
+def rebalance(settings: Settings, name: str, dry_run: bool, wait_s: float | None) -> None:
+    """Move replicas so that each server of the pool NAME holds a share that matches its capacity.
+
+    Run this after adding a server. Disks move one at a time while their VMs run, and an old replica is dropped only
+    when the new one is in sync. The work continues in the background as the task rebalance/NAME.
+    """
+    from plasmacloud.cli.storage.pool_listing import print_moves
+    from plasmacloud.cli.vm.disk_wait import wait_for_disks
+    from plasmacloud.vmc.service.pool_capacity import start_rebalance
+    from plasmacloud.vmc.service.vms import NoSuchPool
+    from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance, read_placement
+
+    placement = settings.run(read_placement)
+    if name not in placement.inventory.pools:
+        raise NoSuchPool(f"the pool {name!r} is offline or does not exist", hint="see `plasma pool list`")
+    if any(server.protocol < 2 for server in placement.places.active(name).values()):
+        raise PlasmaError(f"a server of the pool {name!r} runs release 0.2.0", hint="finish the upgrade first")
+    running = placement.pending_moves(name)
+    moves = running or plan_rebalance(placement, name)
+    if moves and not running and not dry_run:
+        settings.run(lambda client: start_rebalance(client, name, moves))
+    print_moves(placement, name, moves, settings.output)
+    if not moves or dry_run:
         return
-    rows = []
-    for found in pools:
-        servers = sorted(server.name for server in places.servers.values() if server.pool == found.name)
-        disks = places.of(found.name).values()
-        count = f"{len(disks)}, {sum(copies.in_sync for copies in disks)} in sync"
-        free = format_size(found.free_bytes)
-        rows.append([found.name, found.address, free, ", ".join(servers), count, ", ".join(found.images)])
-    table(["NAME", "ADDRESS", "FREE", "SERVERS", "DISKS", "IMAGES"], rows)
-    alone = {disk: copies for disk, copies in sorted(places.copies.items()) if not places.is_safe(copies)}
-    if alone and len(places.servers) > len(pools):
-        click.echo("\nDisks without an in-sync replica:")
-        for disk, copies in alone.items():
-            click.echo(f"  {disk}  {places.say(copies)}")
-
-
-async def _read(client: "Client") -> "tuple[list[PoolRecord], ReplicaStatus]":
-    from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
-    from plasmacloud.vmc.model.replica_status import read_replica_status
-
-    pools = [decode_record(kv.value, PoolRecord) for kv in await client.get(POOLS, prefix=True)]
-    return pools, await read_replica_status(client)
+    say(f"the rebalance {'is already running' if running else 'has started'} as the task rebalance/{name}")
+    if wait_s is not None:
+        settings.run(lambda client: wait_for_disks(client, lambda now: now.pending_moves(name), wait_s))
+        say("the rebalance is finished")

@@ -7,6 +7,7 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
+from plasmacloud.vmc.storage.placement import Placement
 
 
 def storage_page(scene: PageContext) -> Page:
@@ -14,10 +15,25 @@ def storage_page(scene: PageContext) -> Page:
     disks = scene.snapshot.disks
     found = sorted(disks.copies.values(), key=lambda copies: (disks.is_safe(copies), copies.vm))
     safe = sum(map(disks.is_safe, found))
-    said = f"{safe} of {len(found)} disks have two copies"
+    said = f"{safe} of {len(found)} disks have {'at least ' * any(each.others for each in found)}two copies"
     said += ", or two servers" * any(server.stands_in_for for server in disks.servers.values())
     rows: list[list[Child]] = [
-        [components.link("vms", each.vm), each.pool, format_size(each.size_bytes), disks.say(each)] for each in found
+        [components.link("vms", each.vm), each.pool, format_size(each.total_bytes), disks.say(each)] for each in found
+    ]
+    placement = Placement(scene.snapshot.inventory, disks)
+    full = [pool for pool in scene.snapshot.inventory.pools if disks.is_full(pool)]
+    said += "".join(f"; the pool {pool} is full" for pool in full)
+    healthy = safe == len(found) and not full and not any(server.problem for server in disks.servers.values())
+    servers: list[list[Child]] = [
+        [
+            name,
+            server.pool,
+            server.host,
+            format_size(server.free_bytes),
+            format_size(placement.loads(server.pool).promised[name]),
+            placement.state_of(server),
+        ]
+        for name, server in sorted(disks.servers.items())
     ]
     images = [[image, pool.name] for pool in scene.snapshot.inventory.pools.values() for image in pool.images]
     return Page(
@@ -25,12 +41,15 @@ def storage_page(scene: PageContext) -> Page:
         at="/storage",
         said=said,
         top={
-            "verdict": components.banner(Level.PASS if safe == len(found) else Level.WARN, said, None),
+            "verdict": components.banner(Level.PASS if healthy else Level.WARN, said, None),
             "disks": components.listing(
                 "Disks",
                 ["VM", "pool", "size", "replicas"],
                 rows,
                 "No disks yet. A VM's disk is created at its first start.",
+            ),
+            "servers": components.listing(
+                "Servers", ["server", "pool", "host", "free", "promised", "state"], servers, "No server is online."
             ),
         },
         columns=(

@@ -7,6 +7,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import format_elapsed
+from plasmacloud.vmc.storage.placement import Placement
 
 _SHOWN = 8
 _EVENTS = 12
@@ -81,16 +82,16 @@ def pool_table(snapshot: Snapshot) -> Markup:
     pools, disks = snapshot.inventory.pools, snapshot.disks
     if not pools:
         return el("p", "No pool is online.", class_="soft")
-    rows = []
-    for name, pool in pools.items():
+    rows, placement = [], Placement(snapshot.inventory, disks)
+    for name in pools:
         servers = sorted(server.name for server in disks.servers.values() if server.pool == name)
         copies = disks.of(name).values()
         rows.append(
             [
                 name,
-                components.size(pool.free_bytes >> 20),
+                "full" if disks.is_full(name) else components.size(placement.free_bytes(name) >> 20),
                 ", ".join(servers),
-                f"{sum(c.in_sync for c in copies)} of {len(copies)}",
+                f"{sum(map(disks.is_safe, copies))} of {len(copies)}",
             ]
         )
     return components.table(["pool", "free", "servers", "replicated disks"], rows, label="Pools")

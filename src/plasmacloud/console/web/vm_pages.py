@@ -114,9 +114,9 @@ def _figures(scene: PageContext, vm: Vm) -> list[Figure]:
     copies = _copies(scene, vm)
     found = []
     if copies is not None:
-        number = 2 if copies.in_sync else 1
+        number = len(copies.complete)
         found.append(
-            Figure(f"{number} cop{'ies' if number == 2 else 'y'}", f"of its disk: {scene.snapshot.disks.say(copies)}")
+            Figure(f"{number} cop{'y' if number == 1 else 'ies'}", f"of its disk: {scene.snapshot.disks.say(copies)}")
         )
     took = [move for move in scene.snapshot.moves.get(vm.name, ()) if move.running_ns and move.detected_ns]
     if took:

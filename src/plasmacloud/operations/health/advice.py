@@ -20,8 +20,11 @@ from plasmacloud.vmc.controller.migration import can_migrate
 from plasmacloud.vmc.controller.placement import HostCapacity
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase
+from plasmacloud.vmc.model.replica_status import format_progress
+from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import join_names, vms_without_failover
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
+from plasmacloud.vmc.storage.placement import Placement
 
 _WORK: Final = 5_000
 """The total number of VM placements to simulate in search of a remedy. It is bounded because a page waits for it."""
@@ -53,7 +56,8 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
         *(each for each in hosts if each.down),
         *_of_store(snapshot),
         *_of_room(snapshot.inventory, [danger for danger in dangers if danger.kind is Kind.HOST]),
-        *_of_disks(snapshot, [danger for danger in dangers if danger.kind is Kind.DISKS]),
+        *_of_storage(snapshot),
+        *_of_disks(snapshot, [danger for danger in dangers if danger.kind in (Kind.DISKS, Kind.IMAGES)]),
         *_of_services(snapshot),
         *(each for each in hosts if not each.down),
     ]
@@ -125,21 +129,54 @@ def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
 
 
 def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
-    servers = snapshot.disks.servers
+    placement = Placement(snapshot.inventory, snapshot.disks)
     for danger in dangers[:_SAID]:
-        pool = servers[danger.machine].pool
-        if any(other.pool == pool and name != danger.machine for name, other in servers.items()):
-            yield Advice(
-                subject=danger.machine,
-                says=f"must not die yet, {danger.why}: a replica is being created",
-                command="plasma pool list",
+        disks = [copies for vm in danger.vms if (copies := placement.copies_of(vm))]
+        stuck = next(
+            (it for it in disks if not (placement.is_short(it) or it.server not in snapshot.disks.servers)), None
+        )
+        says, command = f"must not die, {danger.why}", "plasma pool list"
+        if disks and not any(map(snapshot.disks.sources, disks)):
+            continue  # `_of_storage` reports unavailable disks.
+        if danger.kind is Kind.IMAGES:
+            says, command = f"{says}: import it again while another server is online", "plasma image list"
+        elif any(map(snapshot.disks.is_safe, disks)):
+            says += ": check the storage servers and the network"
+        elif stuck is None:
+            resync = next(filter(None, map(snapshot.disks.resync, disks)), None)
+            says = (
+                f"must not die yet, {danger.why}: a replica is being created{format_progress(resync) if resync else ''}"
             )
+        elif placement.wanted(stuck.vm) == 1:
+            says += ": only one replica is configured"
+        elif any(it.full or it.problem for it in snapshot.disks.active(stuck.pool).values() if it.name != stuck.server):
+            says += ": the other servers of the pool are full or failing"
         else:
-            yield Advice(
-                subject=danger.machine,
-                says=f"must not die, {danger.why}: add a second server to the pool, on another machine",
-                command=f"plasma pool serve --name {pool} --data-dir /var/lib/plasma/pool",
-            )
+            says += ": add a second server to the pool, on another machine"
+            command = f"plasma pool serve --name {stuck.pool} --data-dir /var/lib/plasma/pool"
+        yield Advice(subject=danger.machine, says=says, command=command)
+
+
+def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
+    """Yield advice on unavailable disks, full pools, full or failing servers, and disks with a replica too few."""
+    placement, disks, look = Placement(snapshot.inventory, snapshot.disks), snapshot.disks, "plasma pool list"
+    for vm in MachineLosses(snapshot.inventory, disks, None).unavailable[:_SAID]:
+        if copies := placement.copies_of(vm):
+            says = f"has no usable disk, {disks.say(copies)}: start a server that has it, with its disk mounted"
+            yield Advice(subject=vm, says=says, command=look, down=True)
+    full = [pool for pool in snapshot.inventory.pools if disks.is_full(pool)]
+    for pool in full:
+        yield Advice(subject=f"the pool {pool}", says="is full: free up space, or add a server", command=look)
+    for name, server in sorted(disks.servers.items()):
+        if server.problem:
+            yield Advice(subject=name, says=f"has a failing disk ({server.problem}): replace it", command=look)
+        elif server.full and server.pool not in full:
+            says = "is full and takes no new replicas: free up space, or rebalance the pool"
+            yield Advice(subject=name, says=says, command=f"plasma pool rebalance {quote(server.pool)} --dry-run")
+    short = [it for it in disks.copies.values() if placement.wanted(it.vm) > 2 and disks.is_safe(it)]
+    for copies in list(filter(placement.is_degraded, short))[:_SAID]:
+        says = f"has fewer than its {placement.wanted(copies.vm)} replicas; its disk is {disks.say(copies)}"
+        yield Advice(subject=copies.vm, says=says, command=look)
 
 
 def _of_store(snapshot: Snapshot) -> Iterator[Advice]:

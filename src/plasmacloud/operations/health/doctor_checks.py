@@ -88,7 +88,7 @@ def _of_space(facts: DoctorInputs) -> Iterator[Advice]:
             yield Advice(subject=f"the store on {name}", says=says, command="plasma chainfire status")
             break  # all members hold the same data
     for server in facts.pools:
-        if server.free_bytes < LEAST_FREE:
+        if server.free_bytes < LEAST_FREE and not (server.stands_in_for or server.full):
             says = f"has only {format_size(server.free_bytes)} left for disks of the pool {server.pool}"
             yield Advice(subject=server.name, says=says, command="plasma pool list")
 

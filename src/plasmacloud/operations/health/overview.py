@@ -85,7 +85,7 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
 
 def _protections(snapshot: Snapshot) -> dict[str, Protection]:
     store, inventory = snapshot.store, snapshot.inventory
-    known = Protections(inventory, store.silent if store is not None and store.spare < 1 else (), snapshot.disks)
+    known = Protections(inventory, store, snapshot.disks)
     found = {vm.name: known.of(vm) for vm in inventory.vms.values()}
     return {name: protection for name, protection in found.items() if protection is not None}
 

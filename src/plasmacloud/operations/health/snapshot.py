@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from plasmacloud.client import ClientError, RequestRefused
 from plasmacloud.cluster.records import DRILLS, DrillRecord
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
 from plasmacloud.common.network_model.state import NetworkState
@@ -18,17 +17,21 @@ from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, Move
-from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.store_health import Member as Member
+from plasmacloud.vmc.service.store_health import StoreHealth as StoreHealth
+from plasmacloud.vmc.service.store_health import read_store_health as read_store_health
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client, ClusterView
+    from plasmacloud.client import Client
 
 PREFIXES: Final = (
     *vms.PREFIXES,
     records.MOVES,
     records.COPIES,
     records.SERVERS,
+    REBALANCES,
     REPORTS,
     DRILLS,
     OBJECTS,
@@ -36,39 +39,14 @@ PREFIXES: Final = (
     NETWORKS,
 )
 """The key prefixes from which a `Snapshot` is built."""
-_ANSWER_S: Final = 1.0
 _KINDS: Final[Mapping[str, type[Any]]] = {
     records.MOVES: Move,
     records.COPIES: Copies,
     records.SERVERS: DiskServer,
+    REBALANCES: Rebalance,
     REPORTS: Report,
     DRILLS: DrillRecord,
 }
-
-
-class Member(msgspec.Struct, frozen=True):
-    """A voting member of the store."""
-
-    name: str
-    answers: bool
-
-
-class StoreHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """The health of ChainFire's voting members. ``leader`` is empty if there is none."""
-
-    members: tuple[Member, ...]
-    leader: str
-    term: int = 0
-
-    @property
-    def silent(self) -> list[str]:
-        """Members that do not answer."""
-        return [member.name for member in self.members if not member.answers]
-
-    @property
-    def spare(self) -> int:
-        """How many more members the store can lose. Negative if it has no quorum."""
-        return len(self.members) - len(self.silent) - (len(self.members) // 2 + 1)
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,6 +84,7 @@ class SnapshotReader:
         moves: dict[str, list[Move]] = {}
         servers: dict[str, DiskServer] = {}
         copies: dict[str, Copies] = {}
+        rebalances: dict[str, Rebalance] = {}
         backups: list[Report] = []
         drills: list[DrillRecord] = []
         for key, kv in view.items():
@@ -123,6 +102,8 @@ class SnapshotReader:
                     servers[server.name] = server
                 case Copies(deleted=False) as disk:
                     copies[records.disk_name(disk.vm, disk.uuid)] = disk
+                case Rebalance() as rebalance:
+                    rebalances[rebalance.pool] = rebalance
                 case Report() as report:
                     backups.append(report)
                 case DrillRecord() as drill:
@@ -130,7 +111,7 @@ class SnapshotReader:
         of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
         return Snapshot(
             inventory=self._inventory.read(view),
-            disks=ReplicaStatus(servers, copies),
+            disks=ReplicaStatus(servers, copies, rebalances),
             moves={vm: tuple(found) for vm, found in moves.items()},
             store=store,
             now_ns=now_ns,
@@ -150,23 +131,6 @@ def _decode(value: bytes, kind: type[Any]) -> Any:
         return None
 
 
-async def read_store_health(client: "Client") -> StoreHealth | None:
-    """Return the health of the store's members, or None for etcd. Raises `ClientError` if no member answers."""
-    try:
-        seen = await client.cluster_view()
-    except RequestRefused:
-        return None
-    voters = sorted((member for member in seen.members if member.role == "voter"), key=lambda member: member.name)
-    names = {member.id: member.name for member in seen.members}
-    if seen.from_leader:
-        members = [Member(each.name, each.active or each.id == seen.leader_id) for each in voters]
-    else:  # without the leader's view, ask each member directly
-        members = [Member(each.name, await _answers(client, each.client_urls)) for each in voters]
-    leads = seen.from_leader or sum(member.answers for member in members) > len(members) // 2
-    leader = names.get(seen.leader_id, "") if leads else ""
-    return StoreHealth(members=tuple(members), leader=leader, term=seen.raft_term)
-
-
 async def read_last(client: "Client", store: StoreHealth) -> Snapshot:
     """Read a possibly stale snapshot from one member's local state. Raises `ClientError`."""
     view = {}
@@ -174,13 +138,3 @@ async def read_last(client: "Client", store: StoreHealth) -> Snapshot:
         for kv in await client.get(prefix, prefix=True, serializable=True):
             view[kv.key.decode(errors="surrogateescape")] = kv
     return SnapshotReader().read(view, store, time.time_ns())
-
-
-async def _answers(client: "Client", urls: tuple[str, ...]) -> bool:
-    for url in urls:
-        try:
-            view: ClusterView = await client.cluster_view(url, timeout=_ANSWER_S)
-        except ClientError:
-            continue
-        return bool(view.members)
-    return False

@@ -13,6 +13,7 @@ from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import Protection, join_names
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
@@ -97,11 +98,19 @@ def _say(
     if down := [vm for vm in wanted if is_down(vm, snapshot.inventory)]:
         names = [vm.name for vm in down]
         return Level.FAIL, f"{join_names(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
+    if lost := MachineLosses(snapshot.inventory, snapshot.disks, store).unavailable:
+        level = Level.FAIL if any(vm.name in lost for vm in wanted) else Level.WARN
+        which = f"disk of {lost[0]} is" if len(lost) == 1 else f"disks of {join_names(lost)} are"
+        return level, f"The {which} unavailable", "no server with a complete copy is online", 0
     unsafe = unsafe_data(snapshot)
     if dangers and all(serving for serving, _ in unsafe):
         return Level.WARN, *_endangered(snapshot, dangers), 0
     if unsafe:
         return Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1], "", 0
+    if full := [pool for pool in snapshot.inventory.pools if snapshot.disks.is_full(pool)]:
+        return Level.WARN, f"The pool {full[0]} is full", "guests stall when their disks cannot grow", 0
+    if failing := [server for server in snapshot.disks.servers.values() if server.problem]:
+        return Level.WARN, f"The disk of the storage server {failing[0].name} is failing", failing[0].problem, 0
     return Level.PASS, "Any one host may die", "", 0
 
 

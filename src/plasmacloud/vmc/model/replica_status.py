@@ -1,81 +1,183 @@
-"""The location and replication status of disks, for display."""
+"""The location and replication status of disks."""
 
 import functools
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from plasmacloud.base.address import is_loopback
+from plasmacloud.base.units import format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
-from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, DiskServer, decode_record, disk_name
+from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, Copies, DiskServer, disk_name
+from plasmacloud.vmc.model.storage_records import ResyncProgress
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
+REBALANCES: Final = PREFIX + "rebalances/"
+"""By pool: a `Rebalance`. Users write it, and the pool's servers delete it when it is finished."""
+PREFIXES: Final = (SERVERS, COPIES, REBALANCES)
+"""The key prefixes from which a `ReplicaStatus` is built."""
+
+
+class ReplicaMove(msgspec.Struct, frozen=True, kw_only=True):
+    """A replica that moves from one server to another."""
+
+    source: str
+    target: str
+
+
+class Rebalance(msgspec.Struct, frozen=True, kw_only=True):
+    """The planned moves of a pool's rebalance, by disk name."""
+
+    pool: str
+    moves: dict[str, ReplicaMove]
+
 
 class ReplicaStatus(msgspec.Struct, frozen=True):
-    """The live storage servers by name, and the replica records of all undeleted disks by disk name."""
+    """The live storage servers by name, the replicas of all undeleted disks by disk name, and rebalances by pool."""
 
     servers: Mapping[str, DiskServer]
     copies: Mapping[str, Copies]
+    rebalances: Mapping[str, Rebalance] = {}
 
     def of(self, pool: str) -> dict[str, Copies]:
         """Return the disks of one pool."""
         return {disk: copies for disk, copies in self.copies.items() if copies.pool == pool}
 
+    def active(self, pool: str) -> dict[str, DiskServer]:
+        """Return the live servers of one pool, without the standbys of shared directories."""
+        return {name: it for name, it in self.servers.items() if it.pool == pool and not it.stands_in_for}
+
+    def is_full(self, pool: str) -> bool:
+        """Return whether no server of the pool has space for another disk."""
+        servers = self.active(pool).values()
+        return any(it.full for it in servers) and all(it.full or it.problem for it in servers)
+
     def stand_ins(self, server: str) -> list[DiskServer]:
         """Return the standby servers for a server's shared directory."""
         return [other for other in self.servers.values() if other.stands_in_for == server]
 
-    def is_safe(self, copies: Copies) -> bool:
-        """Return whether the disk is being served and would survive the loss of its primary."""
-        spare = (copies.in_sync and copies.replica in self.servers) or bool(self.stand_ins(copies.server))
-        return spare and copies.server in self.servers
+    def machines(self) -> dict[str, str]:
+        """Return the machine of each live server: its ``--host``, or else a server's name that stands for its address.
 
-    def say(self, copies: Copies) -> str:
+        Servers on a loopback address without ``--host`` count as separate machines, as in a test cluster.
+        """
+        by_ip: dict[str, str] = {}
+        for server in sorted(self.servers.values(), key=lambda it: (not it.host, it.name)):
+            by_ip.setdefault(ip_of(server.address), server.host or server.name)
+        by_ip[""] = ""
+        return {name: it.host or by_ip[ip_of(it.address)] or name for name, it in self.servers.items()}
+
+    def sources(self, copies: Copies) -> list[DiskServer]:
+        """Return the live servers that serve the disk or could take it over with all acknowledged writes.
+
+        A server with a failing disk counts only if there is no other.
+        """
+        found = [self.servers[name] for name in copies.complete if name in self.servers]
+        found += self.stand_ins(copies.server)
+        return [server for server in found if not server.problem] or found[:1]
+
+    def is_safe(self, copies: Copies) -> bool:
+        """Return whether the disk is being served and would survive the loss of any one machine."""
+        sources = self.sources(copies)
+        places = {it.host or it.name for it in sources}
+        if not all(it.host for it in sources):
+            places = min(places, {ip_of(it.address) or it.name for it in sources}, key=len)
+        return len(places) > 1 and copies.server in self.servers
+
+    def resync(self, copies: Copies) -> ResyncProgress | None:
+        """Return the progress of the disk's resync, if its primary reports one."""
+        primary = self.servers.get(copies.server)
+        found = primary.resyncs.get(disk_name(copies.vm, copies.uuid)) if primary else None
+        return found if found is not None and found.to == copies.joining else None
+
+    def say(self, copies: Copies, *, progress: bool = True) -> str:
         """Describe a disk's replication status."""
-        server, replica = copies.server, copies.replica
-        if not copies.in_sync and (waiting := self.stand_ins(server)):
+        server, synced = copies.server, [name for name in copies.synced if name in self.servers]
+        if not copies.synced and (waiting := self.stand_ins(server)):
             how = "is on standby" if server in self.servers else "is waiting for its lock"
             return f"in the shared directory of {server}; the server at {waiting[0].address} {how}"
         if server not in self.servers:
-            if copies.in_sync:
-                return f"{replica} is taking over from {server}"
+            if synced:
+                return f"{synced[0]} is taking over from {server}"
+            if copies.synced:
+                return f"the up-to-date copies are on {_joined(copies.complete)}, which are offline"
             return f"the only up-to-date copy is on {server}, which is offline"
-        if copies.in_sync:
-            return f"in sync on {server} and {replica}"
-        others = [name for name, other in self.servers.items() if other.pool == copies.pool and name != server]
-        if not others:
-            return f"one copy, on {server}: the pool has no other server online"
-        return f"one copy, on {server}: syncing a replica to {replica or others[0]}"
+        said = f"in sync on {_joined((server, *synced))}" if synced else f"one copy, on {server}"
+        if copies.joining in self.servers:
+            resync = self.resync(copies) if progress else None
+            return f"{said}: syncing a replica to {copies.joining}{format_progress(resync) if resync else ''}"
+        if synced:
+            return said if self.is_safe(copies) else f"{said}, which share a machine or have a failing disk"
+        return f"{said}{self._why_alone(copies)}"
+
+    def _why_alone(self, copies: Copies) -> str:
+        others = [it for name, it in self.active(copies.pool).items() if name != copies.server]
+        machines = self.machines()
+        apart = [it for it in others if machines[it.name] != machines[copies.server]]
+        if not apart:
+            return f": the pool has no {'server on another machine' if others else 'other server'} online"
+        if all(it.full or it.problem for it in apart):
+            return ": " + ", ".join(f"{it.name} is {'failing' if it.problem else 'full'}" for it in apart)
+        return ""
 
     def plain(self, copies: Copies) -> dict[str, Any]:
         """Return a disk's replication status as plain data for JSON output."""
-        replica = copies.replica or None
-        return {"server": copies.server, "replica": replica, "in_sync": copies.in_sync, "says": self.say(copies)}
+        return {
+            "server": copies.server,
+            "replica": next(iter(copies.synced), copies.joining) or None,
+            "in_sync": bool(copies.synced),
+            "complete": list(copies.complete),
+            "resync": msgspec.to_builtins(self.resync(copies)),
+            "says": self.say(copies),
+        }
+
+
+def ip_of(address: str) -> str:
+    """Return the host part of an address or URL, or an empty string for loopback, which identifies no machine."""
+    host = address.rpartition("//")[2].rpartition(":")[0].strip("[]")
+    return "" if not host or is_loopback(host) else host
+
+
+def format_progress(resync: ResyncProgress) -> str:
+    """Format a resync's progress for the end of a sentence: `` (25% of 4.0 GiB, 30 s left)``."""
+    if not resync.total_bytes:
+        return ""
+    seconds = resync.left_s or 0
+    left = f", {seconds} s left" if 0 < seconds < 120 else f", {round(seconds / 60)} min left" if seconds else ""
+    return f" ({min(100, resync.done_bytes * 100 // resync.total_bytes)}% of {format_size(resync.total_bytes)}{left})"
+
+
+def _joined(names: Iterable[str]) -> str:
+    *first, last = names
+    return f"{', '.join(first)} and {last}"
 
 
 async def read_replica_status(client: "Client") -> ReplicaStatus:
     """Read the servers and replicas at one revision, skipping undecodable records."""
-    answer = await client.txn(Txn().then(get(SERVERS, prefix=True), get(COPIES, prefix=True)))
+    answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in PREFIXES)))
     found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
     return replica_status_in({kv.key.decode(errors="replace"): kv for kv in found})
 
 
 def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
     """Extract the servers and replicas from a view, skipping undecodable records."""
-    servers = [it for key, kv in view.items() if key.startswith(SERVERS) and (it := _read(kv.value, DiskServer))]
-    copies = [
-        it for key, kv in view.items() if key.startswith(COPIES) and (it := _read(kv.value, Copies)) and not it.deleted
-    ]
+
+    def decoded(prefix: str, kind: Any) -> list[Any]:
+        return [it for key, kv in view.items() if key.startswith(prefix) and (it := _read(kv.value, kind))]
+
     return ReplicaStatus(
-        {server.name: server for server in servers}, {disk_name(each.vm, each.uuid): each for each in copies}
+        {server.name: server for server in decoded(SERVERS, DiskServer)},
+        {disk_name(each.vm, each.uuid): each for each in decoded(COPIES, Copies) if not each.deleted},
+        {each.pool: each for each in decoded(REBALANCES, Rebalance)},
     )
 
 
 @functools.lru_cache(maxsize=10_000)
 def _read(value: bytes, kind: Any) -> Any:
     try:
-        return decode_record(value, kind)
+        return msgspec.json.decode(value, type=kind)
     except msgspec.MsgspecError:
         return None

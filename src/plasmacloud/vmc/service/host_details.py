@@ -49,7 +49,7 @@ async def read_host(client: "Client", name: str) -> HostDetails:
         cpu=record.cpu or None if record else None,
         pools=sorted(pools, key=lambda way: (way.pool, way.address)),
         networks=_networks(record) if record else [],
-        if_it_died=outlook(inventory, [name], []).hosts[0].vms,
+        if_it_died=outlook(inventory, [name], None).hosts[0].vms,
     )
 
 

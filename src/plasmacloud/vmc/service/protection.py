@@ -6,25 +6,24 @@ involved.
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from plasmacloud.vmc.controller.capacity import demands, host_capacities
 from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.controller.next_step import HostState, NeedHost, Rules, next_step
-from plasmacloud.vmc.controller.placement import Choice, place
+from plasmacloud.vmc.controller.placement import place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.records import Owner, Phase, disk_name
+from plasmacloud.vmc.model.records import Owner, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
+from plasmacloud.vmc.service.machine_loss import MachineLosses
+from plasmacloud.vmc.service.machine_loss import join_names as join_names
+from plasmacloud.vmc.service.store_health import StoreHealth, store_health_if_known
 from plasmacloud.vmc.service.vms import read_inventory
-from plasmacloud.vmc.service.what_if import missing_members
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-
-_NAMED: Final = 3  # maximum number of names in a message
 
 
 class Protection(msgspec.Struct, frozen=True):
@@ -35,16 +34,13 @@ class Protection(msgspec.Struct, frozen=True):
 
 
 class Protections:
-    """The protection of the VMs in one inventory. Each host's failover is simulated once, on demand.
+    """The protection of the VMs in one inventory. Each host's failover is simulated once, on demand."""
 
-    ``silent`` lists the missing members of a store that cannot lose another (see `missing_members`).
-    """
-
-    def __init__(self, inventory: Inventory, silent: Iterable[str] = (), disks: ReplicaStatus | None = None) -> None:
-        self._disks = disks or ReplicaStatus({}, {})
+    def __init__(
+        self, inventory: Inventory, store: StoreHealth | None = None, disks: ReplicaStatus | None = None
+    ) -> None:
         self.inventory = inventory
-        self._silent = tuple(silent)
-        self._elsewhere: dict[str, Mapping[str, Choice]] = {}
+        self.losses = MachineLosses(inventory, disks, store or None)
 
     def of(self, vm: Vm) -> Protection | None:
         """Return a VM's protection, or None if it is not meant to be running."""
@@ -55,24 +51,14 @@ class Protections:
             return Protection(False, "it has no host now")
         if vm.pool_says and vm.owner is not None and vm.owner.phase is Phase.FENCING:
             return Protection(False, f"its disk is not ready: {vm.pool_says}")
-        if host not in self._elsewhere:
-            self._elsewhere[host] = plan_failover(self.inventory, host)
-        choice = self._elsewhere[host].get(vm.name)
-        if choice is None or not choice.host:
-            return Protection(False, choice.why if choice is not None else "its records are inconsistent")
-        copies = self._disks.copies.get(disk_name(vm.name, vm.spec.uuid))
-        server = self._disks.servers.get(copies.server) if copies and not self._disks.is_safe(copies) else None
-        if server is not None and server.host == host:
-            return Protection(False, f"the only complete copy of its disk is also on {host}")
-        if self._silent:
-            return Protection(False, f"the store cannot lose another member while {', '.join(self._silent)} is missing")
-        return Protection(True)
+        why = self.losses.obstacle(vm.name, host)
+        return Protection(not why, why)
 
 
 async def read_protections(client: "Client") -> Protections:
     """Read the inventory, the store's health and the disk replicas, and return the protection of all VMs."""
     return Protections(
-        *await asyncio.gather(read_inventory(client), missing_members(client), read_replica_status(client))
+        *await asyncio.gather(read_inventory(client), store_health_if_known(client), read_replica_status(client))
     )
 
 
@@ -81,7 +67,7 @@ def vms_without_failover(inventory: Inventory) -> dict[str, list[str]]:
 
     Newly requested VMs are counted as if the controller had already placed them.
     """
-    soon = _once_placed(inventory)
+    soon = once_placed(inventory)
     alive = [host.name for host in soon.hosts.values() if host.lease is not None]
     found = {host: [vm for vm, choice in plan_failover(soon, host).items() if not choice.host] for host in alive}
     return {host: vms for host, vms in found.items() if vms}
@@ -98,14 +84,7 @@ def warning(inventory: Inventory) -> str:
     return f"{said}. The same applies to {others}" if others else said
 
 
-def join_names(names: Sequence[str]) -> str:
-    """Join names as ``a, b, c and 4 more``."""
-    if len(names) > _NAMED:
-        return f"{', '.join(names[:_NAMED])} and {len(names) - _NAMED} more"
-    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
-
-
-def _once_placed(inventory: Inventory) -> Inventory:
+def once_placed(inventory: Inventory) -> Inventory:
     """Return the inventory as it will be once all VMs that need a host are placed."""
     needing = {vm.name: "" for vm in inventory.vms.values() if _needs_host(vm)}
     if not needing:

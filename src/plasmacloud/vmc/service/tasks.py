@@ -14,7 +14,9 @@ from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
 from plasmacloud.vmc.service import hosts, vms
+from plasmacloud.vmc.service.pool_capacity import cancel_rebalance
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
+from plasmacloud.vmc.storage.placement import Placement
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -32,7 +34,8 @@ _MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value)
 class Task(msgspec.Struct, frozen=True, kw_only=True):
     """A running task.
 
-    ``id`` is ``KIND/SUBJECT``. ``subject`` is a host for a drain, and otherwise a VM. ``says`` describes its progress.
+    ``id`` is ``KIND/SUBJECT``. ``subject`` is a host for a drain, a pool for a rebalance, and otherwise a VM.
+    ``says`` describes its progress.
     """
 
     id: str
@@ -44,7 +47,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
 
 def find_tasks(inventory: Inventory, disks: ReplicaStatus) -> list[Task]:
     """Return all running tasks, sorted by ID."""
-    return sorted((*_of_vms(inventory), *_of_hosts(inventory), *_of_disks(disks)), key=lambda task: task.id)
+    found = (*_of_vms(inventory), *_of_hosts(inventory), *_of_disks(disks), *_of_pools(inventory, disks))
+    return sorted(found, key=lambda task: task.id)
 
 
 def _task(kind: str, subject: str, says: str, *, cancellable: bool = False) -> Task:
@@ -71,8 +75,18 @@ def _of_hosts(inventory: Inventory) -> Iterator[Task]:
 
 def _of_disks(disks: ReplicaStatus) -> Iterator[Task]:
     for copies in disks.copies.values():
-        if not copies.in_sync and {copies.server, copies.replica} <= disks.servers.keys():
+        if {copies.server, copies.joining} <= disks.servers.keys():
             yield _task("copy", copies.vm, disks.say(copies))
+
+
+def _of_pools(inventory: Inventory, disks: ReplicaStatus) -> Iterator[Task]:
+    placement = Placement(inventory, disks)
+    for pool, plan in disks.rebalances.items():
+        if left := placement.pending_moves(pool):
+            says = f"{len(left)} of {len(plan.moves)} replicas still to move"
+            if (disk := placement.turn(pool)) in left:
+                says += f"; the disk of {disks.copies[disk].vm} is {disks.say(disks.copies[disk])}"
+            yield _task("rebalance", pool, says, cancellable=True)
 
 
 async def read_tasks(client: "Client") -> list[Task]:
@@ -81,11 +95,13 @@ async def read_tasks(client: "Client") -> list[Task]:
 
 
 async def cancel(client: "Client", task: Task) -> None:
-    """Cancel a task: stop a starting VM, abort a migration, or undrain a host. Raises `VmError` or `ClientError`."""
+    """Stop a starting VM, a migration, a drain or a rebalance. Raises `VmError` or `ClientError`."""
     if not task.cancellable:
         raise vms.VmError(f"{task.id} cannot be cancelled", hint=f"plasma task watch {task.id}")
     if task.kind == "drain":
         await hosts.undrain(client, task.subject)
+    elif task.kind == "rebalance":
+        await cancel_rebalance(client, task.subject)
     elif task.kind == "migrate":
         await vms.stay(client, task.subject)
     else:

@@ -1,16 +1,16 @@
-"""Simulate the loss of a host: where its VMs would be placed, and whether the store would keep its quorum."""
+"""Simulate the loss of a host: where its VMs would be placed, and what else would be lost with its machine."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from plasmacloud.client import ClientError
-from plasmacloud.vmc.controller.drain import plan_failover
-from plasmacloud.vmc.controller.placement import Choice
 from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.hosts import no_such_host
-from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk
+from plasmacloud.vmc.service.protection import once_placed, read_protections
+from plasmacloud.vmc.service.store_health import StoreHealth, store_health_if_known
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -25,62 +25,66 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostOutlook(msgspec.Struct, frozen=True, kw_only=True):
-    """The effect of losing one host. ``may_die`` is true if all its VMs would fit elsewhere."""
+    """The effect of losing one machine.
+
+    ``may_die`` is true if it has no ``risks``: all its VMs restart, and no data is lost.
+    """
 
     name: str
     alive: bool
     may_die: bool
     vms: list[Destination]
+    risks: list[Risk] = []
 
 
 class Outlook(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a failure simulation.
 
     ``may_die``: any one of these hosts can be lost. ``store_waits_for``: the missing members of a store that cannot
-    lose another.
+    lose another. ``others``: the machines that run no VM host and must not die.
     """
 
     may_die: bool
     store_waits_for: list[str]
     hosts: list[HostOutlook]
+    others: list[Risk] = []
+
+
+missing_members = store_health_if_known
 
 
 async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlook:
-    """Simulate the loss of ``host``, or by default of each host in turn. Raises `NoSuchHost`."""
-    inventory = await read_inventory(client)
-    if host is not None and host not in inventory.hosts:
-        raise no_such_host(host, inventory.hosts)
+    """Simulate the loss of the machine ``host``, or by default of each host in turn. Raises `NoSuchHost`."""
+    now = (await read_protections(client)).losses
+    losses = MachineLosses(once_placed(now.inventory), now.disks, now.store)
+    hosts = losses.inventory.hosts
     if host is None:
-        return outlook(inventory, inventory.hosts, await missing_members(client))
-    silent = await missing_members(client) if inventory.hosts[host].lease is not None else []
-    return outlook(inventory, [host], silent)
+        others = [risk for machine in losses.machines if machine not in hosts for risk in losses.risks(machine)]
+        return msgspec.structs.replace(_outlook(losses, hosts), others=others)
+    if host not in hosts and host not in losses.machines:
+        raise no_such_host(host, [*hosts, *losses.machines])
+    return _outlook(losses, [host])
 
 
-def outlook(inventory: Inventory, hosts: Iterable[str], silent: list[str]) -> Outlook:
-    """Simulate the loss of each of ``hosts`` in turn. ``silent`` is the result of `missing_members`."""
-    alive = {each.name for each in inventory.hosts.values() if each.lease is not None}
-    found = [_of_host(name, name in alive, plan_failover(inventory, name)) for name in hosts]
-    may_die = bool(alive) and not silent and all(host.may_die for host in found)
-    return Outlook(may_die=may_die, store_waits_for=silent, hosts=found)
+def outlook(
+    inventory: Inventory, hosts: Iterable[str], store: StoreHealth | None, disks: ReplicaStatus | None = None
+) -> Outlook:
+    """Simulate the loss of each of ``hosts`` in turn."""
+    return _outlook(MachineLosses(inventory, disks, store), hosts)
 
 
-def _of_host(name: str, alive: bool, places: Mapping[str, Choice]) -> HostOutlook:
-    vms = [Destination(name=vm, to=choice.host or None, why=choice.why) for vm, choice in places.items()]
-    return HostOutlook(name=name, alive=alive, may_die=all(vm.to for vm in vms), vms=vms)
+def _outlook(losses: MachineLosses, hosts: Iterable[str]) -> Outlook:
+    found = [_of_host(losses, name) for name in hosts]
+    needed = any(risk.kind is Kind.STORE for host in found for risk in host.risks)
+    alive = any(host.lease is not None for host in losses.inventory.hosts.values())
+    return Outlook(
+        may_die=alive and all(host.may_die for host in found),
+        store_waits_for=losses.store.missing if needed and losses.store else [],
+        hosts=found,
+    )
 
 
-async def missing_members(client: "Client") -> list[str]:
-    """Return the store's unreachable members if losing one more would break quorum, and so prevent any failover.
-
-    A two-member store cannot lose either member, so it is reported as missing a third.
-    """
-    try:
-        seen = await client.cluster_view()
-    except ClientError:
-        return []  # etcd does not report this
-    voters = [member for member in seen.members if member.role == "voter"]
-    silent = [member.name for member in voters if not member.active and member.id != seen.leader_id]
-    if len(voters) == 2 and not silent:
-        return ["a third member"]
-    spare = len(voters) - len(silent) - (len(voters) // 2 + 1)
-    return silent if seen.from_leader and spare < 1 else []
+def _of_host(losses: MachineLosses, name: str) -> HostOutlook:
+    vms = [Destination(name=vm, to=it.host or None, why=it.why) for vm, it in losses.failover(name).items()]
+    host, risks = losses.inventory.hosts.get(name), losses.risks(name)
+    return HostOutlook(name=name, alive=host is None or host.lease is not None, may_die=not risks, vms=vms, risks=risks)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 import tempfile
@@ -12,20 +13,26 @@ import msgspec
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.control.directory_identity import claim_in_store
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.daemon import StorageDaemon
 from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.images.server import receiving_images
+from plasmacloud.vmc.storage.placement_rebalance import end_finished_rebalances
 from plasmacloud.vmc.storage.server import PoolServer, log
+from plasmacloud.vmc.storage.settings import PoolSettings
 from plasmacloud.vmc.storage.shared_directory import take_directory
 from plasmacloud.vmc.storage.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_tls
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
 _EVERYWHERE = ("0.0.0.0", "::")
+DIRECTORIES = "/plasmacloud/vmc/directories/v1/"
+"""The key prefix under which the identities of pool directories are remembered."""
 
 
 class PoolConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +51,7 @@ class PoolConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the server accepts only TLS connections."""
     host: str = ""
     shared: bool = False
+    settings: PoolSettings = PoolSettings()
 
 
 def make_config(
@@ -58,10 +66,14 @@ def make_config(
     files: TlsFiles | None = None,
     host: str = "",
     shared: bool = False,
+    settings: PoolSettings | None = None,
 ) -> PoolConfig:
     """Validate the flags of the same names. Raises `ConfigError`."""
     if not _NAME.fullmatch(name):
         raise ConfigError(f"--name {name!r} is not a valid pool name", hint="use lower-case letters, digits, . and -")
+    settings = settings or PoolSettings()
+    if not 0 < settings.overcommit < math.inf:
+        raise ConfigError(f"--overcommit {settings.overcommit:g} is not a positive number", hint="1 forbids overcommit")
     address = parse_address(listen, what="--listen")
     reached = parse_address(advertise, what="--advertise") if advertise else address
     tls = speaks_tls(files, address, reached, insecure=insecure, what="disks")
@@ -81,6 +93,7 @@ def make_config(
         tls=tls,
         host=host,
         shared=shared,
+        settings=settings,
     )
 
 
@@ -99,6 +112,8 @@ async def run(config: PoolConfig, client: Client) -> None:
 async def _serve(config: PoolConfig, client: Client) -> None:
     qemu = find_qemu()
     os.umask(0o077)  # Guests' disks are private.
+    machine = config.host or config.advertise.host
+    await claim_in_store(client, DIRECTORIES, machine, config.data_dir, what="pool directory")
     own = DiskServer(name="", pool=config.name, address=str(config.advertise), host=config.host)
     files = await take_directory(client, config.data_dir, own) if config.shared else PoolDirectory(config.data_dir)
     with contextlib.closing(files), contextlib.ExitStack() as stack:
@@ -106,7 +121,9 @@ async def _serve(config: PoolConfig, client: Client) -> None:
         credentials = None if config.files is None else TlsCredentials(config.files, private / "tls")
         tls = PoolTls(credentials, required=config.tls)
         daemon = StorageDaemon(qemu, config.listen, files.directory / "storage-daemon.log", files.lock, tls)
-        server = PoolServer(client, config.name, str(config.advertise), files, qemu, daemon, config.host)
+        server = PoolServer(
+            client, config.name, str(config.advertise), files, qemu, daemon, config.host, config.settings
+        )
         images = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
         async with receiving_images(
             client,
@@ -118,4 +135,4 @@ async def _serve(config: PoolConfig, client: Client) -> None:
             tls=images,
             copy_disk=server.copy_disk,
         ):
-            await server.run()
+            await run_until_first_ends(server.run(), end_finished_rebalances(client, config.name))

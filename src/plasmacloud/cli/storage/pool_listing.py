@@ -1,0 +1,73 @@
+"""The output of `plasma pool list` and `plasma pool rebalance`."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+import msgspec
+
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.vm.progress import safe
+from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.replica_status import ReplicaMove
+from plasmacloud.vmc.storage.placement import Placement
+
+
+def pools_plain(placement: Placement) -> list[dict[str, Any]]:
+    """Return the pools with their servers and disks as plain data."""
+    places = placement.places
+    return [
+        {
+            **msgspec.to_builtins(pool),
+            "full": places.is_full(name),
+            "servers": [
+                {**msgspec.to_builtins(each), "promised_bytes": placement.loads(name).promised[each.name]}
+                for each in places.servers.values()
+                if each.pool == name
+            ],
+            "disks": {disk: places.plain(copies) for disk, copies in places.of(name).items()},
+        }
+        for name, pool in placement.inventory.pools.items()
+    ]
+
+
+def print_pools(placement: Placement) -> None:
+    """Print the pools, their servers, and the disks that need attention."""
+    places, rows = placement.places, []
+    for name, pool in placement.inventory.pools.items():
+        servers = sorted(server.name for server in places.servers.values() if server.pool == name)
+        disks = places.of(name).values()
+        count = f"{len(disks)}, {sum(bool(copies.synced) and places.is_safe(copies) for copies in disks)} in sync"
+        free = "full" if places.is_full(name) else format_size(placement.free_bytes(name))
+        rows.append([name, pool.address, free, ", ".join(servers), count, ", ".join(pool.images)])
+    table(["NAME", "ADDRESS", "FREE", "SERVERS", "DISKS", "IMAGES"], rows)
+    if places.servers:
+        click.echo()
+        servers_rows = [_server_row(placement, server) for _, server in sorted(places.servers.items())]
+        table(["SERVER", "POOL", "HOST", "SIZE", "FREE", "PROMISED", "REPLICAS", "STATE"], servers_rows)
+    if degraded := [(disk, it) for disk, it in sorted(places.copies.items()) if placement.is_degraded(it)]:
+        click.echo("\nDisks that lack an in-sync replica:")
+        for disk, copies in degraded:
+            click.echo(safe(f"  {disk}  {places.say(copies)}"))
+
+
+def _server_row(placement: Placement, server: DiskServer) -> list[object]:
+    held = sum(server.name in copies.complete for copies in placement.places.copies.values())
+    size = format_size(server.total_bytes) if server.total_bytes else "-"
+    space = [size, format_size(server.free_bytes), format_size(placement.loads(server.pool).promised[server.name])]
+    cells = ["-"] * 4 if server.stands_in_for else [*space, held]
+    return [safe(server.name), server.pool, safe(server.host) or "-", *cells, safe(placement.state_of(server))]
+
+
+def print_moves(placement: Placement, pool: str, moves: Mapping[str, ReplicaMove], output: str) -> None:
+    """Print the moves of a rebalance."""
+    rows = [(placement.places.copies[disk], move) for disk, move in sorted(moves.items())]
+    if output != "table":
+        plain = [{"vm": it.vm, "size_bytes": it.total_bytes, **msgspec.to_builtins(move)} for it, move in rows]
+        emit({"pool": pool, "moves": plain}, output)
+    elif rows:
+        cells = [[safe(it.vm), format_size(it.total_bytes), safe(move.source), safe(move.target)] for it, move in rows]
+        table(["DISK OF", "SIZE", "FROM", "TO"], cells)
+    else:
+        click.echo(f"no move would improve the balance of the pool {pool}")

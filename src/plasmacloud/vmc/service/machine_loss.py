@@ -1,0 +1,187 @@
+"""What the loss of one machine would do to VMs, disks, images and the store's quorum. It does no I/O.
+
+`plasma status`, `host what-if`, `vm show`, `doctor`, the API and the console all take their answer from here. A machine
+is named after its VM host. A storage server or store member belongs to that machine if it has the host's name or IP
+address; otherwise it is a machine of its own.
+"""
+
+import functools
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from typing import Final
+
+import msgspec
+
+from plasmacloud.guests import linux
+from plasmacloud.vmc.controller.drain import plan_failover
+from plasmacloud.vmc.controller.placement import Choice
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.records import disk_name
+from plasmacloud.vmc.model.replica_status import ReplicaStatus, ip_of
+from plasmacloud.vmc.service.store_health import StoreHealth
+from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
+
+_NAMED: Final = 3  # maximum number of names in a message
+
+
+class Kind(Enum):
+    """The role in which a machine is needed."""
+
+    HOST = "host"
+    DISKS = "disks"
+    IMAGES = "images"
+    STORE = "store"
+
+
+class Risk(msgspec.Struct, frozen=True, kw_only=True):
+    """A ``machine`` that the cluster cannot lose, and ``why``. ``vms`` lists the affected VMs, if there is a list."""
+
+    kind: Kind
+    machine: str
+    why: str
+    vms: tuple[str, ...] = ()
+
+
+class MachineLosses:
+    """The effect of losing each machine. ``store`` is None for etcd, which does not report the health of members."""
+
+    def __init__(self, inventory: Inventory, disks: ReplicaStatus | None, store: StoreHealth | None) -> None:
+        self.inventory = inventory
+        self.disks = disks or ReplicaStatus({}, {})
+        self.store = store
+        self._plans: dict[str, Mapping[str, Choice]] = {}
+        hosts = {ip_of(host.record.console): name for name, host in inventory.hosts.items() if host.record is not None}
+        hosts.pop("", None)
+        self.machine_of = {
+            name: self.disks.servers[name].host or hosts.get(ip_of(self.disks.servers[name].address), machine)
+            for name, machine in self.disks.machines().items()
+        }
+        """The machine of each live storage server."""
+        by_ip = {ip_of(it.address): self.machine_of[name] for name, it in self.disks.servers.items()} | hosts
+        self._votes = Counter[str]()
+        for member in store.members if store else ():
+            named = member.name in inventory.hosts or member.name in self.machine_of.values()
+            ip = "" if named else ip_of(member.address)
+            self._votes[by_ip.setdefault(ip, member.name) if ip else member.name] += member.answers
+
+    @property
+    def machines(self) -> list[str]:
+        """All machines that have a live role."""
+        alive = (name for name, host in self.inventory.hosts.items() if host.lease is not None)
+        return sorted({*alive, *self.machine_of.values(), *+self._votes})
+
+    def risks(self, machine: str) -> list[Risk]:
+        """Return why this machine must not die. Without a risk, no data is lost and all its VMs restart elsewhere."""
+        found = []
+        if why := self.store_problem(machine):
+            found.append(Risk(kind=Kind.STORE, machine=machine, why=why))
+        if vms := self._only_copies.get(machine):
+            why = f"it has the only copy of the {'disk' if len(vms) == 1 else 'disks'} of {join_names(vms)}"
+            found.append(Risk(kind=Kind.DISKS, machine=machine, vms=tuple(vms), why=why))
+        if images := self._only_images.get(machine):
+            why = f"it has the only copy of the {'image' if len(images) == 1 else 'images'} {join_names(images)}"
+            found.append(Risk(kind=Kind.IMAGES, machine=machine, why=why))
+        plan = self.failover(machine)
+        if stuck := [vm for vm, choice in plan.items() if choice.host and self._cannot_reach(vm, machine, choice.host)]:
+            why = f"{join_names(stuck)} could not reach a complete replica from another host"
+            found.append(Risk(kind=Kind.DISKS, machine=machine, vms=tuple(stuck), why=why))
+        if homeless := [vm for vm, choice in plan.items() if not choice.host]:
+            why = f"{join_names(homeless)} would not fit on another host"
+            found.append(Risk(kind=Kind.HOST, machine=machine, vms=tuple(homeless), why=why))
+        return found
+
+    def failover(self, machine: str) -> Mapping[str, Choice]:
+        """Return where each VM of this machine would be placed, by the same rules as in a real failover."""
+        if machine not in self._plans:
+            self._plans[machine] = plan_failover(self.inventory, machine) if machine in self.inventory.hosts else {}
+        return self._plans[machine]
+
+    def obstacle(self, vm: str, machine: str) -> str:
+        """Return why a VM of this machine would not restart elsewhere, or an empty string."""
+        choice = self.failover(machine).get(vm)
+        if choice is None or not choice.host:
+            return choice.why if choice is not None else "its records are inconsistent"
+        if vm in self._only_copies.get(machine, ()):
+            return f"the only complete copy of its disk is also on {machine}"
+        if self._cannot_reach(vm, machine, choice.host):
+            return f"no complete copy of its disk is reachable from {choice.host}"
+        if not self.store_problem(machine) or self.store is None:
+            return ""
+        if self.store.missing:
+            return f"the store cannot lose another member while {', '.join(self.store.missing)} is missing"
+        return f"the store would lose its quorum with {machine}"
+
+    def store_problem(self, machine: str) -> str:
+        """Return why the store needs this machine. Without quorum no VM moves, and eventually all pause."""
+        store, votes = self.store, self._votes[machine]
+        if store is None:
+            return ""
+        left = self._votes.total()
+        if store.spare < 0:
+            return "no VM can move while the store has no quorum"
+        if votes > store.spare > 0:
+            return f"it has {votes} of the store's {left} votes"
+        host = self.inventory.hosts.get(machine)
+        # A member that matches no host may still share a machine with any of them.
+        unknown = (
+            store.missing and host is not None and host.lease and (+self._votes).keys() - self.inventory.hosts.keys()
+        )
+        if store.spare == 0 and (votes or unknown):
+            return f"the store has {left} of {len(store.members)} votes, and needs {'it' if left == 1 else 'them all'}"
+        return ""
+
+    @functools.cached_property
+    def unavailable(self) -> list[str]:
+        """The VMs whose disks have no complete replica on any live server."""
+        return [vm for vm, machines in self._sources.items() if not machines]
+
+    @functools.cached_property
+    def _sources(self) -> dict[str, dict[str, list[str]]]:
+        """By VM that has a disk, whether it runs or not: the addresses that can serve the disk, by machine."""
+        found: dict[str, dict[str, list[str]]] = {}
+        for name, vm in self.inventory.vms.items():
+            copies = self.disks.copies.get(disk_name(name, vm.spec.uuid)) if vm.spec and not vm.spec.deleted else None
+            if copies is not None:
+                found[name] = defaultdict(list)
+                for server in self.disks.sources(copies):
+                    found[name][self.machine_of[server.name]].append(server.address)
+        return found
+
+    @functools.cached_property
+    def _only_copies(self) -> dict[str, list[str]]:
+        found = defaultdict(list)
+        for vm, machines in self._sources.items():
+            if len(machines) == 1:
+                found[next(iter(machines))].append(vm)
+        return found
+
+    @functools.cached_property
+    def _only_images(self) -> dict[str, list[str]]:
+        holders, found = defaultdict(set), defaultdict(list)
+        unreported = {
+            server.pool for server in self.disks.servers.values() if server.protocol < 2 and not server.stands_in_for
+        }
+        for name, server in self.disks.servers.items():
+            owner = self.disks.servers.get(server.stands_in_for, server)
+            for image in owner.images if server.pool not in unreported else ():
+                holders[server.pool, image].add(self.machine_of[name])
+        for (_, image), machines in sorted(holders.items()):
+            if len(machines) == 1 and image not in (*BUILT_IN, linux.IMAGE):
+                found[machines.pop()].append(image)
+        return found
+
+    def _cannot_reach(self, vm: str, lost: str, host: str) -> bool:
+        """Return whether a VM on ``host`` would reach no replica. An only copy on ``lost`` is another risk."""
+        machines, record = self._sources.get(vm), self.inventory.hosts[host].record
+        if machines is None or machines.keys() == {lost}:
+            return False
+        left = [address for machine, addresses in machines.items() if machine != lost for address in addresses]
+        return not any(record is None or record.reaches.get(address, True) for address in left)
+
+
+def join_names(names: Sequence[str]) -> str:
+    """Join names as ``a, b, c and 4 more``."""
+    if len(names) > _NAMED:
+        return f"{', '.join(names[:_NAMED])} and {len(names) - _NAMED} more"
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))

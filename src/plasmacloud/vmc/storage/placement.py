@@ -1,0 +1,303 @@
+"""Decides which storage servers hold the replicas of each disk, and which disk moves next. It does no I/O.
+
+Every server of a pool computes the same answers from the same records. Existing replicas stay where they are, unless
+their host is drained, their VM wants a local disk, they share a machine, or a rebalance moves them. Safety does not
+depend on this module: `replication.steps` drops a replica only when its replacement is in sync.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from plasmacloud.vmc.model import replica_status
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import (
+    DRAINS,
+    OWNERS,
+    POOLS,
+    REPORTS,
+    VMS,
+    Copies,
+    DiskServer,
+    Phase,
+    RunState,
+    VmSpec,
+    disk_name,
+)
+from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
+from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
+
+PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, *replica_status.PREFIXES)
+"""The key prefixes that a `Placement` reads."""
+_IN_TRANSITION: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
+
+
+def promised_bytes(spec: VmSpec | None, copies: Copies | None) -> int:
+    """Return the size to which one replica of a disk may grow. A size that only the image decides is known later."""
+    sizes = {"": copies.size_bytes, **copies.volumes} if copies else {}
+    if spec is not None:
+        asked = {"": spec.disk_bytes, **{it.name: it.size_bytes for it in spec.volumes if not it.deleted}}
+        sizes |= {name: max(size, sizes.get(name, 0)) for name, size in asked.items()}
+    return sum(sizes.values())
+
+
+class Loads:
+    """The replicas that each server of a pool has or is about to get."""
+
+    def __init__(self, overcommit: float) -> None:
+        self.overcommit = overcommit
+        self.promised = Counter[str]()
+        self.replicas = Counter[str]()
+        self.primaries = Counter[str]()
+
+    def add(self, servers: Iterable[str], size_bytes: int) -> None:
+        """Count a disk whose replicas are on these servers, beginning with its primary."""
+        for index, name in enumerate(servers):
+            self.promised[name] += size_bytes
+            self.replicas[name] += 1
+            self.primaries[name] += index == 0
+
+    def exceeds_limit(self, server: DiskServer, more_bytes: int) -> bool:
+        """Return whether the server would be promised more than the overcommit limit allows."""
+        return 0 < server.total_bytes * self.overcommit < self.promised[server.name] + more_bytes
+
+    def cost(self, server: DiskServer, more_bytes: int) -> float:
+        """Return the sum of three shares: of its space in use, of its limit promised, and of the pool's disks."""
+        total = server.total_bytes or server.free_bytes or 1
+        promised = (self.promised[server.name] + more_bytes) / (total * self.overcommit)
+        return 1 - server.free_bytes / total + promised + self.replicas[server.name] / (self.primaries.total() + 1)
+
+
+class Placement:
+    """The placement that one snapshot of the records calls for."""
+
+    def __init__(self, inventory: Inventory, places: ReplicaStatus) -> None:
+        self.inventory = inventory
+        self.places = places
+        self.machines = places.machines()
+        self._closed = {name for name, host in inventory.hosts.items() if host.closed}
+        self._drained = {name for name, host in inventory.hosts.items() if host.drain is not None and host.drain.disks}
+        self._pools: dict[str, tuple[dict[str, DiskServer], Loads, dict[str, tuple[str, ...]]]] = {}
+
+    def wanted(self, vm_name: str) -> int:
+        """Return the number of replicas that a VM's disk should have."""
+        vm = self.inventory.vms.get(vm_name)
+        if vm is None or vm.spec is None:
+            return DEFAULT_REPLICAS
+        if pool := self.inventory.pools.get(vm.spec.pool):
+            return min(vm.spec.replicas or pool.replicas, MAX_REPLICAS)
+        copies = self.copies_of(vm_name)  # The pool's record is between two holders: keep what the disk has.
+        return min(vm.spec.replicas or (len(_holders(copies)) if copies else DEFAULT_REPLICAS), MAX_REPLICAS)
+
+    def order(self, vm_name: str) -> tuple[str, ...]:
+        """Return the live servers that should or may hold a VM's disk, best first.
+
+        The first `wanted` servers should hold it, and the first is its primary. No two are on one machine, except that
+        a replica which already shares a machine is listed last.
+        """
+        vm = self.inventory.vms.get(vm_name)
+        if vm is None or vm.spec is None:
+            return ()
+        servers, loads, orders = self._pool(vm.spec.pool)
+        if vm_name not in orders:
+            orders[vm_name] = self._order(vm, servers, loads)
+        return orders[vm_name]
+
+    def turn(self, pool: str) -> str:
+        """Return the name of the one disk that may move now, or an empty string. Repairs go before moves."""
+        if pool not in self.inventory.pools:
+            return ""
+        disks, live = self.places.of(pool), self.places.servers
+        misplaced = sorted(disk for disk, copies in disks.items() if self.is_misplaced(copies))
+        for disk in misplaced:
+            if len(_holders(disks[disk])) > self.wanted(disks[disk].vm):
+                return disk  # Its move has begun.
+        if any(it.joining in live and it.server in live and disk not in misplaced for disk, it in disks.items()):
+            return ""
+        return min(misplaced, key=lambda disk: not disks[disk].joining, default="")
+
+    def is_misplaced(self, copies: Copies) -> bool:
+        """Return whether a replica should move or be dropped now. It stays while its VM is in transition."""
+        vm = self.inventory.vms.get(copies.vm)
+        if vm is None or vm.spec is None or vm.owner is None or vm.spec.uuid != copies.uuid or vm.spec.deleted:
+            return False
+        ordered = vm.owner.phase is Phase.RUNNING and vm.spec.migrations != vm.owner.migrations
+        if vm.owner.phase in _IN_TRANSITION or vm.owner.host in self._closed or ordered:
+            return False
+        held = [name for name in _holders(copies) if name in self.places.servers]
+        if copies.server not in held:
+            return False
+        wanted = self.wanted(vm.name)
+        special = self._drained or vm.spec.local_disk or copies.pool in self.places.rebalances
+        if not special and len({self.machines[name] for name in held}) == len(held) <= wanted:
+            return False
+        best = self.order(vm.name)[:wanted]
+        return bool(best) and (best[0] != copies.server or not set(held) <= set(best))
+
+    def is_still(self, name: str) -> bool:
+        """Return whether a VM has no I/O in flight. Such I/O would wait seconds for the old primary."""
+        vm = self.inventory.vms.get(name)
+        report = vm.current_report if vm is not None and vm.owner is not None and vm.owner.host else None
+        return report is None or report.state is not RunState.RUNNING
+
+    def is_short(self, copies: Copies) -> bool:
+        """Return whether the disk lacks a replica that a live server could hold."""
+        possible = min(self.wanted(copies.vm), len(self.order(copies.vm)))
+        return copies.server in self.places.servers and len(copies.complete) < possible
+
+    def is_degraded(self, copies: Copies) -> bool:
+        """Return whether the disk lacks a replica that it should have. A pool's only server cannot be expected to."""
+        if copies.server not in self.places.servers:
+            return True
+        vm = self.inventory.vms.get(copies.vm)
+        expected = len(self.places.active(copies.pool)) > 1 or bool(vm and vm.spec and vm.spec.replicas)
+        machines = {self.machines[server.name] for server in self.places.sources(copies)}
+        return expected and len(machines) < self.wanted(copies.vm)
+
+    def free_bytes(self, pool: str) -> int:
+        """Return how much more data fits in the pool, with each byte stored on the pool's number of replicas."""
+        record, by_machine = self.inventory.pools.get(pool), Counter[str]()
+        for name, server in self.places.active(pool).items():
+            by_machine[self.machines[name]] += 0 if server.full or server.problem else server.free_bytes
+        if record is None or not by_machine:
+            return record.free_bytes if record else 0
+        free, replicas = sorted(by_machine.values(), reverse=True), min(record.replicas, len(by_machine))
+        return min(sum(free[skipped:]) // (replicas - skipped) for skipped in range(replicas))
+
+    def state_of(self, server: DiskServer) -> str:
+        """Describe a server's state in a few words."""
+        if server.problem:
+            return f"failing: {server.problem}"
+        if server.stands_in_for:
+            return "standby"
+        return "full" if server.full else "drained" if self.is_drained(server.name) else "ok"
+
+    def on_host(self, host: str) -> Mapping[str, Copies]:
+        """Return the disks that have a replica on this host."""
+        here = {name for name, machine in self.machines.items() if machine == host}
+        return {disk: copies for disk, copies in self.places.copies.items() if here.intersection(_holders(copies))}
+
+    def copies_of(self, vm_name: str) -> Copies | None:
+        """Return the replicas of a VM's disk, or None if the disk has not been created."""
+        vm = self.inventory.vms.get(vm_name)
+        return self.places.copies.get(disk_name(vm_name, vm.spec.uuid)) if vm and vm.spec else None
+
+    def loads(self, pool: str) -> Loads:
+        """Return the load of the pool's servers once all missing replicas have been created."""
+        return self._pool(pool)[1]
+
+    def accepts(self, server: DiskServer, spec: VmSpec) -> bool:
+        """Return whether a server can take a new replica of a VM's disk."""
+        return not (server.full or server.problem) and (server.protocol > 1 or not spec.volumes)
+
+    def is_drained(self, server: str) -> bool:
+        """Return whether the disks are being moved off a server's machine."""
+        return self.machines[server] in self._drained
+
+    def pending_moves(self, pool: str) -> dict[str, ReplicaMove]:
+        """Return the moves of the pool's rebalance that are unfinished and still possible, by disk name."""
+        plan, found = self.places.rebalances.get(pool), {}
+        for disk in plan.moves if plan else ():
+            if (copies := self.places.copies.get(disk)) and (move := self._move_of(copies)):
+                found[disk] = move
+        return found
+
+    def _move_of(self, copies: Copies) -> ReplicaMove | None:
+        plan, vm = self.places.rebalances.get(copies.pool), self.inventory.vms.get(copies.vm)
+        move = plan.moves.get(disk_name(copies.vm, copies.uuid)) if plan else None
+        if move is None or vm is None or vm.spec is None or move.source not in copies.complete:
+            return None
+        target, local = self.places.servers.get(move.target), vm.owner.host if vm.owner and vm.spec.local_disk else None
+        if target is None or self.is_drained(target.name) or self.machines.get(move.source) == local:
+            return None
+        staying = [name for name in copies.complete if name not in (move.source, move.target)]
+        if len(staying) >= self.wanted(copies.vm) or self.machines[target.name] in map(self.machines.get, staying):
+            return None
+        if move.target in copies.complete:  # Unless this is a surplus replica, a repair has put it there.
+            return move if len(copies.complete) > self.wanted(copies.vm) else None
+        return move if self.accepts(target, vm.spec) else None
+
+    def _pool(self, pool: str) -> tuple[dict[str, DiskServer], Loads, dict[str, tuple[str, ...]]]:
+        """Place the pool's missing replicas one after the other, so that disks created together are spread out."""
+        if pool in self._pools:
+            return self._pools[pool]
+        record, servers = self.inventory.pools.get(pool), self.places.active(pool)
+        loads, orders, lacking = Loads(record.overcommit if record else DEFAULT_OVERCOMMIT), {}, []
+        for vm in self.inventory.vms.values():
+            if vm.spec is not None and vm.spec.pool == pool:
+                copies = self.copies_of(vm.name)
+                held = [name for name in _holders(copies) if name in servers] if copies else []
+                size = promised_bytes(vm.spec, copies)
+                loads.add(held, size)
+                if len(held) < self.wanted(vm.name) and not vm.spec.deleted:
+                    lacking.append((copies is None, vm.spec.created_ns, vm.name, held, size))
+        for _, _, name, held, size in sorted(lacking):
+            orders[name] = self._order(self.inventory.vms[name], servers, loads)
+            added = [server for server in orders[name] if server not in held][: self.wanted(name) - len(held)]
+            loads.add(added, size)
+            if held and added:
+                loads.primaries[added[0]] -= 1
+        self._pools[pool] = servers, loads, orders
+        return self._pools[pool]
+
+    def _order(self, vm: Vm, servers: Mapping[str, DiskServer], loads: Loads) -> tuple[str, ...]:
+        spec, copies, host = vm.spec, self.copies_of(vm.name), vm.owner.host if vm.owner else ""
+        assert spec is not None
+        size = promised_bytes(spec, copies)
+
+        def preference(name: str) -> tuple[object, ...]:
+            server, machine = servers[name], self.machines[name]
+            return (
+                machine in self._closed,
+                loads.exceeds_limit(server, size),
+                server.free_bytes < size,
+                copies is None or name not in copies.holders,  # An old replica needs only the changes.
+                machine != host,
+                loads.cost(server, size),
+                name,
+            )
+
+        held = [name for name in copies.complete if name in servers] if copies else []
+        free = sorted(
+            (name for name in servers if name not in held and self.accepts(servers[name], spec)), key=preference
+        )
+        if copies is None:
+            return self._apart(self._with_creator_first(vm, free, servers, loads))
+        ranked = [*held, *sorted(free, key=lambda name: name != copies.joining)]
+        if move := self._move_of(copies):
+            ranked = [move.target if name == move.source else name for name in ranked] + [move.source]
+        ranked = [name for name in ranked if name in servers]
+        if spec.local_disk:
+            ranked.sort(key=lambda name: self.machines[name] != host or bool(servers[name].problem))
+        found = self._apart(sorted(ranked, key=self.is_drained))
+        return (*found, *(name for name in held if name not in found))
+
+    def _with_creator_first(
+        self, vm: Vm, ranked: list[str], servers: Mapping[str, DiskServer], loads: Loads
+    ) -> list[str]:
+        """Put a new disk's primary first: the local server, or else the least busy of those that get a replica.
+
+        If no server can create the disk, the holder of the pool's record is chosen, and reports the reason.
+        """
+        assert vm.spec is not None
+        pool, host = self.inventory.pools.get(vm.spec.pool), vm.owner.host if vm.owner else ""
+        leader = [name for name, server in servers.items() if pool and server.address == pool.address]
+        images = {vm.spec.image, *(it.image for it in vm.spec.volumes if it.image and not it.deleted)}
+        able = [name for name in ranked if images.issubset(servers[name].images)]
+        if any(server.protocol < 2 for server in servers.values()):
+            able = []  # A server of release 0.2.0 that holds the pool's record would create the disk as well.
+        best = [name for name in self._apart(ranked)[: self.wanted(vm.name)] if name in able]
+        best.sort(key=lambda name: (self.is_drained(name), self.machines[name] != host, loads.primaries[name]))
+        first = (best or able or leader)[:1]
+        return [*first, *ranked] if first else []
+
+    def _apart(self, ranked: Iterable[str]) -> tuple[str, ...]:
+        """Return the first server of each machine."""
+        first: dict[str, str] = {}
+        for name in ranked:
+            first.setdefault(self.machines[name], name)
+        return tuple(first.values())
+
+
+def _holders(copies: Copies) -> tuple[str, ...]:
+    return (*copies.complete, copies.joining) if copies.joining else copies.complete

@@ -1,0 +1,132 @@
+"""If the answer is "may die", then killing that machine loses no data, and every protected VM comes back."""
+
+import msgspec
+from hypothesis import event, given, settings
+from hypothesis import strategies as st
+from stories import Story
+
+from plasmacloud.operations.health.snapshot import Member, StoreHealth
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import Copies, DiskServer
+from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.service.what_if import outlook
+
+HOSTS = ("h1", "h2", "h3", "h4")
+MACHINES = (*HOSTS, "nas")
+
+
+def serve(story, name, **fields):
+    server = DiskServer(**{"name": name, "pool": "default", "address": "", "protocol": 2} | fields)
+    story.cluster.put(f"{records.SERVERS}default/{name}", server)
+
+
+def store_disk(story, vm, complete, joining=""):
+    uuid = story.cluster.vm(vm).spec.uuid
+    first = {"replica": complete[1], "in_sync": True, "newcomer": joining} if complete[1:] else {"replica": joining}
+    copies = Copies(vm=vm, uuid=uuid, pool="default", epoch=1, server=complete[0], others=tuple(complete[2:]), **first)
+    story.cluster.put(records.COPIES + records.disk_name(vm, uuid), copies)
+
+
+def what_if(story, machine):
+    now = story.snapshot()
+    return outlook(now.inventory, [machine], now.store, now.disks)
+
+
+@settings(max_examples=300, deadline=None)
+@given(st.data())
+def test_a_machine_that_may_die_takes_no_data_and_no_protected_vm_with_it(data):
+    rarely, machine = st.sampled_from([False] * 5 + [True]), st.sampled_from(MACHINES)
+    # The ground truth, of which the records show only names and addresses.
+    voters = [(data.draw(machine), not data.draw(rarely)) for _ in range(data.draw(st.sampled_from([1, 2, 3, 5, 5])))]
+    servers = {name: data.draw(machine) for name in "abcd"}
+    offline, failing = ({name for name in servers if data.draw(rarely)} for _ in range(2))
+    with_image = {name for name in servers if not data.draw(rarely)}
+
+    def ip(where):
+        return f"10.0.0.{MACHINES.index(where) + 1}"
+
+    members = tuple(Member(f"n{at}", up, f"http://{ip(where)}:2379") for at, (where, up) in enumerate(voters))
+    story = Story(len(HOSTS), health=StoreHealth(members=members, leader="n0"))
+    cluster = story.cluster
+    for name, host in story.snapshot().inventory.hosts.items():
+        cluster.put(records.HOSTS + name, msgspec.structs.replace(host.record, console=f"{ip(name)}:1"))
+    for name in servers.keys() - offline:
+        host = servers[name] if servers[name] in HOSTS and data.draw(st.booleans()) else ""
+        images, problem = ("ticker", "os")[: 1 + (name in with_image)], "I/O error" * (name in failing)
+        serve(story, name, host=host, address=f"{ip(servers[name])}:{ord(name)}", images=images, problem=problem)
+    complete = {}
+    for vm in "uvwx"[: data.draw(st.integers(1, 4))]:
+        cluster.launch(vm, memory_mib=data.draw(st.sampled_from([4, 12, 20])) * 1024, running=not data.draw(rarely))
+        cluster.settle()
+        shuffled = data.draw(st.permutations("abcd"))
+        complete[vm] = set(shuffled[: data.draw(st.sampled_from([1, 2, 2, 3, 3]))])
+        store_disk(story, vm, shuffled[: len(complete[vm])], joining=shuffled[3] * data.draw(st.booleans()))
+    if data.draw(rarely):
+        cluster.lose("h4")
+        cluster.settle(after_s=60)
+    victim = data.draw(st.sampled_from([name for name in HOSTS if name not in cluster.dead]))
+
+    overview = story.look()
+    may_die = what_if(story, victim).may_die
+    assert may_die == next(line.may_die for line in overview.hosts if line.status.name == victim)
+    assert may_die or not overview.verdict.may_die
+    here = [vm for vm, place in cluster.where().items() if place == f"running {victim}"]
+    protected = [vm for vm in here if overview.protections[vm].protected]
+    assert protected == here or not may_die
+
+    event(f"may die: {may_die}, with VMs: {bool(here)}")
+    cluster.lose(victim)
+    before = servers.keys() - offline
+    after = {name for name in before if servers[name] != victim}
+    quorum = 2 * sum(up and where != victim for where, up in voters) > len(voters)
+    if quorum:
+        cluster.settle(after_s=60)
+    for vm in protected:
+        assert cluster.state(vm) == "running"
+        assert cluster.owner(vm).host != victim
+        assert complete[vm] & after
+    if may_die:
+        assert quorum
+        assert with_image & after or not with_image & before
+        for holders in complete.values():
+            assert holders & after or not holders & before
+            assert holders & after - failing or not holders & before - failing
+
+
+def test_a_host_with_the_only_replica_must_not_die_even_if_the_vm_is_stopped():
+    story = Story()
+    story.cluster.launch("v", running=False)
+    serve(story, "a", host="h2")
+    store_disk(story, "v", "a")
+    assert story.sentence == "! h2 must not die: it has the only copy of the disk of v"
+    assert [what_if(story, host).may_die for host in ("h1", "h2")] == [True, False]
+
+
+def test_a_partial_replica_is_not_called_the_only_copy():
+    story = Story()
+    story.run(v=1)
+    serve(story, "b", host="h2")
+    store_disk(story, "v", "a", joining="b")
+    assert story.sentence == "✕ The disk of v is unavailable: no server with a complete copy is online"
+    (advice,) = story.look().advice
+    assert "the only up-to-date copy is on a, which is offline" in advice.says
+
+
+def test_a_resync_shows_its_progress():
+    story = Story()
+    story.run(v=1)
+    progress = ResyncProgress(to="b", done_bytes=1 << 30, total_bytes=4 << 30, left_s=30)
+    serve(story, "a", host="h2", resyncs={records.disk_name("v", "uuid-of-v"): progress})
+    serve(story, "b", host="h3")
+    store_disk(story, "v", "a", joining="b")
+    (advice,) = story.look().advice
+    assert advice.says.endswith("a replica is being created (25% of 4.0 GiB, 30 s left)")
+
+
+def test_a_full_pool_is_called_full():
+    story = Story()
+    story.run(v=1)
+    serve(story, "a", host="h2", full=True)
+    serve(story, "b", host="h3", full=True)
+    store_disk(story, "v", "ab")
+    assert story.sentence.startswith("! The pool default is full")

@@ -1,0 +1,204 @@
+"""Replica placement: where new and missing replicas go, which disk moves, and what a rebalance does."""
+
+from collections import Counter
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
+from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phase, PoolRecord, VmSpec, disk_name
+from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaStatus
+from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance
+
+GIB = 1 << 30
+
+
+class Pool:
+    """The records of a pool whose server ``a`` runs on the host ``ha``, and so on."""
+
+    def __init__(self, names="abc", replicas=2):
+        self.servers, self.vms, self.copies, self.hosts, self.rebalances = {}, {}, {}, {}, {}
+        self.pools = {"default": PoolRecord(name="default", address="a:1", replicas=replicas)}
+        for name in names:
+            self.server(name)
+
+    def server(self, name, **changes):
+        fields = {"host": f"h{name}", "free_bytes": 100 * GIB, "total_bytes": 100 * GIB, "images": ("os",)}
+        self.servers[name] = DiskServer(name=name, pool="default", address=f"{name}:1", protocol=2, **fields | changes)
+
+    def vm(self, name, on="", host="elsewhere", **changes):
+        spec = VmSpec(name=name, uuid=name, image="os", **{"disk_bytes": GIB} | changes)
+        self.vms[name] = Vm(name=name, spec=spec, owner=Owner(uuid=name, generation=1, phase=Phase.RUNNING, host=host))
+        if on:
+            self.put(name, on)
+
+    def put(self, name, on, joining=""):
+        first = {"replica": on[1], "in_sync": True, "newcomer": joining} if on[1:] else {"replica": joining}
+        self.copies[disk_name(name, name)] = Copies(
+            vm=name, uuid=name, pool="default", epoch=1, server=on[0], others=tuple(on[2:]), size_bytes=1, **first
+        )
+
+    def drain(self, host):
+        self.hosts[host] = Host(name=host, drain=Drain(disks=True))
+
+    @property
+    def now(self):
+        inventory = Inventory(hosts=self.hosts, pools=self.pools, vms=self.vms)
+        return Placement(inventory, ReplicaStatus(self.servers, self.copies, self.rebalances))
+
+    def best(self, name):
+        return "".join(self.now.order(name)[: self.now.wanted(name)])
+
+    def settle(self):
+        """Carry out one step of a move at a time, as the servers do, and return the number of steps."""
+        for steps in range(200):
+            if not (disk := self.now.turn("default")):
+                return steps
+            copies = self.copies[disk]
+            best, have = self.best(copies.vm), "".join(copies.complete)
+            if copies.joining and copies.joining in best:
+                self.put(copies.vm, have + copies.joining)
+            elif missing := [name for name in best if name not in have]:
+                self.put(copies.vm, have, joining=missing[0])
+            elif have[0] != best[0]:
+                self.put(copies.vm, best[0] + have.replace(best[0], ""))
+            else:
+                self.put(copies.vm, best)
+        raise AssertionError("the moves do not end")
+
+    def counts(self):
+        return sorted(Counter(name for copies in self.copies.values() for name in copies.complete).values())
+
+
+def test_disks_created_together_are_spread_over_equal_servers():
+    pool = Pool()
+    for number in range(6):
+        pool.vm(f"v{number}")
+    chosen = [pool.best(name) for name in pool.vms]
+    assert Counter("".join(chosen)) == {"a": 4, "b": 4, "c": 4}
+    assert Counter(each[0] for each in chosen) == {"a": 2, "b": 2, "c": 2}
+
+
+def test_a_new_disk_is_created_on_the_host_of_its_vm_if_the_image_is_there():
+    pool = Pool()
+    pool.vm("v", host="hc")
+    assert pool.best("v")[0] == "c"
+    pool.server("c", images=())
+    assert pool.best("v") == "ac"
+
+
+def test_without_the_image_the_holder_of_the_pool_record_reports_it():
+    pool = Pool("")
+    for name in "abc":
+        pool.server(name, images=())
+    pool.vm("v", host="hc")
+    assert pool.best("v")[0] == "a"
+
+
+def test_full_and_failing_servers_are_skipped_but_keep_what_they_hold():
+    pool = Pool("abcd")
+    pool.server("a", full=True)
+    pool.server("b", problem="I/O error")
+    pool.vm("new", host="ha")
+    pool.vm("old", on="ac")
+    assert sorted(pool.now.order("new")) == ["c", "d"]
+    assert pool.now.order("old") == ("a", "c", "d")
+    assert pool.now.turn("default") == ""
+
+
+def test_a_repair_prefers_an_old_replica_and_then_free_space():
+    pool = Pool("abcd")
+    pool.server("b", free_bytes=10 * GIB)
+    pool.server("c", free_bytes=50 * GIB)
+    pool.vm("v", on="a")
+    assert pool.now.order("v") == ("a", "d", "c", "b")
+    pool.copies["v-v"] = replace(pool.copies["v-v"], holders=("a", "b"))
+    assert pool.best("v") == "ab"
+
+
+def test_replicas_on_one_machine_are_separated_only_when_there_is_another_machine():
+    pool = Pool("a")
+    pool.server("b", host="ha")
+    pool.vm("new")
+    pool.vm("old", on="ab")
+    assert (pool.best("new"), pool.settle()) == ("a", 0)
+    assert not pool.now.places.is_safe(pool.copies["old-old"])
+    pool.server("c")
+    pool.settle()
+    assert pool.copies["old-old"].complete == ("a", "c")
+
+
+def test_a_drain_moves_one_disk_at_a_time_and_keeps_the_replica_count():
+    pool = Pool()
+    pool.vm("v", on="ab")
+    pool.vm("w", on="ba")
+    pool.drain("ha")
+    pool.put("w", "ba", joining="c")
+    assert pool.now.turn("default") == "w-w"
+    pool.settle()
+    assert [copies.complete for copies in pool.copies.values()] == [("b", "c"), ("b", "c")]
+
+
+def test_a_drained_server_keeps_a_secondary_if_nothing_can_replace_it():
+    pool = Pool("ab")
+    pool.vm("v", on="ab")
+    pool.drain("ha")
+    pool.settle()
+    assert pool.copies["v-v"].complete == ("b", "a")
+
+
+def test_a_local_disk_follows_its_vm_after_repairs_have_finished():
+    pool = Pool()
+    pool.vm("v", on="ab", host="hc", local_disk=True)
+    pool.vm("w")
+    pool.put("w", "a", joining="b")
+    assert pool.now.turn("default") == ""
+    pool.put("w", "ab")
+    pool.settle()
+    assert pool.copies["v-v"].complete == ("c", "a")
+
+
+def test_no_replica_is_dropped_while_the_pool_record_is_missing():
+    pool = Pool(replicas=3)
+    pool.vm("v", on="abc")
+    pool.pools = {}
+    assert (pool.now.wanted("v"), pool.now.turn("default")) == (3, "")
+
+
+def test_a_rebalance_gives_a_new_server_its_share():
+    pool = Pool()
+    for number in range(6):
+        pool.vm(f"v{number}", on="ab")
+    assert pool.settle() == 0
+    pool.rebalances = {"default": Rebalance(pool="default", moves=plan_rebalance(pool.now, "default"))}
+    pool.settle()
+    assert pool.counts() == [4, 4, 4]
+    assert not pool.now.pending_moves("default")
+    assert not plan_rebalance(pool.now, "default")
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.data())
+def test_moves_always_end_with_enough_replicas_on_separate_machines(data):
+    pool, hosts = Pool(""), st.sampled_from(["h1", "h2", "h3", "h4"])
+    for name in "abcde":
+        total = data.draw(st.sampled_from([100, 400])) * GIB
+        pool.server(name, host=data.draw(hosts), full=data.draw(st.booleans()), total_bytes=total)
+    for name in "uvw":
+        count = data.draw(st.integers(1, 3))
+        on = "".join(data.draw(st.permutations("abcde"))[:count])
+        pool.vm(name, on=on, host=data.draw(hosts), local_disk=data.draw(st.booleans()), replicas=count)
+    for host in data.draw(st.sets(hosts, max_size=2)):
+        pool.drain(host)
+    if data.draw(st.booleans()):
+        pool.rebalances = {"default": Rebalance(pool="default", moves=plan_rebalance(pool.now, "default"))}
+
+    def machines():
+        return [len({pool.servers[name].host for name in copies.complete}) for copies in pool.copies.values()]
+
+    before = machines()
+    pool.settle()
+    assert all(now >= then for now, then in zip(machines(), before, strict=True))
+    assert all(len(copies.complete) == pool.now.wanted(copies.vm) for copies in pool.copies.values())
