@@ -108,4 +108,6 @@ class Site:
 def _missing_copy(now: Snapshot) -> str:
     if now.store is not None and now.store.silent:
         return f"store members are unreachable: {', '.join(now.store.silent)}"
-    return next((f"{each.machine}: {each.why}" for each in find_risks(now) if each.kind is not Kind.HOST), "")
+    return next(
+        (f"{each.machine}: {each.why}" for each in find_risks(now) if each.kind in (Kind.DISKS, Kind.STORE)), ""
+    )
