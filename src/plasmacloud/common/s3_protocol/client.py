@@ -45,9 +45,14 @@ class S3Failed(PlasmaError):
 
 
 class S3Client:
-    """An S3 client, used with ``async with``. Requests raise `S3Failed`; ``timeout_s`` is an idle timeout."""
+    """An S3 client, used with ``async with``. Requests raise `S3Failed`; ``timeout_s`` is an idle timeout.
 
-    def __init__(self, account: S3Account, *, attempts: int = 0, timeout_s: float = 60.0) -> None:
+    ``internal`` is the TLS context for a server of this cluster, which is never reached through a proxy.
+    """
+
+    def __init__(
+        self, account: S3Account, *, attempts: int = 0, timeout_s: float = 60.0, internal: ssl.SSLContext | None = None
+    ) -> None:
         url = parse_url(account.endpoint, what="the S3 endpoint")
         try:
             tls = ssl.create_default_context(cadata=account.ca) if account.ca and url.secure else True
@@ -56,12 +61,12 @@ class S3Client:
         self._account = account
         self._attempts = attempts or account.max_attempts
         self._answered = False
-        self._proxy = proxy_for(url)
+        self._proxy = proxy_for(url) if internal is None else None
         self._timeout_s = timeout_s
         self._host = url.netloc
         self._origin = f"{'https' if url.secure else 'http'}://{url.netloc}"
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls),
+            connector=aiohttp.TCPConnector(ssl=internal or tls),
             timeout=aiohttp.ClientTimeout(sock_connect=10, sock_read=timeout_s),
             auto_decompress=False,
         )

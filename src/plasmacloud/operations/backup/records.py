@@ -2,14 +2,24 @@
 
 import re
 from datetime import UTC, datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
 
 FORMAT: Final = 1
 REPORTS: Final = "/plasmacloud/backup/v1/reports/"
 """The key prefix of backup reports; the machine name follows."""
-NAME: Final = re.compile(r"(store|vm|election|metrics)-\d{8}T\d{6}Z")
+EXCLUDED: Final = "/plasmacloud/backup/v1/excluded/"
+"""The key prefix of the sources that opted out of backups; a name such as ``vms/web1`` follows."""
+LOST: Final = "/plasmacloud/backup/v1/lost/"
+"""The key prefix of the sources that a disaster recovery has yet to restore."""
+FOLDERS: Final = "/plasmacloud/backup/v1/folders/"
+"""The key prefix of the remembered identities of backup folders."""
+NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
+CHUNK_NAME: Final = re.compile(NAME.pattern + r"/\d+")
 
 
 def name_at(kind: str, second: int) -> str:
@@ -28,7 +38,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """A backup's metadata.
 
-    ``sha256`` is the checksum of the stored file. ``keys`` counts keys, rows or samples. ``sealed`` means encrypted.
+    ``sha256`` is the checksum of the stored file. ``keys`` counts keys, rows, samples or files. ``sealed`` means
+    encrypted. ``size_bytes`` is the space that this backup added to its destination.
     """
 
     format: int = FORMAT
@@ -43,6 +54,19 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     keys: int = 0
     sealed: bool = False
     trial: Trial | None = None
+    identity: str = ""
+    """Tells apart VMs, buckets or clusters that had the same name."""
+    layout: str = ""
+    """Empty if the stored file holds the data. Otherwise that file is the manifest of an incremental backup."""
+    data_bytes: int = 0
+    read_bytes: int = 0
+    read_all_ns: int = 0
+    """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad."""
+
+    @property
+    def failed(self) -> bool:
+        """Whether its test restore failed."""
+        return self.trial is not None and bool(self.trial.problem)
 
     @property
     def proven(self) -> bool:
@@ -60,4 +84,15 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     others: dict[str, int] = {}
     """The ``proven_ns`` of each backup source other than the store."""
     every_s: float = 0.0
+    automatic: bool = False
+    """Whether its schedule includes new VMs, buckets and tenants by itself."""
     problem: str = ""
+
+
+async def read_report(client: "Client", machine: str) -> Report | None:
+    """Return a machine's report, or None if it has no readable one. Raises `ClientError`."""
+    found = (await client.get(REPORTS + machine)).first
+    try:
+        return None if found is None else msgspec.json.decode(found.value, type=Report)
+    except msgspec.MsgspecError:
+        return None

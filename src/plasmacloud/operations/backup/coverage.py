@@ -1,0 +1,71 @@
+"""Which VMs, buckets and metrics tenants have no recent backup. No I/O."""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Final
+
+from plasmacloud.operations.backup.records import Report
+from plasmacloud.vmc.model.inventory import Inventory
+
+DAY_S: Final = 86400
+BOOT_CHECK_PREFIX: Final = "boot-check-"
+"""The name prefix of the temporary VMs in which backups are booted."""
+_UNSCHEDULED_S: Final = 7 * DAY_S
+_FIRST_BACKUP_S: Final = 3600
+_NAMED: Final = 5
+
+
+def vms_with_disks(inventory: Inventory) -> dict[str, int]:
+    """Return the creation time of each VM that has data to back up, because it was started at least once."""
+    return {
+        vm.name: vm.spec.created_ns
+        for vm in inventory.vms.values()
+        if vm.spec is not None and not vm.spec.deleted and vm.highest_generation
+        if not vm.name.startswith(BOOT_CHECK_PREFIX)
+    }
+
+
+def sources_of(inventory: Inventory, buckets: Mapping[str, int], tenants: Iterable[str]) -> dict[str, int]:
+    """Return the creation time in nanoseconds (0 if unknown) of each source, by a name such as ``vms/web1``."""
+    return {
+        **{f"vms/{name}": created_ns for name, created_ns in sorted(vms_with_disks(inventory).items())},
+        **{f"buckets/{name}": created_ns for name, created_ns in sorted(buckets.items())},
+        **{f"metrics/{name}": 0 for name in sorted(tenants)},
+    }
+
+
+def allowed_age_s(reports: Iterable[Report]) -> float:
+    """Return the age up to which a backup counts as recent."""
+    every_s = min((report.every_s for report in reports if report.every_s), default=0.0)
+    return 2 * every_s + DAY_S if every_s else _UNSCHEDULED_S
+
+
+def last_verified_ns(source: str, created_ns: int, reports: Iterable[Report]) -> int:
+    """Return when the newest verified backup was taken, or 0. One of an earlier source of this name does not count."""
+    newest_ns = max((report.others.get(source, 0) for report in reports), default=0)
+    return newest_ns if newest_ns >= created_ns else 0
+
+
+def find_uncovered(
+    sources: Mapping[str, int],
+    reports: Sequence[Report],
+    excluded: Collection[str],
+    now_ns: int,
+    *,
+    grace: bool = False,
+) -> list[str]:
+    """Return the sources that have no recent verified backup and have not opted out.
+
+    With ``grace``, a new source is left out for an hour if a schedule is going to back it up.
+    """
+    new_since_ns = now_ns - _FIRST_BACKUP_S * 10**9 if grace and any(each.automatic for each in reports) else None
+    return [
+        source
+        for source, created_ns in sources.items()
+        if source not in excluded and (new_since_ns is None or created_ns < new_since_ns)
+        if now_ns - last_verified_ns(source, created_ns, reports) > allowed_age_s(reports) * 10**9
+    ]
+
+
+def name_sources(sources: Sequence[str]) -> str:
+    """List sources for a message, abbreviating a long list."""
+    return ", ".join(sources[:_NAMED]) + (f" and {len(sources) - _NAMED} more" if len(sources) > _NAMED else "")
