@@ -44,6 +44,7 @@ class GuestPort:
         self._socket.setblocking(False)
         self._here.unlink(missing_ok=True)
         self._socket.bind(str(self._here))
+        self._here.chmod(0o666)  # QEMU runs as another user. Once connected, the socket accepts only that peer.
         asyncio.get_running_loop().add_reader(self._socket, self._read)
         self._connect()
 

@@ -39,6 +39,7 @@ from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, qemu_command
+from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import MonitorError
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
@@ -92,6 +93,7 @@ class GuestLoop:
         self._host = config.host.name
         self._qemu = qemu
         self._program = Program(path=qemu.system, arguments=qemu.arguments, accelerator=config.accelerator)
+        self._sandbox = GuestSandbox(qemu, data_dir.path, config.accelerator)
         self._client = client
         self._keeper = keeper
         self._data_dir = data_dir
@@ -289,7 +291,7 @@ class GuestLoop:
             uuid=spec.uuid,
             generation=generation,
             epoch=epoch,
-            argv=argv,
+            argv=self._sandbox.guest(file_stem(spec.name, spec.uuid), argv),
             environment=dict(self._qemu.environment),
             console_from=console_log.size(self._data_dir.vms / f"{file_stem(spec.name, spec.uuid)}.console"),
             arrives=arrives,

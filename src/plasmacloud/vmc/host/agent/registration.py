@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.boot_id import boot_id
@@ -10,6 +11,7 @@ from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.qemu.accelerator import cpu_model
+from plasmacloud.vmc.host.qemu.cpu_probe import cpu_vendor, usable_models
 from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
 from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease, HostRecord, decode_record, encode_record
 from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
@@ -31,6 +33,7 @@ class Registration:
         self._listen = listen
         self._tunnels = False
         self._hardware = supported_hardware(qemu)
+        self._cpu_models = usable_models(qemu, config.accelerator, Path(config.host.data_dir, "cpu-models.json"))
         self._started_ns = time.time_ns()
         self.done = asyncio.Event()
 
@@ -53,6 +56,9 @@ class Registration:
             boot_id=boot_id(),
             accelerator=self._config.accelerator,
             cpu=cpu_model(),
+            cpu_models=self._cpu_models,
+            cpu_vendor=cpu_vendor(),
+            failover_settings=True,
             qemu=".".join(map(str, self._qemu.version)),
             cpus=host.cpus,
             memory_mib=host.memory_mib,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.host.config import HostConfig
+from plasmacloud.vmc.host.qemu.confinement import GuestCredentials
 from plasmacloud.vmc.tls_credentials import FLAGS, TlsCredentials, add_credentials, is_complete
 
 if TYPE_CHECKING:
@@ -59,5 +60,5 @@ class HostTls:
 def host_tls(config: HostConfig, directory: Path) -> HostTls:
     """Build the host's TLS settings, with `TlsCredentials` kept in ``directory``. Raises `ConfigError`."""
     files = config.store.tls_files
-    credentials = TlsCredentials(files, directory) if is_complete(files) else None
+    credentials = GuestCredentials(files, directory) if is_complete(files) else None
     return HostTls(config.name, credentials, required=config.tls)

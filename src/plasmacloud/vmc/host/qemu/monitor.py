@@ -46,6 +46,10 @@ class GuestMonitor:
         except TimeoutError:
             raise MonitorError(f"QEMU did not answer {command} within {ANSWER_S:g} s") from None
 
+    def send_descriptor(self, descriptor: int) -> None:
+        """Pass an open file to QEMU, for the `getfd` command that follows."""
+        self._client.send_fd_scm(descriptor)
+
     async def migration_status(self, *, within_s: float) -> dict[str, Any]:
         """Return `query-migrate`'s result once the migration ends, changes status, or ``within_s`` has passed."""
         with self._client.listener("MIGRATION") as events:
