@@ -8,10 +8,8 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import COPIES, SERVERS
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.service.vms import PREFIXES
-from plasmacloud.vmc.storage.replication.relocation import DiskMoves, Rank
+from plasmacloud.vmc.storage.placement import PREFIXES, Placement
 
 
 class DiskStays(PlasmaError):
@@ -20,19 +18,19 @@ class DiskStays(PlasmaError):
     exit_code = ExitCode.INCOMPLETE
 
 
-async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[str]], within_s: float) -> DiskMoves:
+async def wait_for_disks(client: Client, which: Callable[[Placement], Iterable[str]], within_s: float) -> Placement:
     """Wait until the selected disks have moved and are replicated again. Raises `WaitTimeout` on timeout."""
     reader, said = InventoryReader(), dict[str, str]()
     deadline_s = asyncio.get_running_loop().time() + within_s
-    async with client.mirror([*PREFIXES, COPIES, SERVERS]) as mirror:
+    async with client.mirror(PREFIXES) as mirror:
         while True:
-            moves, left = DiskMoves(reader.read(mirror.view), replica_status_in(mirror.view)), []
+            moves, left = Placement(reader.read(mirror.view), replica_status_in(mirror.view)), []
             for disk in sorted({*which(moves), *said} & moves.places.copies.keys()):
                 copies = moves.places.copies[disk]
                 if said.setdefault(disk, now := moves.places.say(copies)) != now:
                     said[disk] = now
                     say(safe(f"the disk of {copies.vm}: {now}"))
-                if moves.is_misplaced(copies) or (moves.is_copied(copies) and copies.size_bytes):
+                if moves.is_misplaced(copies) or (moves.is_short(copies) and copies.size_bytes):
                     left.append(safe(copies.vm))
             if not left:
                 return moves
@@ -45,12 +43,16 @@ async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[s
 async def follow_disk(client: Client, vm: str, within_s: float) -> None:
     """Wait until a VM's disk is on the VM's host. Raises `WaitTimeout` or `DiskStays`."""
 
-    def own(moves: DiskMoves) -> list[str]:
+    def own(moves: Placement) -> list[str]:
         return [disk for disk, copies in moves.places.copies.items() if copies.vm == vm]
 
     moves = await wait_for_disks(client, own, within_s)
     for copies in (moves.places.copies[disk] for disk in own(moves)):
-        if moves.ranks(copies).get(copies.server) is not Rank.LOCAL:
+        owner = moves.inventory.vms[vm].owner if vm in moves.inventory.vms else None
+        if owner is not None and moves.machines.get(copies.server) != owner.host:
+            if owner.host in map(moves.machines.get, moves.places.active(copies.pool)):
+                problem = "the new host's storage server is full, failing or drained"
+                raise DiskStays(f"{vm} has moved, but its disk has not: {problem}", hint="see `plasma pool list`")
             hint = "run a storage server on that host with `plasma pool serve --host NAME`"
             raise DiskStays(f"{vm} has moved, but its disk has not: the new host has no server for its pool", hint=hint)
 
@@ -61,4 +63,8 @@ async def wait_for_drained_disks(client: Client, host: str, within_s: float) -> 
     Raises `WaitTimeout` on timeout.
     """
     moves = await wait_for_disks(client, lambda moves: moves.on_host(host), within_s)
-    return sorted(copies.vm for copies in moves.on_host(host).values() if not moves.places.is_safe(copies))
+    return sorted(
+        copies.vm
+        for copies in moves.on_host(host).values()
+        if all(moves.machines[server.name] == host for server in moves.places.sources(copies))
+    )

@@ -129,14 +129,15 @@ async def _watch(client: "Client", output: str, host: str | None) -> None:
     from plasmacloud.vmc.model.replica_status import read_replica_status
     from plasmacloud.vmc.service.events import events_between
     from plasmacloud.vmc.service.protection import Protections
+    from plasmacloud.vmc.service.store_health import store_health_if_known
     from plasmacloud.vmc.service.vms import PREFIXES
-    from plasmacloud.vmc.service.what_if import missing_members
 
     reader = InventoryReader()
     async with client.mirror(PREFIXES) as mirror:
         before = reader.read(mirror.view)
         if output == "table":
-            _show(Protections(before, await missing_members(client), await read_replica_status(client)), output, host)
+            store = await store_health_if_known(client)
+            _show(Protections(before, store, await read_replica_status(client)), output, host)
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     cls=LazyGroup, epilog=examples("plasma task list", "plasma task watch drain/h1", "plasma task cancel migrate/web1")
 )
 def task() -> None:
-    """List, watch and cancel long-running tasks: starts, stops, migrations, drains and replica syncs."""
+    """List, watch and cancel long-running tasks: starts, stops, migrations, drains, resyncs, rebalances."""
 
 
 @task.command("list")
@@ -72,7 +72,7 @@ def watch(settings: Settings, name: str, wait_s: float) -> None:
 @click.argument("name", metavar="TASK")
 @cluster_command
 def cancel(settings: Settings, name: str) -> None:
-    """Cancel TASK: stop a starting VM, abort a migration, or undrain a host."""
+    """Cancel TASK: stop a starting VM, abort a migration, undrain a host, or stop a rebalance."""
     from plasmacloud.vmc.service import tasks
 
     async def work(client: "Client") -> None:

@@ -28,7 +28,7 @@ from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.service.vms import VmError, read_inventory
-from plasmacloud.vmc.service.what_if import missing_members, outlook
+from plasmacloud.vmc.service.what_if import simulate_host_loss
 
 MAX_BODY_BYTES = 256 * 1024
 
@@ -68,10 +68,8 @@ async def readyz(client: Client) -> Response[str]:
 )
 async def get_metrics(client: Client, metrics: Metrics) -> Response[bytes]:
     """Return the metrics of all hosts and VMs. Scraping any one API server is enough."""
-    inventory, silent = await read_inventory(client), await missing_members(client)
-    text = metrics.render(
-        inventory, outlook(inventory, inventory.hosts, silent), judge_networks(await read_state(client))
-    )
+    inventory, outlook = await read_inventory(client), await simulate_host_loss(client)
+    text = metrics.render(inventory, outlook, judge_networks(await read_state(client)))
     return Response(text, media_type=CONTENT_TYPE)
 
 
