@@ -243,6 +243,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     health_check: str = ""
     """``agent``, ``tcp:PORT`` or ``tcp:ADDRESS:PORT``. A guest that stops passing it is reset."""
     tags: tuple[str, ...] = ()
+    rollback: str = ""
+    """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start."""
     created_ns: int = 0
 
 
