@@ -146,6 +146,7 @@ class ProviderClient:
                 body=body,
                 headers=headers,
                 timeout_s=REQUEST_S,
+                external=True,
                 tls=self._tls if url.secure else None,
                 max_answer_bytes=MAX_ANSWER_BYTES,
             )
