@@ -46,7 +46,16 @@ HYBRID = gpt(GRUB, LINUX_ROOT, BIOS_BOOT, EFI_SYSTEM)
     ids=["hybrid", "hybrid with block lists", "GRUB", "Windows for BIOS", "ticker", "caller"],
 )
 def test_a_bootable_disk_passes(head):
-    check_disk_head(head, "it")
+    assert check_disk_head(head, "it") is False
+
+
+@pytest.mark.parametrize(
+    "head",
+    [UEFI_ONLY, gpt(b"", EFI_SYSTEM, sector_bytes=4096), gpt(WINDOWS, EFI_SYSTEM), mbr(b"", 0xEF)],
+    ids=["GPT", "4 KiB sectors", "Windows", "MBR"],
+)
+def test_a_disk_without_bios_boot_code_needs_uefi(head):
+    assert check_disk_head(head, "it") is True
 
 
 @pytest.mark.parametrize(
@@ -54,10 +63,6 @@ def test_a_bootable_disk_passes(head):
     [
         (b"", "has no boot sector"),
         (bytes(4096), "has no boot sector"),
-        (UEFI_ONLY, "needs UEFI"),
-        (gpt(b"", EFI_SYSTEM, sector_bytes=4096), "needs UEFI"),
-        (gpt(WINDOWS, EFI_SYSTEM), "needs UEFI"),
-        (mbr(b"", 0xEF), "needs UEFI"),
         (gpt(b"", LINUX_ROOT), "has no boot code"),
         (mbr(b"", 0x83, active=True), "has no boot code"),
         (mbr(b"\xeb\x3c\x90mkfs.fat This is not a bootable disk.", 0), "has no boot code"),
@@ -101,12 +106,14 @@ def test_the_disk_inside_every_format_is_checked(tmp_path, kind):
 
     write("uefi", UEFI_ONLY)
     write("hybrid", HYBRID)
+    write("data", gpt(b"", LINUX_ROOT))
     scanner = UnbootableImages(images)
-    assert {name: "needs UEFI" in problem for name, problem in scanner.scan().items()} == {"uefi": True}
-    with (tmp_path / "source").open() as lock, pytest.raises(UnbootableImageError, match=r"needs UEFI.*; use a BIOS"):
-        asyncio.run(make_disk(qemu, images, "uefi", 0, tmp_path / "disk.raw", progress=print, lock=lock.fileno()))
+    assert {name: "has no boot code" in problem for name, problem in scanner.scan().items()} == {"data": True}
+    assert (scanner.uefi_only, scanner.isos) == (("uefi",), ())
+    with (tmp_path / "source").open() as lock, pytest.raises(UnbootableImageError, match=r"no boot code.*; use an"):
+        asyncio.run(make_disk(qemu, images, "data", 0, tmp_path / "disk.raw", progress=print, lock=lock.fileno()))
     assert not list(tmp_path.glob("disk.*"))
 
     (images / f"uefi{ENDING_OF[kind]}").unlink()
     write("uefi", HYBRID + bytes(1 << 20) + b"repaired".ljust(512))
-    assert scanner.scan() == {}
+    assert (list(scanner.scan()), scanner.uefi_only) == (["data"], ())

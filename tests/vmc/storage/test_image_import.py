@@ -1,9 +1,11 @@
 """`plasma image`, from files and URLs into the directories of a pool's servers."""
 
 import asyncio
+import contextlib
 import hashlib
 import http.server
 import json
+import lzma
 import os
 import signal
 import socket
@@ -15,11 +17,14 @@ from pathlib import Path
 
 import pytest
 from pool_rig import Pool, serving, wait_for
+from test_image_unpacking import ova
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.guests import ticker
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, decode_record
+from plasmacloud.vmc.qemu_programs import find_qemu
+from plasmacloud.vmc.storage.images.provisioning import write_image
 from plasmacloud.vmc.storage.images.server import receiving_images
 
 DISK = ticker.IMAGE.ljust(5 << 20, b"\7")
@@ -74,6 +79,7 @@ def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
         assert "debian" in decode_record(known.value, PoolRecord).images, "a VM can be launched at once"
         listed = json.loads((await plasma(pool, "list", "-o", "json")).stdout)
         assert [(row["name"], row["format"], row["file_bytes"]) for row in listed] == [
+            ("blank", "built in", 0),
             ("caller", "built in", 0),
             ("debian", "raw", len(DISK)),
             ("linux", "built in", 0),
@@ -101,12 +107,13 @@ def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
     async def work(pool: Pool) -> None:
         for data, options, said in [
             (b"<html>not found</html>", (), "this image has no boot sector\nhint: use an image of a whole disk"),
-            (b"\x1f\x8b" + bytes(600), (), "this image is packed with gzip\nhint: `gunzip` it first"),
+            (b"PK\x03\x04" + bytes(600), (), "this image is packed with zip\nhint: `unzip` it first"),
             (b"vhdxfile" + bytes(4096), (), "this image cannot be read: "),
             (DISK, ("--sha256", "0" * 64), f"the image's SHA-256 is {hashlib.sha256(DISK).hexdigest()}, not 0000"),
             (DISK, ("--max-size", "4MiB"), "the image is at least 5.0 MiB; the limit is 4.0 MiB"),
             (b"", (), "this image has no boot sector"),
-            (bytes(450) + b"\xef".ljust(60, b"\0") + b"\x55\xaa", (), "this image needs UEFI"),
+            (lzma.compress(DISK)[:-20], (), "the xz data ends too early"),
+            (lzma.compress(DISK), ("--max-size", "4MiB"), "the image is at least 5.0 MiB; the limit is 4.0 MiB"),
         ]:
             refused = await plasma(pool, "import", "-", "--as", "x", *options, data=data)
             assert (refused.returncode, said in refused.stderr) == (ExitCode.NOT_EXECUTED, True), refused.stderr
@@ -146,21 +153,74 @@ def test_after_an_interrupt_nothing_is_left(store, tmp_path):
     with_pool(store, tmp_path, work)
 
 
-def test_all_servers_of_a_pool_get_the_image(store, tmp_path):
+def test_images_follow_new_and_returning_servers(store, tmp_path):
     async def work(pool: Pool) -> None:
+        async def both_have(wanted: dict[str, int]) -> None:
+            async def look() -> bool:
+                with contextlib.suppress(FileNotFoundError):  # A draft was renamed meanwhile.
+                    return images(tmp_path) == images(second.directory) == wanted
+                return False
+
+            await wait_for(look, lambda: pool.log() + second.log())
+
+        (tmp_path / "pool" / "images" / "by-hand.img").write_bytes(DISK[:2048])
+        assert (await plasma(pool, "import", "-", "--as", "early", data=DISK)).returncode == 0
         second = pool.second()
         second.process.start()
         try:
             await servers(pool, 2)
             assert (await plasma(pool, "import", "-", "--as", "debian", data=DISK)).returncode == 0
-            assert images(tmp_path) == images(second.directory) == {"debian.raw": len(DISK)}
-            (tmp_path / "pool" / "images" / "debian.raw").unlink()
-            rows = [line.split() for line in (await plasma(pool, "list")).stdout.splitlines()]
-            assert ["debian", "default", "raw", "5.0", "MiB", "missing"] in [row[:6] for row in rows]
+            assert images(second.directory)["debian.raw"] == len(DISK)
+            await both_have({"by-hand.img": 2048, "debian.raw": len(DISK), "early.raw": len(DISK)})
+            assert (second.directory / "pool" / "images" / "early.raw").read_bytes() == DISK
+
+            second.process.stop()
+            await servers(pool, 1)
             assert (await plasma(pool, "delete", "debian")).returncode == 0
-            assert images(second.directory) == {}
+            assert (await plasma(pool, "import", "-", "--as", "early", "--replace", data=DISK[:1024])).returncode == 0
+            (tmp_path / "pool" / "images" / "by-hand.img").unlink()
+            second.process.start()
+            await both_have({"by-hand.img": 2048, "early.raw": 1024})
+            assert (await plasma(pool, "delete", "early")).returncode == 0
+            await both_have({"by-hand.img": 2048})
         finally:
             second.process.stop()
+
+    with_pool(store, tmp_path, work)
+
+
+def test_compressed_images_iso_files_and_appliances(store, tmp_path):
+    async def work(pool: Pool) -> None:
+        packed = lzma.compress(DISK + bytes(32 << 20), preset=0)
+        checksum = hashlib.sha256(packed).hexdigest()
+        assert (await plasma(pool, "import", "-", "--as", "xz", "--sha256", checksum, data=packed)).returncode == 0
+        stored = tmp_path / "pool" / "images" / "xz.raw"
+        assert stored.read_bytes() == DISK + bytes(32 << 20)
+        assert stored.stat().st_blocks * 512 < 2 * len(DISK), "zeros take no space"
+
+        iso = bytes(0x8000) + b"\x01CD001".ljust(2048, b"\0")
+        assert (await plasma(pool, "import", "-", "--as", "cd", data=iso)).stdout.startswith("cd: iso, ")
+        uefi = bytes(450) + b"\xef".ljust(60, b"\0") + b"\x55\xaa"
+        assert "needs UEFI" in (await plasma(pool, "import", "-", "--as", "efi", data=uefi)).stdout
+        known = decode_record((await pool.client.get(POOLS + "default")).first.value, PoolRecord)
+        assert (known.isos, known.uefi_only, list(known.unbootable)) == (("cd",), ("efi",), ["cd"])
+
+        (tmp_path / "root").write_bytes(DISK)
+        await write_image(find_qemu(), tmp_path / "root", tmp_path / "root.vmdk", "vmdk")
+        files = {"data.vmdk": b"data" * 128, "root.vmdk": (tmp_path / "root.vmdk").read_bytes()}
+        before = images(tmp_path)
+        refused = await plasma(
+            pool, "import", "-", "--as", "app", data=ova(files, manifest={**files, "root.vmdk": b""})
+        )
+        assert "'root.vmdk' does not match the OVA's manifest" in refused.stderr
+        assert images(tmp_path) == before, "the first disk is removed again"
+        done = await plasma(pool, "import", "-", "--as", "app", data=ova(files, manifest=files))
+        assert [line.split(",")[0] for line in done.stdout.splitlines()] == ["app: vmdk", "app-disk2: raw"]
+        assert "plasma vm launch app NAME --cpus 2 --memory 4096MiB" in done.stderr
+        await pool.spec("web", image="app")
+        await pool.owner("web", 1)
+        await pool.proof("web", 1)
+        assert pool.disk("web").read_bytes() == DISK
 
     with_pool(store, tmp_path, work)
 

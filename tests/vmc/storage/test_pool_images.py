@@ -71,7 +71,7 @@ def test_the_built_in_linux_comes_from_the_cache_unless_a_file_has_its_name(qemu
     assert minimum_memory(files.images) == {"linux": linux.MEMORY_MIB}
     (files.images / "linux.raw").write_bytes(ticker.IMAGE)
     assert make(qemu, files, "linux")[0].read_bytes() == ticker.IMAGE
-    assert (minimum_memory(files.images), list_images(files.images)) == ({}, ("ticker", "caller", "linux"))
+    assert (minimum_memory(files.images), list_images(files.images)) == ({}, ("ticker", "caller", "linux", "blank"))
 
 
 def test_a_linux_image_that_cannot_be_built_is_explained_and_not_retried_at_once(qemu, files, tmp_path, monkeypatch):
@@ -88,7 +88,7 @@ def test_an_image_becomes_a_raw_disk_as_large_as_wanted(qemu, files, tmp_path, k
     source = tmp_path / "source"
     source.write_bytes(ticker.IMAGE + b"system" * 100_000)
     qemu_img(qemu, "convert", "-f", "raw", "-O", kind, source, files.images / f"debian.{kind}")
-    assert list_images(files.images) == ("ticker", "caller", "linux", "debian")
+    assert list_images(files.images) == ("ticker", "caller", "linux", "blank", "debian")
     disk, said = make(qemu, files, "debian", 1 << 20)
     assert disk.read_bytes() == source.read_bytes().ljust(1 << 20, b"\0")
     assert said[0] == f"creating the disk from the image debian.{kind}: 0 %"
@@ -131,7 +131,7 @@ def test_images_of_other_hypervisors(qemu, files, tmp_path, ending, kind):
     kind, _, options = kind.partition(",")
     more = ["-o", options] if options else []
     qemu_img(qemu, "convert", "-f", "raw", "-O", kind, *more, source, files.images / f"debian.{ending}")
-    assert list_images(files.images) == ("ticker", "caller", "linux", "debian")
+    assert list_images(files.images) == ("ticker", "caller", "linux", "blank", "debian")
     assert make(qemu, files, "debian")[0].read_bytes() == source.read_bytes()
     files.path("vm-1").unlink()
     assert make(qemu, files, "debian", 8 << 20)[0].stat().st_size == 8 << 20
@@ -229,11 +229,13 @@ def test_names_that_lead_elsewhere_are_refused(files, name):
         files.path(name)
 
 
-def test_without_qemu_img_only_the_built_in_image_is_there(qemu, files):
+def test_without_qemu_img_only_raw_and_built_in_images_work(qemu, files):
+    (files.images / "windows.vhdx").write_bytes(b"vhdxfile")
     (files.images / "debian.raw").write_bytes(ticker.IMAGE)
     without = msgspec.structs.replace(qemu, img=None)
     with pytest.raises(ImageError, match="apt-get install qemu-utils"):
-        make(without, files, "debian")
+        make(without, files, "windows")
+    assert make(without, files, "debian")[0].read_bytes() == ticker.IMAGE
     assert make(without, files, "ticker")[0].exists()
 
 

@@ -19,14 +19,16 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+    from plasmacloud.vmc.service.images import Imported
+    from plasmacloud.vmc.storage.images.ova import Appliance
     from plasmacloud.vmc.storage.images.protocol import ImageInfo
 
 _READ_BYTES: Final = 1 << 20
-_STEP_BYTES: Final = 1 << 30
 _SHA256: Final = re.compile(r"[0-9A-Fa-f]{64}")
 
 
@@ -50,20 +52,26 @@ def image() -> None:
         "plasma image import debian-13-genericcloud-amd64.qcow2 --as debian",
         "plasma image import https://cloud.example/debian-13.qcow2 --as debian --sha256 9f86d0…",
         "plasma image import s3://images/debian-13.qcow2 --as debian",
-        "xz -dc fedora.raw.xz | plasma image import - --as fedora",
+        "plasma image import fedora.raw.xz --as fedora",
+        "plasma image import debian-13-amd64-netinst.iso --as debian-installer",
+        "plasma image import appliance.ova --as appliance",
     ),
 )
 @click.argument("source", metavar="FILE|URL")
 @click.option("--as", "name", required=True, metavar="NAME", help="Name of the image.")
 @click.option("--pool", default="default", show_default=True, help="Import into all servers of this pool.")
-@click.option("--sha256", default="", metavar="HEX", help="Expected SHA-256 checksum.")
+@click.option("--sha256", default="", metavar="HEX", help="Expected SHA-256 of the file, before it is unpacked.")
 @click.option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
 @click.option("--max-size", type=Size(), default="100GiB", show_default=True, metavar="SIZE", help="Size limit.")
+@click.option("--data-disk", is_flag=True, help="Accept an image that cannot boot, for use as a further disk.")
 @cluster_command
 def import_image(
-    settings: Settings, source: str, name: str, pool: str, sha256: str, replace: bool, max_size: int
+    settings: Settings, source: str, name: str, pool: str, sha256: str, replace: bool, max_size: int, data_disk: bool
 ) -> None:
-    """Import an image into a pool: raw, qcow2, vmdk, vhdx, vdi or vhd.
+    """Import an image into a pool: raw, qcow2, vmdk, vhdx, vdi, vhd, an ISO file or an OVA.
+
+    Files compressed with xz, zstd, gzip or bzip2 are unpacked on the way. The further disks of an OVA become the images
+    NAME-disk2, NAME-disk3 and so on.
 
     The data passes through this machine, even for a URL; - reads standard input. The image can be used once it has been
     fully transferred and validated. Ctrl-C discards the partial upload.
@@ -71,27 +79,59 @@ def import_image(
     if sha256 and not _SHA256.fullmatch(sha256):
         raise click.UsageError("--sha256 takes 64 hexadecimal digits")
 
-    async def work(client: "Client") -> "ImageInfo":
-        from plasmacloud.vmc.service.images import image_servers, import_everywhere, until_known
+    async def work(client: "Client") -> "Imported":
+        from plasmacloud.vmc.service.images import image_servers, import_file, until_known
         from plasmacloud.vmc.storage.images.protocol import ImportImage
 
         places = (await image_servers(client, pool, settings.tls))[pool]
         async with _opened(source) as (size_bytes, data):
-            if size_bytes > max_size:
-                raise _too_large(size_bytes, max_size)
-            request = ImportImage(name=name, size_bytes=size_bytes, sha256=sha256, replace=replace)
-            limited = _limited(data, max_size)
-            imported = await import_everywhere(places, request, limited, _Progress(size_bytes).tell)
-        await until_known(client, pool, name)
+            request = ImportImage(
+                name=name, size_bytes=size_bytes, sha256=sha256, replace=replace, must_boot=not data_disk
+            )
+            imported = await import_file(places, request, _with_progress(data, size_bytes), max_size)
+        for each in imported.images:
+            await until_known(client, pool, each.name, each)
         return imported
 
     began_s = time.monotonic()
-    done = settings.run(work)
+    images, appliance = settings.run(work)
     took = format_duration(time.monotonic() - began_s)
     if settings.output != "table":
-        emit({"name": done.name, "pool": pool, "format": done.format, "file_bytes": done.file_bytes}, settings.output)
+        first, *others = (_document(each, pool) for each in images)
+        hardware = appliance and {"cpus": appliance.cpus, "memory_mib": appliance.memory_mib, "uefi": appliance.uefi}
+        emit(first | ({"further_disks": others, "appliance": hardware} if appliance else {}), settings.output)
         return
-    click.echo(f"{done.name}: {done.format}, {format_size(done.file_bytes)}, in pool {pool} after {took}")
+    for each in images:
+        kind = f"{each.format}, needs UEFI" if each.needs_uefi else each.format
+        click.echo(f"{each.name}: {kind}, {format_size(each.file_bytes)}, in pool {pool} after {took}")
+    if appliance is not None:
+        errors.say(f"the OVA describes a VM like this: {_launch_command(images, appliance, pool)}")
+
+
+def _document(info: "ImageInfo", pool: str) -> dict[str, Any]:
+    return {
+        "name": info.name,
+        "pool": pool,
+        "format": info.format,
+        "file_bytes": info.file_bytes,
+        "needs_uefi": info.needs_uefi,
+    }
+
+
+def _launch_command(images: "tuple[ImageInfo, ...]", appliance: "Appliance", pool: str) -> str:
+    words = [f"plasma vm launch {images[0].name} NAME"]
+    words += [f"--pool {pool}"] if pool != "default" else []
+    words += [f"--cpus {appliance.cpus}"] if appliance.cpus else []
+    words += [f"--memory {appliance.memory_mib}MiB"] if appliance.memory_mib else []
+    words += ["--firmware uefi"] if appliance.uefi else []
+    return " ".join(words)
+
+
+async def _with_progress(data: AsyncIterator[bytes], size_bytes: int) -> AsyncIterator[bytes]:
+    progress, arrived = TransferProgress(), 0
+    async for each in data:
+        yield each
+        progress.tell(arrived := arrived + len(each), size_bytes)
 
 
 @image.command("list", epilog=examples("plasma image list", "plasma image list --pool fast -o json"))
@@ -133,7 +173,10 @@ def delete(settings: Settings, name: str, pool: str, force: bool) -> None:
         needing = [
             vm.name
             for vm in (await read_inventory(client)).vms.values()
-            if vm.spec and (vm.spec.image, vm.spec.pool) == (name, pool) and not vm.highest_generation
+            if vm.spec
+            and vm.spec.pool == pool
+            and not vm.highest_generation
+            and name in (vm.spec.image, *(volume.image for volume in vm.spec.volumes))
         ]
         if needing and not force:
             said = f"VM {needing[0]} still needs image {name} to create its disk"
@@ -152,32 +195,15 @@ def _rows(pool: str, there: "Mapping[str, tuple[ImageInfo, ...]]") -> list[dict[
     rows: dict[str, dict[str, Any]] = {}
     for address, images in there.items():
         for each in images:
-            new = {"name": each.name, "pool": pool, "format": each.format, "file_bytes": each.file_bytes}
+            new = _document(each, pool)
             row = rows.setdefault(each.name, {**new, "problem": each.problem or None, "missing_at": [*there]})
             row["missing_at"].remove(address)
     return [rows[name] for name in sorted(rows)]
 
 
 def _note(row: Mapping[str, Any]) -> str:
-    return row["problem"] or (f"missing on {', '.join(row['missing_at'])}: import again" if row["missing_at"] else "-")
-
-
-class _Progress:
-    """Prints progress every 10 % (every GiB if the size is unknown), at most once a second."""
-
-    def __init__(self, size_bytes: int) -> None:
-        self._size_bytes = size_bytes
-        self._step = size_bytes / 10 or _STEP_BYTES
-        self._next = self._step
-        self._began_s = self._told_s = time.monotonic()
-
-    def tell(self, arrived: int) -> None:
-        now_s = time.monotonic()
-        if arrived < self._next or now_s < self._told_s + 1:
-            return
-        self._next, self._told_s = arrived + self._step, now_s
-        of = f" of {format_size(self._size_bytes)}, {arrived / self._size_bytes:.0%}" if self._size_bytes else ""
-        errors.say(f"{format_duration(now_s - self._began_s):>8}  {format_size(arrived)}{of}")
+    missing = f"missing on {', '.join(row['missing_at'])} until it has been copied there" if row["missing_at"] else ""
+    return row["problem"] or missing or ("needs UEFI" if row["needs_uefi"] else "-")
 
 
 @contextlib.asynccontextmanager
@@ -213,17 +239,3 @@ def _open(source: str) -> BinaryIO:
 async def _read(file: BinaryIO) -> AsyncIterator[bytes]:
     while data := await asyncio.to_thread(file.read, _READ_BYTES):
         yield data
-
-
-async def _limited(data: AsyncIterator[bytes], max_bytes: int) -> AsyncIterator[bytes]:
-    size_bytes = 0
-    async for each in data:
-        size_bytes += len(each)
-        if size_bytes > max_bytes:
-            raise _too_large(size_bytes, max_bytes)
-        yield each
-
-
-def _too_large(size_bytes: int, max_bytes: int) -> _NotSent:
-    said = f"the image is at least {format_size(size_bytes)}; the limit is {format_size(max_bytes)}"
-    return _NotSent(said, hint="raise the limit with --max-size")

@@ -2,18 +2,21 @@
 
 import asyncio
 import contextlib
+import hashlib
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
-from types import TracebackType
-from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.base.address import parse_address
+from plasmacloud.base.units import format_size
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
+from plasmacloud.vmc.storage.images.connection import Connection, open_volumes
+from plasmacloud.vmc.storage.images.connection import ImageEndpoint as ImageEndpoint
+from plasmacloud.vmc.storage.images.connection import ask as ask
+from plasmacloud.vmc.storage.images.ova import Appliance, OvaReader, is_archive
 from plasmacloud.vmc.storage.images.protocol import (
     GAVE_WAY,
-    LINE_BYTES,
     NOT_HERE,
     PART_BYTES,
     Answer,
@@ -22,28 +25,19 @@ from plasmacloud.vmc.storage.images.protocol import (
     ImageRefused,
     ImportImage,
     ListImages,
-    Request,
+    ReadImage,
     SendDisk,
-    read_line,
 )
+from plasmacloud.vmc.storage.images.unpacking import ByteStream, decompressed
+from plasmacloud.vmc.storage.images.volume_io import split_extents
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
 
-_CONNECT_S: Final = 5.0
 _KNOWN_S: Final = 5.0
 _PAUSES_S: tuple[float, ...] = (0.3, 1.0, 3.0)
 _LOOK_S: Final = 0.05
-_ANSWER_S: Final = 120.0
-"""The response timeout. It is long because an import is acknowledged only once the image is on stable storage."""
-
-
-class ImageEndpoint(NamedTuple):
-    """The image endpoint of a storage server. ``context`` is set if it uses TLS."""
-
-    address: str
-    context: ssl.SSLContext | None = None
 
 
 async def image_servers(
@@ -53,7 +47,7 @@ async def image_servers(
     found: dict[str, list[ImageEndpoint]] = {}
     for kv in await client.get(IMAGE_SERVERS + (f"{pool}/" if pool else ""), prefix=True):
         server = decode_record(kv.value, ImageServer)
-        place = ImageEndpoint(server.address, _context(tls, server.address) if server.tls else None)
+        place = ImageEndpoint(server.address, _context(tls, server.address) if server.tls else None, server.server)
         found.setdefault(server.pool, []).append(place)
     if not found:
         raise ImageRefused(
@@ -70,12 +64,6 @@ def _context(tls: "TlsFiles | None", address: str) -> ssl.SSLContext:
     return ClientTls(tls, protocols=()).context
 
 
-async def ask(place: ImageEndpoint, request: Request) -> Answer:
-    """Send one request to one server. Raises `ImageRefused`."""
-    async with _Connection(place) as server:
-        return await server.say(msgspec.json.encode(request) + b"\n")
-
-
 async def list_everywhere(places: list[ImageEndpoint]) -> Mapping[str, tuple[ImageInfo, ...]]:
     """Return the images on each server, by address."""
     answers = await asyncio.gather(*(ask(place, ListImages()) for place in places))
@@ -86,7 +74,16 @@ async def delete_everywhere(places: list[ImageEndpoint], name: str) -> None:
     """Delete an image from all servers that have it. Raises `ImageRefused` if none does."""
     there = await list_everywhere(places)
     having = [place for place in places if name in {image.name for image in there[place.address]}]
-    await asyncio.gather(*(ask(place, DeleteImage(name=name)) for place in having or places))
+    answers = await asyncio.gather(
+        *(ask(place, DeleteImage(name=name)) for place in having or places), return_exceptions=True
+    )
+    failures = {
+        place: error for place, error in zip(having or places, answers, strict=True) if isinstance(error, BaseException)
+    }
+    for place, error in failures.items():
+        # A server that follows the catalog may have been quicker than the request.
+        if len(failures) == len(answers) or not place.server:
+            raise error
 
 
 async def import_everywhere(
@@ -94,19 +91,97 @@ async def import_everywhere(
 ) -> ImageInfo:
     """Upload an image to all servers, calling ``progress`` with the bytes sent so far. Raises `ImageRefused`."""
     async with contextlib.AsyncExitStack() as stack:
-        servers = [await stack.enter_async_context(_Connection(place)) for place in places]
+        servers = [await stack.enter_async_context(Connection(place)) for place in places]
 
         async def say(message: bytes) -> Answer:
             return (await asyncio.gather(*(server.say(message) for server in servers)))[0]
 
         await say(msgspec.json.encode(request) + b"\n")
         arrived = 0
-        async for part in _in_parts(data):
+        async for part in ByteStream(data).parts():
             await say(len(part).to_bytes(4) + part)
             arrived += len(part)
             progress(arrived)
         (image,) = (await say((0).to_bytes(4))).images
         return image
+
+
+class Imported(NamedTuple):
+    """The images that one file has become. ``appliance`` is set for an OVA."""
+
+    images: tuple[ImageInfo, ...]
+    appliance: Appliance | None = None
+
+
+async def import_file(
+    places: list[ImageEndpoint], request: ImportImage, data: AsyncIterator[bytes], max_bytes: int
+) -> Imported:
+    """Import an image that may be compressed, or the disks of an OVA. Raises `ImageRefused`.
+
+    The size and the checksum in ``request`` are those of the file as it is. ``max_bytes`` limits each unpacked image.
+    """
+    stream, compression = await decompressed(ByteStream(_verified(data, request.sha256)))
+    unpacked = msgspec.structs.replace(request, size_bytes=0, sha256="")
+    if await is_archive(stream):
+        return await _import_ova(places, unpacked, OvaReader(stream), max_bytes)
+    request = unpacked if compression else request
+    _check_size(request.size_bytes, max_bytes)
+    return Imported((await import_everywhere(places, request, _limited(stream.parts(), max_bytes), lambda _: None),))
+
+
+async def _import_ova(places: list[ImageEndpoint], request: ImportImage, ova: OvaReader, max_bytes: int) -> Imported:
+    """Import the root disk under the requested name, and the others as ``NAME-disk2`` and so on, or none of them."""
+    appliance = await ova.open()
+    if request.replace and len(appliance.disks) > 1:
+        raise ImageRefused("an OVA with several disks cannot replace images", hint="delete the old images first")
+    images: dict[int, ImageInfo] = {}
+    try:
+        async for file, data in ova.disks():
+            number = appliance.disks.index(file) + 1
+            disk = request if number == 1 else ImportImage(name=f"{request.name}-disk{number}", must_boot=False)
+            images[number] = await import_everywhere(places, disk, _limited(data, max_bytes), lambda _: None)
+    except BaseException:
+        for image in images.values():
+            with contextlib.suppress(ImageRefused):
+                await delete_everywhere(places, image.name)
+        raise
+    return Imported(tuple(images[number] for number in sorted(images)), appliance)
+
+
+async def _verified(data: AsyncIterator[bytes], sha256: str) -> AsyncIterator[bytes]:
+    digest = hashlib.sha256()
+    async for each in data:
+        digest.update(each if sha256 else b"")
+        yield each
+    if sha256 and digest.hexdigest() != sha256.lower():
+        raise ImageRefused(f"the image's SHA-256 is {digest.hexdigest()}, not {sha256.lower()}")
+
+
+async def _limited(data: AsyncIterator[bytes], max_bytes: int) -> AsyncIterator[bytes]:
+    size_bytes = 0
+    async for each in data:
+        _check_size(size_bytes := size_bytes + len(each), max_bytes)
+        yield each
+
+
+def _check_size(size_bytes: int, max_bytes: int) -> None:
+    if size_bytes > max_bytes:
+        said = f"the image is at least {format_size(size_bytes)}; the limit is {format_size(max_bytes)}"
+        raise ImageRefused(said, hint="raise the limit with --max-size")
+
+
+async def download_image(places: list[ImageEndpoint], name: str) -> AsyncIterator[bytes]:
+    """Yield the stored file of an image, from the first server that has it. Raises `ImageRefused`."""
+    async with contextlib.AsyncExitStack() as stack:
+        for place in places:
+            try:
+                source = await stack.enter_async_context(open_volumes(place, ReadImage(name=name)))
+                break
+            except ImageRefused:
+                if place is places[-1]:
+                    raise
+        for offset, length in split_extents([(0, source.sizes[""])]):
+            yield await source.read("", offset, length)
 
 
 async def receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) -> None:
@@ -129,7 +204,7 @@ async def _receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) 
     refusal = ImageRefused(NOT_HERE)
     for place in places:
         try:
-            async with _Connection(place) as server:
+            async with Connection(place) as server:
                 answer = await server.say(msgspec.json.encode(SendDisk(disk=disk)) + b"\n")
                 while not answer.images:
                     answer = await server.say(b"")
@@ -142,73 +217,19 @@ async def _receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) 
     raise refusal
 
 
-async def until_known(client: "Client", pool: str, name: str) -> None:
-    """Wait until the pool's record lists a newly imported image, so that VMs can be launched from it."""
+async def until_known(client: "Client", pool: str, name: str, image: ImageInfo | None = None) -> None:
+    """Wait until the pool's record lists a newly imported image, as ``image`` describes it if that is given."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_KNOWN_S):
             while True:
                 record = (await client.get(POOLS + pool)).first
                 known = None if record is None else decode_record(record.value, PoolRecord)
-                if known is None or (name in known.images and name not in known.unbootable):
+                if known is None or (name in known.images and (image is None or _describes(known, image))):
                     return
                 await asyncio.sleep(_LOOK_S)
 
 
-async def _in_parts(data: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Regroup a byte stream into chunks of the maximum message size."""
-    waiting = bytearray()
-    async for each in data:
-        waiting += each
-        while len(waiting) >= PART_BYTES:
-            yield bytes(waiting[:PART_BYTES])
-            del waiting[:PART_BYTES]
-    if waiting:
-        yield bytes(waiting)
-
-
-class _Connection:
-    """A connection to one server's image endpoint."""
-
-    def __init__(self, place: ImageEndpoint) -> None:
-        self._address, self._context = place
-
-    async def __aenter__(self) -> Self:
-        host, port = parse_address(self._address)
-        try:
-            async with asyncio.timeout(_CONNECT_S):
-                self._reader, self._writer = await asyncio.open_connection(
-                    host, port, limit=LINE_BYTES, ssl=self._context
-                )
-        except OSError as error:
-            raise self._lost(error) from error
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._writer.transport.abort()
-
-    async def say(self, message: bytes) -> Answer:
-        """Send a message and return the response. Raises `ImageRefused`."""
-        try:
-            async with asyncio.timeout(_ANSWER_S):
-                self._writer.write(message)
-                answer = await read_line(self._reader, Answer)
-        except (OSError, EOFError, ValueError) as error:
-            raise self._lost(error) from error
-        assert isinstance(answer, Answer)
-        if answer.problem:
-            raise ImageRefused(answer.problem, hint=answer.hint or None)
-        return answer
-
-    async def read(self, length: int) -> bytes:
-        """Read exactly ``length`` bytes. Raises `ImageRefused`."""
-        try:
-            async with asyncio.timeout(_ANSWER_S):
-                return await self._reader.readexactly(length)
-        except (OSError, EOFError) as error:
-            raise self._lost(error) from error
-
-    def _lost(self, error: Exception) -> ImageRefused:
-        why = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)
-        return ImageRefused(f"the pool's server at {self._address}: {why}", hint="check the connection to it")
+def _describes(pool: PoolRecord, image: ImageInfo) -> bool:
+    is_iso = image.format == "iso"
+    same_kind = (image.name in pool.isos, image.name in pool.uefi_only) == (is_iso, image.needs_uefi)
+    return same_kind and (is_iso or (image.name in pool.unbootable) == bool(image.problem))

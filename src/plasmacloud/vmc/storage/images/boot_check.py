@@ -1,7 +1,7 @@
-"""Decides whether a VM's BIOS can boot an image, from the first sectors of the disk in it.
+"""Decides whether an image can boot, and whether it needs UEFI, from the first sectors of the disk in it.
 
-An image is refused only if it certainly cannot boot. Any boot code that is not known to be useless passes, so hybrid
-images with both an EFI system partition and a BIOS boot loader do.
+An image is refused only if it certainly cannot boot. Any boot code that is not known to be useless counts, so hybrid
+images with both an EFI system partition and a BIOS boot loader do not need UEFI.
 """
 
 import struct
@@ -30,7 +30,8 @@ _PACKED: Final = {
     b"PK\x03\x04": ("zip", "unzip"),
 }
 _DISK_HINT: Final = (
-    "use an image of a whole disk with a BIOS boot loader, such as Debian's genericcloud image for amd64"
+    "use an image of a whole disk with a boot loader, such as Debian's genericcloud image for amd64, "
+    "or import it with --data-disk"
 )
 
 
@@ -38,34 +39,40 @@ class UnbootableImageError(ImageError):
     """A VM with this disk would never get past its firmware."""
 
 
-def check_bootable(qemu: Qemu, image: Image) -> None:
-    """Raise `UnbootableImageError` if the image cannot boot, and `ImageError` if it cannot be read. Blocks."""
-    check_disk_head(_read_head(qemu, image), f"the image {image.path.name}")
+def check_bootable(qemu: Qemu, image: Image) -> bool:
+    """Return whether the image needs UEFI to boot as a VM's root disk. Blocks.
+
+    Raises `UnbootableImageError` if it cannot boot at all, and `ImageError` if it cannot be read.
+    """
+    subject = f"the image {image.path.name}"
+    try:
+        return check_disk_head(_read_head(qemu, image), subject)
+    except UnbootableImageError:
+        if not image.is_iso:
+            raise
+        hint = "launch a VM from the image `blank`, and insert this one with --cdrom"
+        raise UnbootableImageError(f"{subject} is an ISO file, which boots only from a CD drive", hint=hint) from None
 
 
-def check_disk_head(head: bytes, subject: str) -> None:
-    """Raise `UnbootableImageError` if a disk that begins with these bytes cannot boot."""
+def check_disk_head(head: bytes, subject: str) -> bool:
+    """Return whether a disk that begins with these bytes needs UEFI. Raises `UnbootableImageError`."""
     if head[510:512] != b"\x55\xaa":
         for magic, (kind, unpack) in _PACKED.items():
             if head.startswith(magic):
                 raise UnbootableImageError(f"{subject} is packed with {kind}", hint=f"`{unpack}` it first")
         if head[257:262] == b"ustar":
             raise UnbootableImageError(
-                f"{subject} is a tar archive", hint="for an OVA, extract the .vmdk and import it"
+                f"{subject} is a tar archive", hint="import an OVA with `plasma image import`, which unpacks it"
             )
         raise UnbootableImageError(f"{subject} has no boot sector", hint=_DISK_HINT)
     code = head[:_BOOT_CODE_BYTES]
     partitions = [head[offset : offset + 16] for offset in range(446, 510, 16)]
     has_code = any(code) and _FAT_PLACEHOLDER not in code
     if any(entry[4] == _MBR_EFI_SYSTEM for entry in partitions) or _GPT_EFI_SYSTEM in _gpt_partition_types(head):
-        if not has_code or (_WINDOWS_MBR in code and not any(entry[0] == _ACTIVE for entry in partitions)):
-            raise UnbootableImageError(
-                f"{subject} needs UEFI, but VMs boot with a BIOS: it has an EFI system partition and no BIOS boot code",
-                hint="use a BIOS or hybrid image, such as Debian's genericcloud image for amd64, "
-                "or install a BIOS boot loader (grub-pc) in this one",
-            )
-    elif not has_code:
+        return not has_code or (_WINDOWS_MBR in code and not any(entry[0] == _ACTIVE for entry in partitions))
+    if not has_code:
         raise UnbootableImageError(f"{subject} has no boot code in its boot sector", hint=_DISK_HINT)
+    return False
 
 
 def _gpt_partition_types(head: bytes) -> list[bytes]:
@@ -90,8 +97,10 @@ def _read_head(qemu: Qemu, image: Image) -> bytes:
         with tempfile.TemporaryDirectory(prefix="plasma-image-") as directory:
             head = Path(directory, "head")
             operands = (f"bs={_HEAD_BYTES}", "count=1", f"if={image.path.absolute()}", f"of={head}")
+            argv = [qemu.img, "dd", "-f", image.format, "-O", "raw", *operands]
+            head.touch()
             subprocess.run(
-                [qemu.img, "dd", "-f", image.format, "-O", "raw", *operands],
+                qemu.confined(argv, read=[image.path], write=[head]),
                 env=qemu.full_environment(),
                 capture_output=True,
                 text=True,

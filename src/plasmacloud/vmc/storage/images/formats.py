@@ -20,12 +20,17 @@ ENDING_OF: Final = {
     "vpc": ".vhd",
 }
 """File name suffixes by QEMU's name of the format."""
-ENDINGS: Final = (*ENDING_OF.values(), ".img")
+ISO_ENDING: Final = ".iso"
+VOLUME_ENDING: Final = ".volume"
+"""The suffix of a copy of a VM's volume. It is always raw, because a guest can write any header to its own disk."""
+ENDINGS: Final = (*ENDING_OF.values(), ".img", ISO_ENDING, VOLUME_ENDING)
 SECTOR_BYTES: Final = 512
 
 _HEAD_BYTES: Final = 64 << 10
 _EXTERNAL_DATA: Final = 1 << 2
 _VHD_FIXED, _VHD_DYNAMIC = 2, 3
+_OPTICAL_MAGIC: Final = slice(0x8001, 0x8006)
+"""The identifier in the first volume descriptor of ISO 9660 and of UDF."""
 
 
 class ImageError(PlasmaError):
@@ -38,6 +43,14 @@ class Image(msgspec.Struct, frozen=True):
     path: Path
     format: str  # QEMU's name of the format
     size_bytes: int | None
+    is_iso: bool = False
+
+    @property
+    def ending(self) -> str:
+        """The suffix under which an imported image of this kind is stored."""
+        if self.path.suffix == VOLUME_ENDING:
+            return VOLUME_ENDING
+        return ISO_ENDING if self.is_iso else ENDING_OF[self.format]
 
 
 def recognise(path: Path) -> Image:
@@ -50,6 +63,8 @@ def recognise(path: Path) -> Image:
             last = file.read(SECTOR_BYTES)
     except OSError as error:
         raise ImageError(f"the image {path.name} cannot be read: {error.strerror}") from error
+    if path.suffix == VOLUME_ENDING:
+        return Image(path, "raw", size)
     if head.startswith(b"QFI\xfb"):
         if _number(head, 8, 16) or (_number(head, 4, 8) >= 3 and _number(head, 72, 80) & _EXTERNAL_DATA):
             raise _needs_others(path)
@@ -70,7 +85,7 @@ def recognise(path: Path) -> Image:
         if _number(footer, 60, 64) not in (_VHD_FIXED, _VHD_DYNAMIC):
             raise _needs_others(path)
         return Image(path, "vpc", None)
-    return Image(path, "raw", size)
+    return Image(path, "raw", size, is_iso=head[_OPTICAL_MAGIC] in (b"CD001", b"BEA01"))
 
 
 def _number(data: bytes, start: int, end: int) -> int:

@@ -1,8 +1,13 @@
-"""The protocol for importing, listing and deleting images. Each request is one connection to a storage server.
+"""The protocol for images, snapshots and reading disks. Each request is one connection to a storage server.
 
 It is deliberately not HTTP, so that no web page can send a request. Requests and responses are lines of JSON. Once an
 `ImportImage` is accepted, the image follows in parts, each a four-byte length and the data; a length of 0 ends it. The
 server acknowledges each part, so the sender knows its progress and learns of a failure at once.
+
+`ReadImage`, `ReadSnapshot` and `ReadDisk` open a set of volumes, which the response describes. The client then sends
+any number of `ListExtents` and `ReadRange`. The response to the latter is followed by the bytes.
+
+A server of release 0.2.0 closes the connection when it gets a request that it does not know.
 """
 
 import asyncio
@@ -15,11 +20,16 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 
 PART_BYTES: Final = 1 << 20
 LINE_BYTES: Final = 1 << 20
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+READ_BYTES: Final = 4 << 20
+"""The limit on the length of a `ReadRange`."""
+IMAGE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+
+Extent = tuple[int, int]
+"""The offset and the length of a range of bytes."""
 
 
 class ImageRefused(PlasmaError):
-    """An image was not imported or deleted. Nothing has changed."""
+    """A storage server has refused a request, or cannot be reached."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
@@ -33,6 +43,8 @@ class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
     replace: bool = False
     must_boot: bool = True
     """Refuse an image that cannot boot. A restore turns this off, because the data on the disk is still wanted."""
+    raw: bool = False
+    """The data is a VM's volume, so its format must not be detected."""
 
 
 class DeleteImage(msgspec.Struct, frozen=True, kw_only=True, tag="delete"):
@@ -54,32 +66,106 @@ class SendDisk(msgspec.Struct, frozen=True, kw_only=True, tag="send"):
     disk: str
 
 
+class ReadImage(msgspec.Struct, frozen=True, kw_only=True, tag="read-image"):
+    """Open the file of an image as the volume ``""``. With ``version``, only that version is accepted."""
+
+    name: str
+    version: str = ""
+
+
+class ReadSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="read-snapshot"):
+    """Open the volumes of a snapshot."""
+
+    id: str
+
+
+class ReadDisk(msgspec.Struct, frozen=True, kw_only=True, tag="read-disk"):
+    """Open a disk on its primary, as of now. The changed extents are those written after the checkpoint ``since``."""
+
+    disk: str
+    since: str = ""
+
+
+class TakeSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="take-snapshot"):
+    """A request to the primary of a disk. The fields are those of the snapshot's record.
+
+    The first response confirms that the point in time is fixed. Progress follows, with ``more`` set, until the
+    snapshot is stored. If the client disconnects earlier, the snapshot is discarded.
+    """
+
+    disk: str
+    id: str
+    name: str
+    description: str = ""
+    quiesced: bool = False
+    temporary: bool = False
+
+
+class CheckRollback(msgspec.Struct, frozen=True, kw_only=True, tag="check-rollback"):
+    """Ask whether this server has the space to roll its replica back to a snapshot."""
+
+    id: str
+
+
+class SaveImage(msgspec.Struct, frozen=True, kw_only=True, tag="save-image"):
+    """Make an image of one volume of a snapshot. The server sends its progress with ``more`` set."""
+
+    name: str
+    id: str
+    volume: str = ""
+    replace: bool = False
+
+
+class ListExtents(msgspec.Struct, frozen=True, kw_only=True, tag="extents"):
+    """Ask for the changed extents of an open volume, or for those that may contain anything but zeros."""
+
+    volume: str
+    changed: bool = False
+
+
+class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
+    """Ask for bytes of an open volume."""
+
+    volume: str
+    offset: int
+    length: int
+
+
 # Clients of other releases compare these two texts, so they must not change.
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
-Request = ImportImage | DeleteImage | ListImages | SendDisk
+SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | CheckRollback
+Request = ImportImage | DeleteImage | ListImages | SendDisk | ReadImage | SaveImage | SnapshotRequest
 
 
 class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """An image in a listing. ``format`` is QEMU's name for it, and ``problem`` says why it is unusable."""
+    """An image in a listing. ``format`` is ``iso`` or QEMU's name for it, and ``problem`` says why it is unusable."""
 
     name: str
     format: str = ""
     file_bytes: int = 0
     problem: str = ""
+    needs_uefi: bool = False
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
+class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A response. An empty ``problem`` means that the request succeeded or may continue."""
 
     problem: str = ""
     hint: str = ""
     images: tuple[ImageInfo, ...] = ()
+    more: bool = False  # another response to the same request follows
+    done_bytes: int = 0
+    total_bytes: int = 0
+    sizes: dict[str, int] = {}  # of the open volumes
+    tracked: tuple[str, ...] = ()  # the volumes whose changed extents are known
+    checkpoint: str = ""  # of an open disk: the value of ``since`` that gives the changes after this moment
+    extents: tuple[Extent, ...] = ()
 
 
 def check_image_name(name: str) -> str:
     """Return the name if it is valid for an image, or raise `ImageRefused`."""
-    if _NAME.fullmatch(name):
+    if IMAGE_NAME.fullmatch(name):
         return name
     raise ImageRefused(f"{name!r} is not a valid image name", hint="use up to 63 letters, digits, '.', '_' and '-'")
 

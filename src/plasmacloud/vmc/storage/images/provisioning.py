@@ -1,14 +1,16 @@
 """Finds images by name and creates disks from them.
 
-``ticker``, ``caller`` and ``linux`` are built in. Other images are files in the pool's image directory, in any format
-that `formats` detects. An image is named after its file, with or without the suffix. A file named ``linux`` takes
-precedence over the built-in image, because users could import one before that name had a meaning.
+``ticker``, ``caller``, ``linux`` and ``blank`` are built in, and a clone's image name refers to a snapshot. Other
+images are files in the pool's image directory, in any format that `formats` detects. An image is named after its file,
+with or without the suffix. A file named ``linux`` or ``blank`` takes precedence over the built-in image, because users
+could import one before that name had a meaning.
 """
 
 import asyncio
 import contextlib
 import os
 import re
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -19,15 +21,22 @@ from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.units import format_size
 from plasmacloud.guests import caller, linux, ticker
+from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.directory import write_durably
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
-from plasmacloud.vmc.storage.images.formats import ENDINGS, SECTOR_BYTES, Image, ImageError, recognise
+from plasmacloud.vmc.storage.images.formats import ENDINGS, SECTOR_BYTES, VOLUME_ENDING, Image, ImageError, recognise
 from plasmacloud.vmc.storage.images.linux_image import obtain_linux_image
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, clone_file
+from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 
 BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
 """The built-in boot sectors with their disk sizes. These names are reserved."""
+BLANK: Final = "blank"
+"""The image of an empty disk, onto which a guest is installed."""
 
+_ARRIVE_S: Final = 20.0
+"""The time within which this server starts to fetch the snapshot of a clone."""
 _PROGRESS = re.compile(rb"\((\d+)\.\d+/100%\)")
 _LOOK_S: Final = 0.2
 _SYSTEM_IMAGE_BYTES = 64 << 20
@@ -44,12 +53,12 @@ def list_images(directory: Path) -> tuple[str, ...]:
         files = sorted(path for path in directory.iterdir() if path.is_file() and not path.name.startswith("."))
     except OSError:
         files = []
-    return tuple(dict.fromkeys([*BUILT_IN, linux.IMAGE, *(_short(path.name) for path in files)]))
+    return tuple(dict.fromkeys([*BUILT_IN, linux.IMAGE, BLANK, *(_short(path.name) for path in files)]))
 
 
 def is_built_in(directory: Path, name: str) -> bool:
     """Return whether the name stands for an image that comes with PlasmaCloud."""
-    return name in BUILT_IN or (name == linux.IMAGE and not files_of(directory, name))
+    return name in BUILT_IN or (name in (linux.IMAGE, BLANK) and not files_of(directory, name))
 
 
 def minimum_memory(directory: Path) -> dict[str, int]:
@@ -111,6 +120,15 @@ async def make_disk(
             data, least = BUILT_IN[name]
             size_bytes = _size(name, least, size_bytes)
             await asyncio.to_thread(write_durably, draft, data, size_bytes=size_bytes)
+        elif not name or (name == BLANK and is_built_in(directory, name)):
+            if not size_bytes:
+                raise ImageError("a blank disk needs a size: delete the VM, and launch it with --disk SIZE")
+            await asyncio.to_thread(write_durably, draft, b"", size_bytes=_size(name, 0, size_bytes))
+        elif (cloned := parse_snapshot_image(name)) is not None:
+            source = await _await_snapshot(SnapshotFiles(directory.parent), *cloned, progress)
+            size_bytes = _size(name, source.stat().st_size, size_bytes)
+            await _clone(source, draft, "a snapshot", progress)
+            await asyncio.to_thread(_finish, draft, size_bytes)
         elif is_built_in(directory, name):
             source = await obtain_linux_image(progress)
             size_bytes = _size(name, source.stat().st_size, size_bytes)
@@ -121,9 +139,12 @@ async def make_disk(
             image = find_image(directory, name)
             least = await disk_size(qemu, image) if image.size_bytes is None else image.size_bytes
             size_bytes = _size(name, least, size_bytes)
-            if must_boot:
+            if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
                 await asyncio.to_thread(check_bootable, qemu, image)
-            await _convert(qemu, image, draft, progress, lock)
+            if image.format == "raw":
+                await _clone(image.path, draft, f"the image {image.path.name}", progress)
+            else:
+                await _convert(qemu, image, draft, progress, lock)
             await asyncio.to_thread(_finish, draft, size_bytes)
         draft.rename(target)
     except UnbootableImageError as error:  # Only the message reaches the VM's status.
@@ -132,6 +153,27 @@ async def make_disk(
         raise ImageError(f"cannot create the disk from the image {name!r}: {error.strerror}") from error
     finally:
         draft.unlink(missing_ok=True)
+
+
+async def _await_snapshot(files: SnapshotFiles, snapshot_id: str, volume: str, progress: Progress) -> Path:
+    """Return a volume of a snapshot, once this server has it. A transfer that stalls ends by its own deadline."""
+    path, deadline = files.path(snapshot_id, volume), time.monotonic() + _ARRIVE_S
+    while not path.exists():
+        if files.is_arriving(snapshot_id):
+            deadline = time.monotonic() + _ARRIVE_S
+        elif time.monotonic() > deadline:
+            raise ImageError("the snapshot that this VM is cloned from is deleted, or no server that has it is online")
+        progress("copying the snapshot from another server")
+        await asyncio.sleep(_LOOK_S)
+    return path
+
+
+async def _clone(source: Path, draft: Path, origin: str, progress: Progress) -> None:
+    def report(copy: CopyProgress) -> None:
+        progress(f"creating the disk from {origin}: {copy.done_bytes * 10 // copy.total_bytes * 10} %")
+
+    progress(f"creating the disk from {origin}: 0 %")
+    await clone_file(source, draft, CopyProgress(report))
 
 
 def _size(name: str, least: int, wanted: int) -> int:
@@ -154,7 +196,10 @@ async def disk_size(qemu: Qemu, image: Image) -> int:
     """Return the virtual size of an image according to QEMU. Raises `ImageError`."""
     argv = [_qemu_img(qemu), "info", "--output=json", "-f", image.format, str(image.path)]
     process = await asyncio.create_subprocess_exec(
-        *argv, env=qemu.full_environment(), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+        *qemu.confined(argv, read=[image.path]),
+        env=qemu.full_environment(),
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
     )
     try:
         async with asyncio.timeout(_INSPECT_S):
@@ -164,6 +209,24 @@ async def disk_size(qemu: Qemu, image: Image) -> int:
         return msgspec.json.decode(said, type=_Inspected).size
     except (TimeoutError, msgspec.MsgspecError) as error:
         raise ImageError(f"the image {image.path.name} cannot be read: qemu-img did not report its size") from error
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+
+
+async def write_image(qemu: Qemu, volume: Path, target: Path, kind: str) -> None:
+    """Convert a raw volume to a new file of the format that QEMU calls ``kind``. Raises `ImageError` and `OSError`."""
+    options = {"vmdk": ("-o", "subformat=streamOptimized"), "vpc": ("-o", "force_size=on")}.get(kind, ())
+    argv = [_qemu_img(qemu), "convert", "-f", "raw", "-O", kind, *options, str(volume), str(target)]
+    await asyncio.to_thread(target.write_bytes, b"")
+    process = await asyncio.create_subprocess_exec(
+        *qemu.confined(argv, read=[volume], write=[target]), env=qemu.full_environment(), stderr=asyncio.subprocess.PIPE
+    )
+    try:
+        _, problem = await process.communicate()
+        if process.returncode:
+            raise ImageError(f"the disk cannot be converted to {kind}: {_last_line(problem)}")
     finally:
         if process.returncode is None:
             process.kill()
@@ -183,6 +246,8 @@ def _last_line(said: bytes) -> str:
 
 async def _convert(qemu: Qemu, image: Image, draft: Path, progress: Progress, lock: int) -> None:
     argv = [_qemu_img(qemu), "convert", "-p", "-f", image.format, "-O", "raw", str(image.path), str(draft)]
+    argv = qemu.confined(argv, read=[image.path], write=[draft])
+    await asyncio.to_thread(draft.write_bytes, b"")
     log = draft.with_suffix(".log")
     log.unlink(missing_ok=True)
     process = ManagedProcess("qemu-img", argv, log_path=log, env=qemu.full_environment(), pass_fds=(lock,))

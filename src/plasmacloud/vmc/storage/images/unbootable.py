@@ -1,10 +1,8 @@
-"""Finds the images in a pool's directory that cannot boot.
-
-An import refuses such images, but operators may copy files into the directory, and 0.2.0 accepted more of them.
-"""
+"""Finds the images in a pool's directory that cannot boot, that need UEFI, or that are ISO files."""
 
 import contextlib
 from pathlib import Path
+from typing import NamedTuple
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.qemu_programs import find_qemu
@@ -15,33 +13,41 @@ from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, files_of, list
 _FileVersion = tuple[Path, int, int, int]
 
 
+class _Finding(NamedTuple):
+    problem: str = ""
+    needs_uefi: bool = False
+    is_iso: bool = False
+
+
 class UnbootableImages:
-    """Reads each version of a file once."""
+    """Reads each version of a file once. ``isos`` and ``uefi_only`` are the image names that the last scan found."""
 
     def __init__(self, directory: Path) -> None:
+        self.isos: tuple[str, ...] = ()
+        self.uefi_only: tuple[str, ...] = ()
         self._directory = directory
-        self._problems: dict[_FileVersion, str] = {}
+        self._findings: dict[_FileVersion, _Finding] = {}
 
     def scan(self) -> dict[str, str]:
-        """Return, by image name, why it cannot boot and what to do about it. Blocks."""
+        """Return, by image name, why it cannot boot as a root disk and what to do about it. Blocks."""
         known, found = {}, {}
         for name in list_images(self._directory):
             with contextlib.suppress(OSError):  # The file may be deleted meanwhile.
                 for path in files_of(self._directory, name)[:1] if name not in BUILT_IN else ():
                     status = path.stat()
                     version = (path, status.st_ino, status.st_size, status.st_ctime_ns)
-                    known[version] = self._problems[version] if version in self._problems else _problem(path)
-                    if known[version]:
-                        found[name] = known[version]
-        self._problems = known
-        return found
+                    found[name] = known[version] = self._findings.get(version) or _inspect(path)
+        self._findings = known
+        self.isos = tuple(name for name, finding in found.items() if finding.is_iso)
+        self.uefi_only = tuple(name for name, finding in found.items() if finding.needs_uefi)
+        return {name: finding.problem for name, finding in found.items() if finding.problem}
 
 
-def _problem(path: Path) -> str:
+def _inspect(path: Path) -> _Finding:
     try:
-        check_bootable(find_qemu(), recognise(path))
+        image = recognise(path)
+        return _Finding(needs_uefi=check_bootable(find_qemu(), image), is_iso=image.is_iso)
     except UnbootableImageError as error:
-        return f"{error}; {error.hint}"
+        return _Finding(problem=f"{error}; {error.hint}", is_iso=image.is_iso)
     except (ImageError, ConfigError):
-        pass  # An unreadable image is reported when a disk is made from it.
-    return ""
+        return _Finding()  # An unreadable image is reported when a disk is made from it.

@@ -1,0 +1,24 @@
+"""The catalog of a pool's images, from which storage servers learn which images they lack."""
+
+from typing import Final
+
+import msgspec
+
+IMAGES: Final = "/plasmacloud/vmc/images/v1/"
+"""The prefix of the keys ``POOL/NAME``. Only the pool's servers write them."""
+_REMEMBERED: Final = 20
+
+
+class CatalogEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """The current version of an image. The entry outlives the image, so that an offline server deletes it later."""
+
+    version: str  # the SHA-256 of the file, or a unique ID; empty if the image is deleted
+    file: str = ""  # the file name
+    replaced: tuple[str, ...] = ()  # earlier versions, newest first
+
+
+def next_entry(before: CatalogEntry | None, version: str, file: str) -> CatalogEntry:
+    """Return the entry that makes ``version`` the current one."""
+    earlier = () if before is None else (before.version, *before.replaced)
+    replaced = tuple(each for each in earlier if each not in ("", version))
+    return CatalogEntry(version=version, file=file, replaced=replaced[:_REMEMBERED])

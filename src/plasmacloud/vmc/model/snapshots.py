@@ -1,0 +1,76 @@
+"""The record of a snapshot, and the names by which VMs refer to one."""
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from plasmacloud.client.types import KeyValue
+
+SNAPSHOTS: Final = "/plasmacloud/vmc/snapshots/v1/"
+"""The prefix of the keys ``UUID/ID``, where the UUID is the VM's."""
+SNAPSHOT_ID: Final = re.compile(r"[0-9a-f]{16}")
+_IMAGE: Final = re.compile(rf"snapshot:({SNAPSHOT_ID.pattern})(?::([a-z0-9][a-z0-9_.-]*))?")
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """An immutable copy of all volumes of a VM at one moment. The record changes only by compare-and-swap.
+
+    The primary writes it before it starts, and makes the snapshot usable by becoming its first holder.
+    """
+
+    id: str
+    name: str
+    uuid: str  # of the VM
+    disk: str
+    pool: str
+    taker: str  # the server that takes it
+    description: str = ""
+    quiesced: bool = False  # the guest's file systems were frozen
+    temporary: bool = False  # it was taken for a clone or an image, and is not listed
+    sizes: dict[str, int] = {}  # by volume
+    checkpoint: str = ""  # its position in the disk's change log
+    servers: tuple[str, ...] = ()  # the servers that may have files of it
+    holders: tuple[str, ...] = ()  # the servers that have all of it
+    deleted: bool = False  # the files go once no clone or rollback needs them; the last server removes the record
+    created_ns: int = 0
+
+    @property
+    def key(self) -> str:
+        return f"{SNAPSHOTS}{self.uuid}/{self.id}"
+
+
+def decode_snapshots(found: Iterable[KeyValue]) -> list[Snapshot]:
+    """Decode records, oldest first, and skip any that cannot be decoded."""
+    snapshots = []
+    for kv in sorted(found, key=lambda kv: kv.create_revision):
+        try:
+            snapshot = msgspec.json.decode(kv.value, type=Snapshot)
+        except msgspec.MsgspecError:
+            continue
+        if SNAPSHOT_ID.fullmatch(snapshot.id):
+            snapshots.append(snapshot)
+    return snapshots
+
+
+def snapshot_image(snapshot_id: str, volume: str) -> str:
+    """Return the image name from which a clone's volume is created."""
+    return f"snapshot:{snapshot_id}:{volume}" if volume else f"snapshot:{snapshot_id}"
+
+
+def parse_snapshot_image(image: str) -> tuple[str, str] | None:
+    """Return the snapshot ID and the volume that an image name refers to, or None for an ordinary image."""
+    found = _IMAGE.fullmatch(image)
+    return None if found is None else (found[1], found[2] or "")
+
+
+def next_rollback(before: str, snapshot_id: str) -> str:
+    """Return a value of `VmSpec.rollback` that requests a new rollback."""
+    number = before.partition(":")[0]
+    return f"{int(number) + 1 if number.isdecimal() else 1}:{snapshot_id}"
+
+
+def rollback_snapshot(value: str) -> str:
+    """Return the snapshot ID in a value of `VmSpec.rollback`."""
+    return value.partition(":")[2]

@@ -1,0 +1,99 @@
+"""Receives an image from a client.
+
+An image gets its final name only when it is complete, matches the announced checksum, and is usable as a disk. A failed
+import leaves no file behind.
+"""
+
+import asyncio
+import hashlib
+import shutil
+from pathlib import Path
+
+from plasmacloud.base.units import format_size
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.images.boot_check import check_bootable
+from plasmacloud.vmc.storage.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.images.formats import ENDINGS, VOLUME_ENDING, Image, ImageError, recognise
+from plasmacloud.vmc.storage.images.protocol import Answer, ImageRefused, ImportImage, check_image_name
+from plasmacloud.vmc.storage.images.provisioning import disk_size
+from plasmacloud.vmc.storage.images.session import Session
+from plasmacloud.vmc.storage.images.volume_io import KEPT_FREE_BYTES, SYNC_BYTES, sync_path, write_sparse
+
+
+def check_new_name(catalog: ImageCatalog, name: str, *, replace: bool) -> None:
+    """Raise `ImageRefused` unless a new image may have this name."""
+    if check_image_name(name).endswith(ENDINGS):
+        raise ImageRefused(f"{name!r} is the name of a file", hint="name the image without a suffix")
+    catalog.check_free(name, replace=replace)
+
+
+async def receive_image(catalog: ImageCatalog, qemu: Qemu, wanted: ImportImage, session: Session) -> None:
+    """Receive an image and add it to the catalog. Raises `PlasmaError`, `OSError` and the errors of `Session`."""
+    check_new_name(catalog, wanted.name, replace=wanted.replace)
+    announced_bytes = 0 if wanted.raw else wanted.size_bytes  # A volume may consist mostly of holes.
+    _check_space(catalog.directory, announced_bytes)
+    with catalog.draft(wanted.name, VOLUME_ENDING if wanted.raw else "") as draft:
+        arriving = _IncomingImage(draft)
+        await session.respond(Answer())
+        while data := await session.receive_part():
+            _check_space(catalog.directory, max(announced_bytes - arriving.size_bytes, len(data)))
+            await asyncio.to_thread(arriving.add, data)
+            await session.respond(Answer())
+        await asyncio.to_thread(arriving.finish)
+        version = arriving.check(wanted)
+        image = await _validate(qemu, draft, must_boot=wanted.must_boot)
+        await catalog.add(wanted.name, draft, image.ending, version, replace=wanted.replace)
+
+
+async def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:
+    try:
+        image = recognise(draft)
+        if image.size_bytes is None:
+            await disk_size(qemu, image)
+        if must_boot and not image.is_iso:
+            await asyncio.to_thread(check_bootable, qemu, image)
+    except ImageError as error:
+        raise ImageRefused(str(error).replace(f"the image {draft.name}", "this image"), hint=error.hint) from error
+    return image
+
+
+def _check_space(directory: Path, needed_bytes: int) -> None:
+    free = max(0, shutil.disk_usage(directory).free - KEPT_FREE_BYTES)
+    if needed_bytes > free:
+        raise ImageRefused(
+            f"the pool has {format_size(free)} free for images, but this one needs {format_size(needed_bytes)}",
+            hint=f"{format_size(KEPT_FREE_BYTES)} is reserved for the writes of guests",
+        )
+
+
+class _IncomingImage:
+    """A sparse file that is being received, with its running checksum."""
+
+    def __init__(self, path: Path) -> None:
+        path.touch(exist_ok=False)
+        self.size_bytes = 0
+        self._path = path
+        self._hash = hashlib.sha256()
+        self._synced_bytes = 0
+
+    def add(self, data: bytes) -> None:
+        write_sparse(self._path, self.size_bytes, data)
+        self._hash.update(data)
+        self.size_bytes += len(data)
+        if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
+            sync_path(self._path)
+            self._synced_bytes = self.size_bytes
+
+    def finish(self) -> None:
+        with self._path.open("r+b") as file:
+            file.truncate(self.size_bytes)
+        sync_path(self._path)
+
+    def check(self, wanted: ImportImage) -> str:
+        """Return the SHA-256. Raises `ImageRefused` if it or the size differs from the announced one."""
+        if wanted.size_bytes and wanted.size_bytes != self.size_bytes:
+            raise ImageRefused(f"the image has {self.size_bytes} bytes instead of {wanted.size_bytes}")
+        found = self._hash.hexdigest()
+        if wanted.sha256 and wanted.sha256.lower() != found:
+            raise ImageRefused(f"the image's SHA-256 is {found}, not {wanted.sha256.lower()}")
+        return found

@@ -1,0 +1,167 @@
+"""Copies sparse volumes, from local files or from any other `VolumeSource`.
+
+Each blocking call opens its file itself. A thread outlives a cancelled task, and must not be left with a descriptor
+number that has been reused for another file.
+"""
+
+import asyncio
+import errno
+import fcntl
+import os
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final, Protocol
+
+from plasmacloud.base.units import format_size
+from plasmacloud.vmc.storage.images.protocol import READ_BYTES, Extent, ImageRefused
+
+KEPT_FREE_BYTES: Final = 1 << 30
+"""The space that images and snapshots leave free for the writes of guests."""
+SYNC_BYTES: Final = 64 << 20
+"""A copy syncs this often, because syncing gigabytes at once would stall the guests."""
+_BLOCK_BYTES: Final = 64 << 10
+_FICLONE: Final = 0x40049409
+_NO_REFLINKS: Final = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
+
+
+class VolumeSource(Protocol):
+    """Volumes that can be read, by name."""
+
+    @property
+    def sizes(self) -> Mapping[str, int]: ...
+
+    @property
+    def incremental(self) -> frozenset[str]:
+        """The volumes whose changed extents are known."""
+
+    async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
+        """Return the sorted extents that have changed, or by default those that may contain anything but zeros."""
+
+    async def read(self, volume: str, offset: int, length: int) -> bytes: ...
+
+
+class FileSource:
+    """Volumes in local files. Raises `OSError`, also when a file is replaced while it is being read."""
+
+    def __init__(self, paths: Mapping[str, Path]) -> None:
+        found = {volume: path.stat() for volume, path in paths.items()}
+        self.sizes = {volume: status.st_size for volume, status in found.items()}
+        self.incremental = frozenset[str]()
+        self._inodes = {volume: status.st_ino for volume, status in found.items()}
+        self._paths = paths
+
+    async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
+        return await asyncio.to_thread(data_extents, self._paths[volume], self.sizes[volume])
+
+    async def read(self, volume: str, offset: int, length: int) -> bytes:
+        return await asyncio.to_thread(self._read, volume, offset, length)
+
+    def _read(self, volume: str, offset: int, length: int) -> bytes:
+        with self._paths[volume].open("rb") as file:
+            file.seek(offset)
+            data = file.read(length)
+            if len(data) != length or os.fstat(file.fileno()).st_ino != self._inodes[volume]:
+                raise OSError(errno.ESTALE, "the file was replaced while it was being read")
+        return data
+
+
+class CopyProgress:
+    """Counts the bytes of one or more copies, and calls ``changed`` after each step."""
+
+    def __init__(self, changed: Callable[["CopyProgress"], None] = lambda _: None) -> None:
+        self.done_bytes = 0
+        self.total_bytes = 0
+        self._changed = changed
+
+    def advance(self, size_bytes: int) -> None:
+        self.done_bytes += size_bytes
+        self._changed(self)
+
+
+def data_extents(path: Path, size_bytes: int) -> list[Extent]:
+    """Return the extents of a file that are not holes. Blocks."""
+    found, position = [], 0
+    with path.open("rb", buffering=0) as file:
+        try:
+            while (start := file.seek(position, os.SEEK_DATA)) < size_bytes:
+                position = min(file.seek(start, os.SEEK_HOLE), size_bytes)
+                found.append((start, position - start))
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # The rest of the file is a hole.
+                raise
+    return found
+
+
+def split_extents(extents: Iterable[Extent], most_bytes: int = READ_BYTES) -> Iterator[Extent]:
+    """Cut extents into pieces of at most ``most_bytes``."""
+    for offset, length in extents:
+        for start in range(offset, offset + length, most_bytes):
+            yield start, min(most_bytes, offset + length - start)
+
+
+def reflink(source: Path, target: Path) -> bool:
+    """Make ``target`` share the blocks of ``source``. Without reflinks, leave it empty and return False. Blocks."""
+    with source.open("rb") as reader, target.open("wb") as writer:
+        try:
+            fcntl.ioctl(writer.fileno(), _FICLONE, reader.fileno())
+        except OSError as error:
+            if error.errno not in _NO_REFLINKS:
+                raise
+            return False
+    return True
+
+
+def check_space(directory: Path, size_bytes: int) -> None:
+    """Raise `ImageRefused` unless ``size_bytes`` fit beside the reserve."""
+    free = max(0, shutil.disk_usage(directory).free - KEPT_FREE_BYTES)
+    if size_bytes > free:
+        hint = f"{format_size(KEPT_FREE_BYTES)} is reserved for the writes of guests"
+        raise ImageRefused(f"the copy needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
+
+
+async def clone_file(source: Path, target: Path, progress: CopyProgress) -> None:
+    """Copy a file by reflink, or else block by block, and sync it. Raises `OSError` and `ImageRefused`."""
+    if await asyncio.to_thread(reflink, source, target):
+        await asyncio.to_thread(sync_path, target)
+    else:
+        await copy_volume(FileSource({"": source}), "", target, progress)
+
+
+async def copy_volume(source: VolumeSource, volume: str, target: Path, progress: CopyProgress) -> None:
+    """Write a whole volume to a new sparse file, and sync it. Raises `OSError` and `PlasmaError`."""
+    await asyncio.to_thread(_create, target, source.sizes[volume])
+    extents = await source.extents(volume)
+    check_space(target.parent, sum(length for _, length in extents))
+    progress.total_bytes += sum(length for _, length in extents)
+    unsynced = 0
+    for offset, length in split_extents(extents):
+        check_space(target.parent, length)
+        data = await source.read(volume, offset, length)
+        await asyncio.to_thread(write_sparse, target, offset, data)
+        if (unsynced := unsynced + length) >= SYNC_BYTES:
+            await asyncio.to_thread(sync_path, target)
+            unsynced = 0
+        progress.advance(length)
+    await asyncio.to_thread(sync_path, target)
+
+
+def write_sparse(path: Path, offset: int, data: bytes) -> None:
+    """Write into a hole of an existing file, and leave out the blocks of zeros. Blocks."""
+    with path.open("r+b") as file:
+        for start in range(0, len(data), _BLOCK_BYTES):
+            block = data[start : start + _BLOCK_BYTES]
+            if block != bytes(len(block)):
+                file.seek(offset + start)
+                file.write(block)
+
+
+def _create(path: Path, size_bytes: int) -> None:
+    with path.open("wb") as file:
+        file.truncate(size_bytes)
+
+
+def sync_path(path: Path) -> None:
+    """Make a file durable. Blocks."""
+    with path.open("r+b") as file:
+        os.fsync(file.fileno())

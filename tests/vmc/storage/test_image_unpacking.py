@@ -1,0 +1,128 @@
+"""Compressed images and OVA files are read as streams, and damaged or incomplete ones are refused."""
+
+import asyncio
+import bz2
+import gzip
+import hashlib
+import io
+import lzma
+import random
+import tarfile
+
+import pytest
+import zstandard
+
+from plasmacloud.vmc.storage.images.ova import Appliance, OvaReader
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.images.unpacking import ByteStream, decompressed
+
+DATA = random.Random(1).randbytes(20_000) + bytes(3 << 20)
+COMPRESSORS = {
+    "xz": lambda data: lzma.compress(data, preset=0),
+    "zstd": zstandard.ZstdCompressor(write_checksum=True).compress,
+    "gzip": gzip.compress,
+    "bzip2": bz2.compress,
+}
+DESCRIPTOR = """<?xml version="1.0"?>
+<Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1" xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"
+    xmlns:rasd="urn:rasd" xmlns:vmw="http://www.vmware.com/schema/ovf">
+  <References><File ovf:id="f1" ovf:href="data.vmdk"/><File ovf:id="f2" ovf:href="root.vmdk"/></References>
+  <DiskSection><Disk ovf:diskId="d1" ovf:fileRef="f1"/><Disk ovf:diskId="d2" ovf:fileRef="f2"/></DiskSection>
+  <VirtualSystem ovf:id="app"><VirtualHardwareSection>
+    <Item><rasd:ResourceType>3</rasd:ResourceType><rasd:VirtualQuantity>2</rasd:VirtualQuantity></Item>
+    <Item><rasd:AllocationUnits>byte * 2^30</rasd:AllocationUnits><rasd:ResourceType>4</rasd:ResourceType>
+      <rasd:VirtualQuantity>4</rasd:VirtualQuantity></Item>
+    <Item><rasd:HostResource>ovf:/disk/d2</rasd:HostResource><rasd:ResourceType>17</rasd:ResourceType></Item>
+    <Item><rasd:HostResource>ovf:/disk/d1</rasd:HostResource><rasd:ResourceType>17</rasd:ResourceType></Item>
+    <vmw:Config vmw:key="firmware" vmw:value="efi"/>
+  </VirtualHardwareSection></VirtualSystem>
+</Envelope>"""
+FILES = {"data.vmdk": b"data" * 200, "root.vmdk": b"root" * 300}
+
+
+def ova(files, *, manifest=None, descriptor=DESCRIPTOR, kind=tarfile.USTAR_FORMAT):
+    """Return an OVA with its manifest at the end, as VirtualBox writes it. A text in ``files`` is a link's target."""
+    sums = "".join(f"SHA256({name})= {hashlib.sha256(data).hexdigest()}\n" for name, data in (manifest or {}).items())
+    with tarfile.open(fileobj=(written := io.BytesIO()), mode="w", format=kind) as archive:
+        for name, data in {"app.ovf": descriptor.encode(), **files, "app.mf": sums.encode()}.items():
+            member = tarfile.TarInfo(name)
+            if isinstance(data, str):
+                member.type, member.linkname = tarfile.SYMTYPE, data
+                archive.addfile(member)
+            else:
+                member.size = len(data)
+                archive.addfile(member, io.BytesIO(data))
+    return written.getvalue()
+
+
+def stream_of(data):
+    async def chunks():
+        for start in range(0, len(data), 777):
+            yield data[start : start + 777]
+
+    return ByteStream(chunks())
+
+
+def unpack(data):
+    async def main():
+        stream, kind = await decompressed(stream_of(data))
+        return kind, b"".join([part async for part in stream.parts()])
+
+    return asyncio.run(main())
+
+
+def read_ova(data):
+    async def main():
+        reader = OvaReader(stream_of(data))
+        appliance = await reader.open()
+        return appliance, {name: b"".join([part async for part in disk]) async for name, disk in reader.disks()}
+
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", COMPRESSORS)
+def test_every_frame_is_decompressed_and_damage_is_noticed(kind):
+    packed = COMPRESSORS[kind](DATA)
+    assert unpack(packed + packed + bytes(4)) == (kind, DATA * 2)
+    with pytest.raises(ImageRefused, match="ends too early"):
+        unpack(packed + packed[:-3])
+    with pytest.raises(ImageRefused, match="is damaged"):
+        unpack(packed[:5000] + bytes(8) + packed[5008:])
+
+
+def test_plain_data_passes_unchanged():
+    assert unpack(DATA[:9000]) == ("", DATA[:9000])
+
+
+@pytest.mark.parametrize("kind", [tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT])
+def test_an_ova_gives_its_hardware_and_disks(kind):
+    name = "data.vmdk" if kind == tarfile.USTAR_FORMAT else f"{'long ' * 30}.vmdk"
+    files = {name: gzip.compress(b"data"), "root.vmdk": b"root", "notes.txt": b"hello"}
+    appliance, disks = read_ova(ova(files, manifest=files, descriptor=DESCRIPTOR.replace("data.vmdk", name), kind=kind))
+    assert appliance == Appliance(disks=("root.vmdk", name), cpus=2, memory_mib=4096, uefi=True)
+    assert disks == {name: b"data", "root.vmdk": b"root"}
+
+
+@pytest.mark.parametrize("href", ["../other.vmdk", "/srv/other.vmdk", "file:other", "%2e%2e%2fother", "a\\b", ""])
+def test_an_ova_that_names_a_file_outside_itself_is_refused(href):
+    with pytest.raises(ImageRefused, match="outside the archive"):
+        read_ova(ova(FILES, descriptor=DESCRIPTOR.replace("root.vmdk", href)))
+
+
+@pytest.mark.parametrize(
+    ("data", "problem"),
+    [
+        (ova({**FILES, "root.vmdk": "other.vmdk"}), "is a link"),
+        (ova({**FILES, "../extra": b""}), "outside the archive"),
+        (ova({"data.vmdk": b""}), "names the file 'root.vmdk', but does not contain it"),
+        (ova(FILES, manifest={"data.vmdk": b"other"}), "does not match the OVA's manifest"),
+        (ova({**FILES, "root.vmdk": DATA[:20_000]})[:10_000], "ends too early"),
+        (ova(FILES, descriptor="<!DOCTYPE a><a/>"), "document type declaration"),
+        (ova(FILES, descriptor="<a>"), "not valid XML"),
+        (ova(FILES, descriptor="<a/>"), "contains no disk"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_bad_ova_is_refused(data, problem):
+    with pytest.raises(ImageRefused, match=problem):
+        read_ova(data)
