@@ -176,7 +176,7 @@ def test_one_server_of_a_pool_makes_its_disks(store, tmp_path):
                 return None if found is None else decode_record(found.value, PoolRecord)
 
             record = await wait_for(registered, pool.log)
-            assert (record.address, record.images) == (pool.address, ("ticker", "caller", "linux"))
+            assert (record.address, record.images) == (pool.address, ("ticker", "caller", "linux", "blank"))
             second = pool.server("--data-dir", str(tmp_path / "other"), "--listen", f"127.0.0.1:{free_ports(1)[0]}")
             second.start()
 

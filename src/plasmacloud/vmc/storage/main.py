@@ -133,6 +133,8 @@ async def _serve(config: PoolConfig, client: Client) -> None:
             listen=config.images,
             advertise=config.advertise_images,
             tls=images,
+            peer_tls=tls,
+            name=files.server_name(),
             copy_disk=server.copy_disk,
         ):
             await run_until_first_ends(server.run(), end_finished_rebalances(client, config.name))

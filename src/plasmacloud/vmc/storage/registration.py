@@ -47,6 +47,8 @@ class Registration:
         self._address = address
         self._disks = disks
         self._unbootable: dict[str, str] = {}
+        self._isos: tuple[str, ...] = ()
+        self._uefi_only: tuple[str, ...] = ()
         self._errors = ErrorThrottle("register with the pool")
 
     @property
@@ -65,6 +67,7 @@ class Registration:
         images = UnbootableImages(self._disks.images)
         while True:
             self._unbootable = await asyncio.to_thread(images.scan)
+            self._isos, self._uefi_only = images.isos, images.uefi_only
             await asyncio.sleep(_UPDATE_S)
 
     async def _register(self) -> None:
@@ -115,6 +118,8 @@ class Registration:
             free_bytes=free,
             images=list_images(self._disks.images),
             unbootable=self._unbootable,
+            isos=self._isos,
+            uefi_only=self._uefi_only,
             min_memory_mib=minimum_memory(self._disks.images),
             default_memory_mib=default_memory(self._disks.images),
             tls=self._tls,
