@@ -57,8 +57,8 @@ class Stage:
     command: Callable[[Turn], Sequence[str]]
 
 
-def _storm(turn: Turn, *options: str) -> Sequence[str]:
-    return (*PLASMA, "lab", "run", "storm", turn.minutes, f"--seed={turn.seed}", f"--out={turn.out}", *options)
+def _storm(turn: Turn, *options: str, scenario: str = "storm") -> Sequence[str]:
+    return (*PLASMA, "lab", "run", scenario, turn.minutes, f"--seed={turn.seed}", f"--out={turn.out}", *options)
 
 
 STAGES = {
@@ -71,6 +71,10 @@ STAGES = {
     ),
     "storm": Stage("random faults on three real ChainFire members", _storm),
     "large": Stage("random faults on seven real ChainFire members", lambda turn: _storm(turn, "--nodes=7")),
+    "vm-disks": Stage(
+        "random power cuts, disk errors, hangs and full disks under Linux guests",
+        lambda turn: _storm(turn, scenario="vm-disk-storm"),
+    ),
 }
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from plasmacloud.client import ClientError
@@ -17,11 +18,22 @@ def member(number: int, *, active: bool, role: str = "voter") -> MemberProgress:
 class Store:
     """Answers with what it was made with."""
 
+    endpoints = ()
+
     def __init__(self, *members: MemberProgress, from_leader: bool = True) -> None:
         self.view = ClusterView(1, 1, 1, 5, 9, 9, from_leader, False, members, b"")
 
     async def cluster_view(self) -> ClusterView:
         return self.view
+
+
+class Tunnelled(Store):
+    """A follower answers first, and the leader is reachable only through one of the client's endpoints."""
+
+    endpoints = ("tunnel",)
+
+    async def cluster_view(self, endpoint: str | None = None, timeout: float | None = None) -> ClusterView:
+        return msgspec.structs.replace(self.view, from_leader=endpoint == "tunnel")
 
 
 class Etcd:
@@ -45,7 +57,8 @@ LOST = [member(number, active=False) for number in (1, 2, 3, 4, 5)]
         (Store(ALL[0]), []),
         (Store(*ALL[:2]), ["a third member"]),
         (Store(*ALL[:3], member(4, active=False, role="learner")), []),
-        (Store(*ALL[:3], from_leader=False), ["n1", "n2", "n3"]),  # each is asked directly, and has no address
+        (Store(*ALL[:3], from_leader=False), ["n2", "n3"]),  # only n1 can be asked
+        (Tunnelled(*ALL[:3], from_leader=False), []),
         (Etcd(), []),
     ],
 )

@@ -27,6 +27,7 @@ from plasmacloud.lab.targets.vmc.infrastructure_scenarios import (
     VmStorageCutOff,
 )
 from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll
+from plasmacloud.lab.targets.vmc.linux.storage_scenarios import STORAGE_SUITES
 from plasmacloud.lab.targets.vmc.migration_scenarios import VmDrain, VmLiveMigration, VmMigrationFaults
 from plasmacloud.lab.targets.vmc.scenarios import (
     VmAgentKill,
@@ -67,6 +68,7 @@ _ALL: tuple[Suite, ...] = (
     VmStoragelessMigration(),
     VmSharedDirectory(),
     VmStorageLost(),
+    *STORAGE_SUITES,
     ServiceRestart(),
     VmSecondCopy(),
     *NETWORK_SUITES,

@@ -1,5 +1,7 @@
 """The health of the store's voting members."""
 
+import asyncio
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -51,12 +53,16 @@ async def read_store_health(client: "Client") -> StoreHealth | None:
         seen = await client.cluster_view()
     except RequestRefused:
         return None
+    views = [seen]
+    if not seen.from_leader:  # Ask each member. Behind NAT or a tunnel, only the client's own endpoints reach them.
+        views += await _ask_all(client, {*client.endpoints, *(url for it in seen.members for url in it.client_urls)})
+        seen = next((view for view in views if view.from_leader), seen)
     voters = sorted((member for member in seen.members if member.role == "voter"), key=lambda member: member.name)
     names = {member.id: member.name for member in seen.members}
     if seen.from_leader:
         answers = [each.active or each.id == seen.leader_id for each in voters]
-    else:  # without the leader's view, ask each member directly
-        answers = [await _answers(client, each.client_urls) for each in voters]
+    else:
+        answers = [any(view.member_id == each.id for view in views) for each in voters]
     members = [Member(it.name, up, next(iter(it.client_urls), "")) for it, up in zip(voters, answers, strict=True)]
     leads = seen.from_leader or sum(member.answers for member in members) > len(members) // 2
     leader = names.get(seen.leader_id, "") if leads else ""
@@ -71,11 +77,11 @@ async def store_health_if_known(client: "Client") -> StoreHealth | None:
         return None
 
 
-async def _answers(client: "Client", urls: tuple[str, ...]) -> bool:
-    for url in urls:
+async def _ask_all(client: "Client", addresses: Iterable[str]) -> "list[ClusterView]":
+    async def ask(address: str) -> "ClusterView | None":
         try:
-            view: ClusterView = await client.cluster_view(url, timeout=_ANSWER_S)
+            return await client.cluster_view(address, timeout=_ANSWER_S)
         except ClientError:
-            continue
-        return bool(view.members)
-    return False
+            return None
+
+    return [view for view in await asyncio.gather(*map(ask, addresses)) if view is not None and view.members]

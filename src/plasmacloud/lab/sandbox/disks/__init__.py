@@ -1,4 +1,4 @@
-"""Disk faults: a power cut drops unsynced writes, syncs are slow or fail, or the disk is full.
+"""Disk faults: a power cut drops unsynced writes, writes and syncs are slow, hang or fail, or the disk is full.
 
 They need no privileges and no changes to the program under test. Linux lets a supervisor intercept the system calls of
 another process (seccomp_unotify(2)): `launch` starts a node under such a filter, and `supervisor` answers the calls.

@@ -16,6 +16,12 @@ class SyncAction(StrEnum):
     """Fail one sync of each file and lose its data. The next sync reports success, as it does on Linux."""
     TEAR = "tear"
     """Block the node in a sync until its power is cut."""
+    ERROR = "error"
+    """Fail every write and sync with EIO."""
+    HANG = "hang"
+    """Block every write and sync until the next action."""
+    FULL = "full"
+    """Fail every write that needs new space with ENOSPC. The file system still reports free space."""
     LOOK = "look"
     """Only report the counters, and keep the current action."""
     POWER_OFF = "power-off"
@@ -43,11 +49,15 @@ class Dropped(msgspec.Struct, frozen=True):
 
 
 class SyncRequest(msgspec.Struct, frozen=True):
-    """A request to the supervisor about the disk of one node."""
+    """A request to the supervisor about the disk of one node.
+
+    If ``directory`` is set, the action applies only to the files below it. `ERROR`, `HANG` and `FULL` need one.
+    """
 
     node: str
     do: SyncAction
     delay_ms: float = 0.0
+    directory: str = ""
 
 
 class Syncs(msgspec.Struct):

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.lab.sandbox.disks import dirty_pages
+from plasmacloud.lab.sandbox.disks.broken_disk import changes_file_in, needs_space
 from plasmacloud.lab.sandbox.disks.calls import Call, receive, switch_directly
 from plasmacloud.lab.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
 from plasmacloud.lab.sandbox.disks.unsynced import SECTOR_BYTES, Content, Patch, changed, lost_pages, torn
@@ -73,12 +74,16 @@ class Node:
         self.syncs = Syncs()
         self.files: dict[tuple[int, int], File] = {}
         self.waiting: list[tuple[float, Call]] = []  # delayed syncs, each with the time at which it is due
+        self.hanging: list[Call] = []
         self.tracker = WriteTracker()
 
     def handle(self, call: Call) -> None:
         """Record what the call is about to change, and answer it according to the current action."""
+        affected = not self.order.directory or changes_file_in(call, self.order.directory)
+        if affected and self._breaks(call):
+            return
         self.tracker.before(call)
-        if call.name not in ("fsync", "fdatasync"):
+        if call.name not in ("fsync", "fdatasync") or not affected:
             call.answer()
             return
         self.syncs.seen += 1
@@ -93,10 +98,30 @@ class Node:
             case _:
                 call.answer()
 
+    def _breaks(self, call: Call) -> bool:
+        """Fail or hold a call if the disk is broken, and return whether that was done."""
+        do = self.order.do
+        if do is SyncAction.HANG:
+            self.syncs.delayed += 1
+            self.hanging.append(call)
+        elif do is SyncAction.ERROR or (do is SyncAction.FULL and needs_space(call)):
+            self.syncs.failed += 1
+            call.answer(errno.EIO if do is SyncAction.ERROR else errno.ENOSPC)
+        else:
+            return False
+        return True
+
+    def release(self) -> None:
+        """Handle the calls that were held, according to the current action."""
+        held, self.hanging = self.hanging, []
+        for call in filter(Call.is_waiting, held):
+            self.handle(call)
+
     def hang_up(self, listener: int) -> None:
         """Forget a program whose processes have all ended."""
         os.close(listener)
         self.listeners.remove(listener)
+        self.hanging = [call for call in self.hanging if call.listener != listener]
         self.waiting = sorted(each for each in self.waiting if each[1].listener != listener)
 
     def _fail(self, call: Call, link: str) -> None:
@@ -225,6 +250,7 @@ class Supervisor:
         elif order.do is not SyncAction.LOOK:
             node.forget()
             node.order, node.syncs = order, Syncs()
+            node.release()
         node.syncs.running = bool(node.listeners)
         self._control.send(msgspec.json.encode(node.syncs))
         return True

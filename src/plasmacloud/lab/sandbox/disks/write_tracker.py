@@ -138,7 +138,7 @@ class WriteTracker:
             self._sync_write(call, _inode(status))
             return
         try:
-            offset, length = _extent(call)
+            offset, length = extent_of(call)
         except OSError as error:
             if call.is_waiting():
                 self._leave_alone(link, status, f"the arguments of {call.name} are unreadable: {error.strerror}")
@@ -258,7 +258,7 @@ class WriteTracker:
             os.close(self._untracked.pop(inode)[0])
 
 
-def _extent(call: Call) -> tuple[int, int]:
+def extent_of(call: Call) -> tuple[int, int]:
     """Return the offset and the length of a write. A negative offset stands for the descriptor's position."""
     arguments = call.arguments
     match call.name:

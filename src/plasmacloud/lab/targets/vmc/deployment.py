@@ -3,8 +3,13 @@
 Each of three hosts runs a store member and `plasma host run`. The machine ``storage`` runs `plasma pool serve`.
 """
 
+import asyncio
+import contextlib
 import os
 import re
+import shutil
+import subprocess
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -12,9 +17,10 @@ from msgspec.structs import replace
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.target import NodeSpec, Target
 from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
-from plasmacloud.lab.sandbox.disks.protocol import Dropped
+from plasmacloud.lab.sandbox.disks.protocol import Dropped, SyncAction, Syncs
 from plasmacloud.lab.sandbox.network.machines import Machines, PowerOff
 from plasmacloud.lab.sandbox.network.processes import pid_namespace, processes_of
 from plasmacloud.lab.targets.chainfire.target import PROGRAM
@@ -25,6 +31,8 @@ MEMBER = "member"
 HOST = "host"
 POOL = "pool"
 _COMMAND_S = 120.0
+_SMALL_DISK = "256m"
+_FILLER = "filler"
 _AGENT = " host agent"
 _GUEST = re.compile(r"guest=([^, ]+)")
 
@@ -43,6 +51,9 @@ class Hosts:
         """The machines that run a storage server."""
         self.shared = False
         """Whether the storage servers share one directory."""
+        self.replicas = 2
+        self.small_disks = False
+        """Whether each pool directory is a tmpfs that can be filled. Such a machine must not lose power."""
         self._power_cuts = PowerCuts(logs)
         self._store = store
         self._logs = logs
@@ -65,9 +76,10 @@ class Hosts:
     @property
     def disks(self) -> tuple[Path, ...]:
         """The disk directory of each storage server."""
-        return tuple(self._pool(host) / "disks" for host in self.storages)
+        return tuple(self.pool_directory(host) / "disks" for host in self.storages)
 
-    def _pool(self, host: str) -> Path:
+    def pool_directory(self, host: str) -> Path:
+        """Return the data directory of a machine's storage server."""
         return self.data / (POOL if host == names.STORAGE or self.shared else f"{POOL}-{host}")
 
     def track_unsynced_writes(self) -> None:
@@ -81,14 +93,65 @@ class Hosts:
     def start(self, host: str) -> None:
         """Start all programs of a machine. Call this on the main thread, because children die with their thread."""
         if host in self.storages:
-            listen = f"{self.machines.address(host)}:{names.DISKS_PORT}"
-            words = ["pool", "serve", "--name", names.POOL, "--data-dir", str(self._pool(host)), "--listen", listen]
-            words += ["--host", host] * (host in names.HOSTS) + ["--shared"] * self.shared
-            argv = [*PROGRAM, *words, "--insecure", "--endpoints", self._inside(host)]
-            self._run(host, POOL, argv, None if self.shared else self._pool(host))
+            if self.small_disks:
+                self.pool_directory(host).mkdir(exist_ok=True)
+                mount = ["mount", "-t", "tmpfs", "-o", f"size={_SMALL_DISK}", "tmpfs", str(self.pool_directory(host))]
+                subprocess.run([*self.machines.inside(host), *mount], check=True, timeout=_COMMAND_S)
+            self.start_server(host)
         if host in names.HOSTS:
             self.start_member(host)
             self.start_keeper(host)
+
+    def start_server(self, host: str) -> None:
+        """Start or restart `plasma pool serve` on a machine."""
+        directory, listen = self.pool_directory(host), f"{self.machines.address(host)}:{names.DISKS_PORT}"
+        words = ["pool", "serve", "--name", names.POOL, "--data-dir", str(directory), "--listen", listen]
+        words += ["--host", host] * (host in names.HOSTS) + ["--shared"] * self.shared
+        argv = [*PROGRAM, *words, "--replicas", str(self.replicas), "--insecure", "--endpoints", self._inside(host)]
+        self._run(host, POOL, argv, None if self.shared else directory)
+
+    async def disk_fault(self, host: str, action: SyncAction, *, delay_ms: float = 0.0) -> Syncs:
+        """Apply an action to the pool directory of a machine. This needs `track_unsynced_writes`."""
+        assert self._power_cuts.supervisor is not None
+        directory = str(self.pool_directory(host).resolve())
+        return await self._power_cuts.supervisor.request(host, action, delay_ms=delay_ms, directory=directory)
+
+    def fill_disk(self, host: str) -> int:
+        """Use up the space of a machine's small disk, and return how many bytes are still free."""
+        assert self.small_disks
+        with contextlib.suppress(OSError), (self._visible(host) / _FILLER).open("wb", buffering=0) as file:
+            while True:
+                file.write(bytes(1 << 20))
+        return shutil.disk_usage(self._visible(host)).free
+
+    def free_disk(self, host: str) -> None:
+        """Undo `fill_disk`."""
+        (self._visible(host) / _FILLER).unlink()
+
+    def _visible(self, host: str) -> Path:
+        """Return the path by which the lab reaches a pool directory, which may be mounted on its machine only."""
+        directory = self.pool_directory(host)
+        return Path(f"/proc/{self.machines.pid(host)}/root{directory.resolve()}") if self.small_disks else directory
+
+    async def type(self, host: str, vm: str, command: str) -> None:
+        """Type a command on the console of a Linux guest, and wait until it is done. Raises `WaitTimeout`."""
+        done = f"DONE {command}.".encode()
+        before, deadline = self.console(host, vm).count(done), time.monotonic() + _COMMAND_S
+        argv = [*self.machines.inside(host), *PROGRAM, "vm", "console", vm, "--endpoints", self._inside(host)]
+        client = await asyncio.create_subprocess_exec(
+            *argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
+        try:
+            assert client.stdin is not None
+            client.stdin.write(f"{command}\n".encode())
+            while self.console(host, vm).count(done) == before:
+                if time.monotonic() > deadline:
+                    raise WaitTimeout(f"{vm} did not finish the command {command} within {_COMMAND_S:g} s")
+                await asyncio.sleep(0.05)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                client.kill()
+            await client.wait()
 
     def start_keeper(self, host: str) -> None:
         """Start or restart `plasma host run` on a host."""
@@ -164,7 +227,7 @@ class Hosts:
 
     def disk_file(self, host: str, vm: str) -> Path:
         """Return the replica of a VM's disk on a machine that has one."""
-        return min((self._pool(host) / "disks").glob(f"{vm}-*.raw"))
+        return min((self._visible(host) / "disks").glob(f"{vm}-*.raw"))
 
     def guests(self) -> tuple[GuestProcess, ...]:
         """Return the QEMU processes on all running hosts."""

@@ -128,13 +128,23 @@ class VmRig(BaseRig):
 
     def replicas(self, vm: str) -> list[str]:
         """Return the hosts whose storage servers are up and have an in-sync replica of a VM's disk, primary first."""
-        every = (self.store.newest("copies", disk, CopiesSeen) for disk in self.store.names("copies"))
-        copies = next((each for each in every if each is not None and each.vm == vm), None)
+        copies = self._copies(vm)
         if copies is None:
             return []
-        in_sync = (copies.server, copies.replica) if copies.in_sync else (copies.server,)
-        servers = (self.store.newest("servers", f"{names.POOL}/{name}", ServerSeen) for name in in_sync)
-        return [server.host for server in servers if server is not None and server.host]
+        return self._hosts_of(copies.server, *((copies.replica, *copies.others) if copies.in_sync else ()))
+
+    def joining(self, vm: str) -> str:
+        """Return the host to which a VM's disk is being resynced, or an empty string."""
+        copies = self._copies(vm)
+        return "".join(self._hosts_of(copies.newcomer if copies.in_sync else copies.replica)) if copies else ""
+
+    def _copies(self, vm: str) -> CopiesSeen | None:
+        every = (self.store.newest("copies", disk, CopiesSeen) for disk in self.store.names("copies"))
+        return next((each for each in every if each is not None and each.vm == vm), None)
+
+    def _hosts_of(self, *servers: str) -> list[str]:
+        found = (self.store.newest("servers", f"{names.POOL}/{name}", ServerSeen) for name in servers)
+        return [server.host for server in found if server is not None and server.host]
 
     async def store_leader(self, *, timeout: float = START_S) -> str:
         """Wait for the store to have a leader and return its host. Raises `WaitTimeout`."""

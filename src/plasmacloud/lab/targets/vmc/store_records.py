@@ -81,12 +81,16 @@ class CopiesSeen(msgspec.Struct, frozen=True):
     server: str
     replica: str = ""
     in_sync: bool = False
+    others: tuple[str, ...] = ()
+    newcomer: str = ""
 
 
 class ServerSeen(msgspec.Struct, frozen=True):
     """The record ``servers/POOL/NAME`` of a storage server."""
 
     host: str = ""
+    full: bool = False
+    problem: str = ""
 
 
 class ReportSeen(msgspec.Struct, frozen=True):

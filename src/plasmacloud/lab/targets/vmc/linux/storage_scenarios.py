@@ -1,0 +1,209 @@
+"""The scenarios in which disks and storage servers fail under a Linux guest."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.suite import AnyRig
+from plasmacloud.lab.sandbox.disks.protocol import SyncAction
+from plasmacloud.lab.sandbox.disks.syncs import syncs_problem
+from plasmacloud.lab.targets.vmc import checks as vm_checks
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.failovers import failovers, read_optional_lines
+from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.linux import checks, expectations, scenarios
+from plasmacloud.lab.targets.vmc.linux.disk_faults import BrokenDisk, DiskStorm, FullDisk, TwoBrokenDisks
+from plasmacloud.lab.targets.vmc.linux.observations import load_observations
+from plasmacloud.lab.targets.vmc.linux.pool_faults import InterruptedResync, ManyDisks, Trim, UnmountedDisk
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.verify.checks import Check
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import ScenarioResult
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+_STORM_TRIAL_S: Final = 30
+
+
+class VmDiskError(scenarios.VmPowerCut):
+    """Makes every write to a replica fail, or one sync, which loses its data as it does on Linux."""
+
+    name = "vm-disk-error"
+    target_is = "three machines that each run a host, a store member and a storage server"
+    must_hold = "a replica's disk returns errors: the guest continues within 10 s, with every acknowledged write"
+    default_trials = 4
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
+    replicas = 2
+    small_disks = False
+    may_restart = False
+
+    def fault(self) -> HostFault:
+        return BrokenDisk(SyncAction.ERROR, SyncAction.FAIL)
+
+    def missing(self) -> str | None:
+        return super().missing() or syncs_problem()
+
+    def missing_for(self, request: "RunRequest") -> str | None:
+        return super().missing_for(request) or scenarios.guest_problem()
+
+    def remarks(self) -> list[str]:
+        return []
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        plan = super().plan(request)
+        if problem := scenarios.guest_problem():
+            raise ConfigError(f"{self.name} needs the Linux guest: {problem}")
+        return plan
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        rig = super().rig(plan, data, recorder)
+        assert isinstance(rig, VmRig)
+        rig.hosts.replicas, rig.hosts.small_disks = int(plan.options.get("replicas", self.replicas)), self.small_disks
+        return rig
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        evidence, seen = self.load(case, directory), load_observations(directory)
+        answers = read_optional_lines(directory / expectations.ANSWERS, expectations.Answer)
+        expected = read_optional_lines(directory / expectations.EXPECTATIONS, expectations.Expectation)
+        return [
+            vm_checks.check_ticking_on(case, evidence),
+            *([] if self.may_restart else [expectations.check_no_restart(failovers(case, evidence))]),
+            checks.check_transactions(case, evidence, seen),
+            checks.check_database(case, seen.inspections),
+            checks.check_file_system(case, seen.inspections),
+            checks.check_one_guest(evidence),
+            vm_checks.check_runs_once(evidence),
+            expectations.check_answers(answers, seen.inspections),
+            *expectations.check_expectations(expected),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        gaps = [gap_ms for _, gap_ms in vm_checks.tick_gaps_ms(case, self.load(case, directory))]
+        return {"gap_ms": gaps} if gaps else {}
+
+    def headline(self, judgement: "ScenarioResult") -> str:
+        return ""
+
+
+class VmDiskHang(VmDiskError):
+    """Blocks every write to a replica, or delays each of its syncs by 3.5 s."""
+
+    name = "vm-disk-hang"
+    must_hold = "a replica's disk hangs or is slow: its server survives, and the guest continues within 10 s"
+
+    def fault(self) -> HostFault:
+        return BrokenDisk(SyncAction.HANG, SyncAction.DELAY)
+
+
+class VmDiskFull(VmDiskError):
+    """Fills the file system under a replica."""
+
+    name = "vm-disk-full"
+    must_hold = "a replica's file system is full: the replica is dropped, and no acknowledged write is lost"
+    default_trials = 2
+    small_disks = True
+
+    def fault(self) -> HostFault:
+        return FullDisk()
+
+
+class VmTwoDisksFail(VmDiskError):
+    """Makes two of a disk's three replicas fail at once."""
+
+    name = "vm-two-disks-fail"
+    must_hold = "two of three replicas fail at once: the guest continues within 10 s, with every acknowledged write"
+    default_trials = 3
+    replicas = 3
+
+    def fault(self) -> HostFault:
+        return TwoBrokenDisks()
+
+
+class VmResyncInterrupted(VmDiskError):
+    """Cuts the power of the primary when it begins a resync to the only other server."""
+
+    name = "vm-resync-interrupted"
+    must_hold = "a server restarts, and the primary dies in the resync: the old replica is kept, and no write is lost"
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000}
+    storages = names.HOSTS[:2]
+    may_restart = True
+
+    def fault(self) -> HostFault:
+        return InterruptedResync()
+
+
+class VmDiskUnmounted(VmDiskError):
+    """Starts a storage server whose disk is not mounted."""
+
+    name = "vm-disk-unmounted"
+    must_hold = "a server's disk is not mounted: it refuses to start until the disk is back or declared replaced"
+    default_trials = 2
+
+    def fault(self) -> HostFault:
+        return UnmountedDisk()
+
+
+class VmDiskTrim(VmDiskError):
+    """Runs ``fstrim`` in the guest."""
+
+    name = "vm-disk-trim"
+    must_hold = "fstrim in the guest frees the space on every replica"
+    default_trials = 2
+
+    def fault(self) -> HostFault:
+        return Trim()
+
+
+class VmDiskPlacement(VmDiskError):
+    """Launches five more VMs at once."""
+
+    name = "vm-disk-placement"
+    must_hold = "six VMs on three equal servers: their resyncs run together, and each server gets its share"
+    default_trials = 1
+
+    def fault(self) -> HostFault:
+        return ManyDisks()
+
+
+class VmDiskStorm(VmDiskError):
+    """Injects random disk faults and power cuts under two guests. The seed's parity selects two or three replicas."""
+
+    name = "vm-disk-storm"
+    must_hold = (
+        "random power cuts, disk errors, hangs and full disks: no acknowledged write is lost, and every machine that "
+        "may die according to what-if can"
+    )
+    default_trials = 10
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000}
+    may_restart = True
+
+    def fault(self) -> HostFault:
+        return DiskStorm()
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        plan = super().plan(request)
+        trials = max(1, round(request.minutes * 60 / _STORM_TRIAL_S)) if request.minutes else plan.trials
+        options = {**plan.options, "vms": "2", "replicas": str(2 + plan.seed % 2)}
+        return replace(plan, trials=trials, clients=2, options=options)
+
+
+STORAGE_SUITES: Final = (
+    VmDiskError(),
+    VmDiskHang(),
+    VmDiskFull(),
+    VmTwoDisksFail(),
+    VmResyncInterrupted(),
+    VmDiskUnmounted(),
+    VmDiskTrim(),
+    VmDiskPlacement(),
+    VmDiskStorm(),
+)
