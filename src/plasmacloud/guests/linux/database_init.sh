@@ -13,6 +13,14 @@ sql() { # Run statements that end with a query, and wait for its row. SQLite exi
   echo "$1" >&3 && read -r row <&4
 }
 
+obey() { # Run a command from the console: `fill` writes a file of 16 MiB, and `trim` deletes it and frees its blocks.
+  case "$1" in
+    fill) dd if=/dev/urandom of=/data/filler bs=1M count=16 iflag=fullblock conv=fsync 2>/dev/null ;;
+    trim) rm -f /data/filler && sync && fstrim /data ;;
+    *) return ;;
+  esac && echo "DONE $1."
+}
+
 trap '' PIPE
 mount -t devtmpfs dev /dev
 mount -t proc proc /proc
@@ -24,6 +32,7 @@ chmod +x /etc/acpi/PWRF/00000080
 acpid -f -l /dev/null -p /acpid.pid &
 
 mount -t ext4 -o noatime,errors=remount-ro /dev/vda2 /data || fail "the file system cannot be mounted"
+while read -r typed; do obey "$typed"; done </dev/console &
 mkfifo /requests /rows /never
 /bin/sqlite3 -batch -bail -init /dev/null /data/@DATABASE@ </requests >/rows &
 sqlite=$!
