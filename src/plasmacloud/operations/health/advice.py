@@ -139,7 +139,7 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
         if disks and not any(map(snapshot.disks.sources, disks)):
             continue  # `_of_storage` reports unavailable disks.
         if danger.kind is Kind.IMAGES:
-            says, command = f"{says}: import it again while another server is online", "plasma image list"
+            says, command = f"{says}: it is copied as soon as another server has space", "plasma image list"
         elif any(map(snapshot.disks.is_safe, disks)):
             says += ": check the storage servers and the network"
         elif stuck is None:
