@@ -10,6 +10,7 @@ import msgspec
 
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cluster.records import MachineStatus
+from plasmacloud.operations.backup.coverage import Coverage, find_uncovered, name_sources
 from plasmacloud.operations.backup.records import Report
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.vmc.model.records import DiskServer
@@ -48,12 +49,16 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     space: Mapping[str, Space] = {}
     pools: tuple[DiskServer, ...] = ()
     backups: tuple[Report, ...] = ()
+    sources: Mapping[str, int] = {}
+    coverage: Coverage = Coverage()
+    shut_down: bool = False
 
 
 def run_checks(facts: DoctorInputs) -> list[Advice]:
     """Run all checks, and return their warnings, most urgent first."""
     return [
         *_of_backups(facts),
+        *_of_coverage(facts),
         *_of_space(facts),
         *_of_machines(facts),
         *_of_clocks(facts),
@@ -78,6 +83,19 @@ def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
         if report.problem:
             says = f"cannot back up to {report.folder}: {report.problem}"
             yield Advice(subject=report.machine, says=says, command=f"plasma backup run {report.folder}")
+
+
+def _of_coverage(facts: DoctorInputs) -> Iterator[Advice]:
+    if facts.shut_down:
+        says = "was shut down, and its VMs have not been started again"
+        yield Advice(subject="the cluster", says=says, command="plasma cluster start", cures=True)
+    if lost := facts.coverage.lost:
+        says = f"has not restored {name_sources(lost)}"
+        yield Advice(subject="the disaster recovery", says=says, command="plasma backup restore-all PLACE", down=True)
+    left_out = facts.coverage.excluded.union(lost)
+    if uncovered := find_uncovered(facts.sources, facts.backups, left_out, int(facts.now_s * 1e9), grace=True):
+        says = f"{'has' if len(uncovered) == 1 else 'have'} no recent backup"
+        yield Advice(subject=name_sources(uncovered), says=says, command="plasma backup status")
 
 
 def _of_space(facts: DoctorInputs) -> Iterator[Advice]:

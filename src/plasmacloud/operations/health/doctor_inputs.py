@@ -12,6 +12,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records as cluster_records
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.supervisor.readiness import ask
+from plasmacloud.operations.backup.inventory import read_coverage, read_sources
 from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.records import SERVERS, DiskServer
@@ -37,6 +38,9 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         space=await _space(client),
         pools=await _read(client, SERVERS, DiskServer),
         backups=await _read(client, REPORTS, Report),
+        sources=await read_sources(client),
+        coverage=await read_coverage(client),
+        shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
     )
 
 

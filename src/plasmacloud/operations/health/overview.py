@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from plasmacloud.operations.backup.coverage import describe_gaps
 from plasmacloud.operations.health.advice import Advice, advise
 from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
 from plasmacloud.operations.health.risks import Risk, find_risks
@@ -80,6 +81,9 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
             name, at_ns = min(others.items(), key=lambda each: each[1])
             age = f"{format_elapsed(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
             found["backup"] += f"; the oldest of {len(others)} more is {name}: {age}"
+    gaps = describe_gaps(snapshot.inventory, snapshot.metrics.tenants, snapshot.backups, snapshot.coverage, snapshot.now_ns)
+    if gaps and snapshot.backups:
+        found["backup"] = f"{found.get('backup', 'never')}; {gaps}"
     return found
 
 

@@ -13,7 +13,8 @@ from plasmacloud.flaredb.records import PREFIX as METRICS
 from plasmacloud.flaredb.records import RegionMap
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.records import CLUSTER as OBJECTS
-from plasmacloud.operations.backup.records import REPORTS, Report
+from plasmacloud.operations.backup.coverage import Coverage
+from plasmacloud.operations.backup.records import EXCLUDED, LOST, REPORTS, Report
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, Move
@@ -33,6 +34,8 @@ PREFIXES: Final = (
     records.SERVERS,
     REBALANCES,
     REPORTS,
+    EXCLUDED,
+    LOST,
     DRILLS,
     OBJECTS,
     METRICS,
@@ -63,6 +66,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     now_ns: int
     lost_since_ns: Mapping[str, int] = {}
     backups: tuple[Report, ...] = ()
+    coverage: Coverage = Coverage()
     drills: tuple[DrillRecord, ...] = ()
     objects: DiskLayout = DiskLayout({})
     metrics: RegionMap = RegionMap({})
@@ -120,6 +124,7 @@ class SnapshotReader:
             metrics=RegionMap(of_data),
             networks=NetworkState(view),
             backups=tuple(backups),
+            coverage=Coverage.of(view),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),
         )
 
