@@ -10,7 +10,10 @@ from tree_disk import Stopped, TreeDisk, copy_tree
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.chainfire.datadir import open_data_dir
 from plasmacloud.chainfire.mvcc.errors import RpcRefusal
+from plasmacloud.chainfire.mvcc.events import Selection
+from plasmacloud.chainfire.mvcc.watch_hub import Watch
 from plasmacloud.chainfire.recovery import (
+    RECOVERY_BUMP,
     Findings,
     RecoveryPlan,
     finish,
@@ -78,6 +81,25 @@ def test_the_survivor_keeps_everything_in_its_log_and_is_a_cluster_of_its_own(tm
     assert (wal.log_mark.index, wal.log_mark.term, wal.last_index()) == (55, 3, 55)
     assert wal.log_mark.conf == machine.cluster.conf.encode()
     assert wal.hard_state == HardState(4, 0, 55)
+    store.close()
+    wal.close()
+
+
+def test_no_revision_is_reused_and_watchers_are_told_to_reread(tmp_path: Path) -> None:
+    make_survivor(tmp_path / "n1", saved=30, commit=40, last=55)
+    plan = recover(tmp_path / "n1")
+    assert plan is not None
+    machine, wal, store = start(tmp_path / "n1", plan.cluster, "n1")
+    mvcc, hub = machine.store, machine.store.watches
+    bumped = mvcc.revision
+    assert bumped == mvcc.compact_revision == 54 + RECOVERY_BUMP
+    mvcc.put(PutRequest(key=b"new"))
+    stale, resumed = (Watch(Selection(b"a", b"z"), revision) for revision in (60, bumped))
+    batches = []
+    for watch in (stale, resumed):
+        hub.open(watch)
+        batches.append(hub.read(watch))
+    assert [(batch.compacted, len(batch.parts)) for batch in batches if batch] == [(bumped, 0), (0, 1)]
     store.close()
     wal.close()
 

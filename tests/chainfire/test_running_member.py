@@ -36,6 +36,7 @@ from plasmacloud.storage.disk import OsDisk
 from plasmacloud.storage.install import prepare_state
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal_errors import WriteFailed
+from plasmacloud.storage.wal_pool import SegmentPool
 
 
 def test_a_member_lives_and_leaves_in_the_environment_it_was_given(tmp_path: Path) -> None:
@@ -337,6 +338,21 @@ def test_a_term_that_has_only_begun_is_named_by_no_answer(tmp_path: Path) -> Non
         member.raft.term -= 1
         stop.set()
         await running
+        await member.close()
+
+    run(main)
+
+
+def test_a_member_waits_for_a_slow_disk_when_it_closes_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It closes the log to install a snapshot, too, and must not exit because a segment is still being prepared."""
+    stop = SegmentPool.stop
+    monkeypatch.setattr(SegmentPool, "stop", lambda pool, timeout_s: stop(pool, timeout_s) and timeout_s > 30)
+
+    async def main() -> None:
+        member, _ = await started(settings(tmp_path / "n1"), environment())
+        await member.close()
+        member, _ = await started(settings(tmp_path / "n1"), environment(start_ns=2 * NOW_NS))  # the log is unlocked
+        assert not member.fatal.done()
         await member.close()
 
     run(main)

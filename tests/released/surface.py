@@ -453,6 +453,10 @@ def collect(machine, known):
 # --- the comparison ---------------------------------------------------------------------------------------------------
 
 
+CORRECTED = {("dbSizeQuota", "13 int64 optional", "12 int64 optional")}
+"""Facts that were defects. With this number, the clients of etcd 3.6 could not decode the response."""
+
+
 def compare(old, new, path=()):
     """What somebody who relies on ``old`` misses in ``new``."""
     where = " › ".join(path)
@@ -476,6 +480,7 @@ def compare(old, new, path=()):
             yield f"CHANGED  {where} is required now"
     elif (
         old != new
+        and (path[-1], old, new) not in CORRECTED
         and "null" not in (old, new)
         and not (path[-1] in ("required", "served") and new is (path[-1] == "served"))
     ):

@@ -1,6 +1,6 @@
 """Members that break a promise about leases each."""
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from typing import Any
 
 from plasmacloud.chainfire.leases.lessor import Lessor
@@ -9,6 +9,7 @@ from plasmacloud.chainfire.mvcc.slices import Work
 from plasmacloud.chainfire.replica.lease_tasks import LeaseTasks
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.replica.waiters import ReadWaiter
+from plasmacloud.chainfire.state.lease_commands import IdleMark
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import Applied
@@ -70,3 +71,18 @@ class OldTimesCount(Lessor):
 class GivesNoNewTime(Replica):
     class lease_tasks_class(LeaseTasks):
         lessor_class = OldTimesCount
+
+
+class KeepsMarks(Lessor):
+    """Renewals are acknowledged while the log still says that the lease is idle."""
+
+    def withdraw(self, lease_ids: Iterable[int]) -> list[IdleMark]:
+        return []
+
+    def is_marked(self, lease_id: int) -> bool:
+        return False
+
+
+class RenewsMarkedLeases(Replica):
+    class lease_tasks_class(LeaseTasks):
+        lessor_class = KeepsMarks

@@ -7,6 +7,7 @@ from mutants_leases import (
     AnyTermEndsLeases,
     GivesNoNewTime,
     KeysStayAttached,
+    RenewsMarkedLeases,
     RenewsNothing,
     RenewsWithoutAsking,
 )
@@ -42,6 +43,7 @@ def test_leases_are_granted_renewed_and_end_while_leaders_come_and_go() -> None:
         ({CONFIRMED}, KINDS, {"replica_class": RenewsWithoutAsking}),
         ({IN_TIME}, (), {"replica_class": RenewsNothing}),
         ({IN_TIME}, KINDS, {"replica_class": GivesNoNewTime}),
+        ({IN_TIME}, KINDS, {"replica_class": RenewsMarkedLeases}),
         ({WHOLE}, (), {"machine_class": KeysStayAttached}),
         ({"the store does what the model does", WHOLE}, KINDS, {"machine_class": AnyTermEndsLeases}),
     ],
@@ -49,6 +51,7 @@ def test_leases_are_granted_renewed_and_end_while_leaders_come_and_go() -> None:
         "renewals without confirmation",
         "renewals that change nothing",
         "leaders that give no new time",
+        "idle marks that are not withdrawn",
         "keys that stay",
         "judgements that outlive",
     ],

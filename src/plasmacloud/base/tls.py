@@ -9,12 +9,14 @@ A server that verifies client certificates does so on every connection: a resume
 certificate has since expired or whose CA was removed. Python cannot disable resumption in TLS 1.2, so each connection
 starts with a fresh context.
 
-The minimum version is TLS 1.2; the application protocol is negotiated by ALPN (RFC 7301).
+The minimum version is TLS 1.2, unless a `TlsPolicy` raises it; the application protocol is negotiated by ALPN (RFC
+7301).
 """
 
 import ssl
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -52,6 +54,54 @@ class TlsFiles(msgspec.Struct, frozen=True):
         return tuple(None if path is None else _stamp(path) for path in (self.certificate, self.key, self.authority))
 
 
+class TlsPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """Restrictions on TLS connections.
+
+    ``ciphers`` holds OpenSSL's names of the TLS 1.2 cipher suites to allow; empty means OpenSSL's defaults. ``revoked``
+    is a PEM file with a current revocation list (CRL) of each CA that signs the other side's certificates.
+    """
+
+    min_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
+    max_version: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
+    ciphers: tuple[str, ...] = ()
+    revoked: Path | None = None
+
+    def stamp(self, files: TlsFiles) -> tuple[tuple[int, int, int] | None, ...]:
+        """Return a value that changes whenever one of ``files`` or the revocation list is replaced."""
+        return (*files.stamp(), None if self.revoked is None else _stamp(self.revoked))
+
+    def restrict(self, context: ssl.SSLContext) -> None:
+        """Apply the restrictions, except for loading the revocation list. Raises `ConfigError`."""
+        context.minimum_version, context.maximum_version = self.min_version, self.max_version
+        if self.revoked is not None:
+            context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
+        if self.ciphers:
+            try:
+                context.set_ciphers(":".join(self.ciphers))
+            except ssl.SSLError as error:
+                raise ConfigError(
+                    f"TLS: none of these cipher suites is available: {', '.join(self.ciphers)}"
+                ) from error
+
+    def load_revocations(self, context: ssl.SSLContext) -> None:
+        """Load the revocation list, if there is one. Raises `ConfigError`."""
+        if self.revoked is None:
+            return
+        _check_readable(self.revoked)
+        certificates = context.cert_store_stats()["x509"]
+        with suppress(ssl.SSLError, OSError):
+            context.load_verify_locations(self.revoked)
+        loaded = context.cert_store_stats()
+        if not loaded["crl"] or loaded["x509"] != certificates:  # a certificate in this file would become trusted
+            raise ConfigError(
+                f"TLS: {self.revoked} must hold PEM revocation lists and nothing else",
+                hint="convert a DER file with: openssl crl -inform DER -in FILE -out FILE.pem",
+            )
+
+
+_DEFAULT_POLICY = TlsPolicy()
+
+
 def _stamp(path: Path) -> tuple[int, int, int]:
     try:
         status = path.stat()
@@ -71,6 +121,7 @@ class ServerTls:
         ask_client: bool = False,
         protocols: tuple[str, ...] = ("h2", "http/1.1"),
         clock: Callable[[], float] = time.monotonic,
+        policy: TlsPolicy = _DEFAULT_POLICY,
     ) -> None:
         """Load the files. Raises `ConfigError`.
 
@@ -89,7 +140,8 @@ class ServerTls:
         self._protocols = protocols
         self._clock = clock
         self._looked_at = clock()
-        self._stamp = files.stamp()
+        self._policy = policy
+        self._stamp = policy.stamp(files)
         self.context = self._current = self._load()
         self.context.sni_callback = self._choose
         self.reloads = 0
@@ -99,11 +151,11 @@ class ServerTls:
         context = self._without_files(
             AlertContext(ssl.PROTOCOL_TLS_SERVER) if plain else _NoResumptionContext(self._first)
         )
-        _prepare(context, self._files, self._protocols)
+        _prepare(context, self._files, self._protocols, self._policy)
         return context
 
     def _without_files(self, context: AlertContext) -> AlertContext:
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        self._policy.restrict(context)
         context.options |= ssl.OP_CIPHER_SERVER_PREFERENCE | ssl.OP_NO_RENEGOTIATION
         context.verify_mode = self._verify
         if self._verify != ssl.CERT_NONE:
@@ -134,7 +186,7 @@ class ServerTls:
         if now - self._looked_at < _LOOK_EVERY_S:
             return
         self._looked_at = now
-        stamp = self._files.stamp()
+        stamp = self._policy.stamp(self._files)
         if stamp == self._stamp:
             return
         try:
@@ -168,7 +220,12 @@ class ClientTls:
     """Contexts for outgoing connections."""
 
     def __init__(
-        self, files: TlsFiles, *, protocols: tuple[str, ...] = ("h2",), check_server_name: bool = True
+        self,
+        files: TlsFiles,
+        *,
+        protocols: tuple[str, ...] = ("h2",),
+        check_server_name: bool = True,
+        policy: TlsPolicy = _DEFAULT_POLICY,
     ) -> None:
         """Load the files; without a CA, the system's trust store is used. Raises `ConfigError`.
 
@@ -178,12 +235,13 @@ class ClientTls:
         self._files = files
         self._protocols = protocols
         self._check_server_name = check_server_name
-        self._stamp = files.stamp()
+        self._policy = policy
+        self._stamp = policy.stamp(files)
         self._context = self._load()
 
     def _load(self) -> ssl.SSLContext:
         context = AlertContext(ssl.PROTOCOL_TLS_CLIENT)
-        _prepare(context, self._files, self._protocols)
+        _prepare(context, self._files, self._protocols, self._policy)
         if self._files.authority is None:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)
         context.check_hostname = self._check_server_name
@@ -195,7 +253,7 @@ class ClientTls:
 
         Changed files are reloaded; if they are unusable, the old context is kept.
         """
-        stamp = self._files.stamp()
+        stamp = self._policy.stamp(self._files)
         if stamp != self._stamp:
             try:
                 self._context = self._load()
@@ -214,9 +272,9 @@ def common_name(certificate: dict[str, Any] | None) -> str:
     return ""
 
 
-def _prepare(context: ssl.SSLContext, files: TlsFiles, protocols: tuple[str, ...]) -> None:
+def _prepare(context: ssl.SSLContext, files: TlsFiles, protocols: tuple[str, ...], policy: TlsPolicy) -> None:
     files.check()
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    policy.restrict(context)
     context.set_alpn_protocols(list(protocols))
     if files.certificate is not None:
         assert files.key is not None
@@ -235,6 +293,7 @@ def _prepare(context: ssl.SSLContext, files: TlsFiles, protocols: tuple[str, ...
             context.load_verify_locations(files.authority)
         except (ssl.SSLError, OSError) as error:
             raise ConfigError(f"TLS: {files.authority} holds no PEM certificate: {_reason(error)}") from error
+    policy.load_revocations(context)
 
 
 def _check_readable(path: Path) -> None:

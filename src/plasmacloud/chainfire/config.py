@@ -10,7 +10,9 @@ from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_duration
 from plasmacloud.chainfire.auth.token_options import AuthOptions
+from plasmacloud.chainfire.client_limits import ClientLimits
 from plasmacloud.chainfire.membership.policy import PolicyConfig
+from plasmacloud.chainfire.replica.auto_compaction import Retention
 from plasmacloud.chainfire.replica.quota import DEFAULT_QUOTA_BYTES
 from plasmacloud.chainfire.security import Security, refuse_plaintext
 from plasmacloud.chainfire.state.members import ClusterIdentity, Member, found_cluster
@@ -74,6 +76,13 @@ class ServerConfig(msgspec.Struct, frozen=True):
     max_inflight_commands: int = 20_000
     max_inflight_bytes: int = 64 << 20
     tuning: Tuning = Tuning()
+    limits: ClientLimits = ClientLimits()
+    retention: Retention = Retention()
+    wal_dir: Path | None = None
+    more_clients: tuple[tuple[Address, bool], ...] = ()
+    """Client addresses besides ``listen_client``, each with whether it uses TLS."""
+    listen_metrics: tuple[tuple[Address, bool], ...] = ()
+    """Addresses that serve only metrics and health checks, each with whether it uses TLS."""
 
     @property
     def tick_s(self) -> float:
@@ -117,6 +126,12 @@ def make_config(
     security: Security | None = None,
     auth: AuthOptions | None = None,
     insecure: bool = False,
+    advertise_peer: str = "",
+    limits: ClientLimits | None = None,
+    retention: Retention | None = None,
+    wal_dir: Path | None = None,
+    more_clients: Sequence[tuple[Address, bool]] = (),
+    listen_metrics: Sequence[tuple[Address, bool]] = (),
 ) -> ServerConfig:
     """Validate the settings and return the configuration.
 
@@ -129,20 +144,31 @@ def make_config(
         raise ConfigError(f"--listen-client and --listen-peer are both {client}", hint="give them different ports")
     if not insecure:
         refuse_plaintext(security, client, peer)
+        for address, secure in more_clients:
+            if not secure:
+                refuse_plaintext(msgspec.structs.replace(security, clients=None), address, peer)
+    limits = limits or ClientLimits()
+    limits.check()
+    announced = parse_address(advertise_peer, what="--advertise-peer") if advertise_peer else peer
     security.check(name)
     start = _start(initial_cluster, bootstrap, join, bootstrap_expect, seeds)
     _check_timeouts(election_timeout_s, heartbeat_interval_s)
     if start is Start.FOUND:
-        cluster = found_cluster(initial_cluster or f"{name}={peer}", cluster_token)
+        cluster = found_cluster(initial_cluster or f"{name}={announced}", cluster_token)
         if len(cluster.members) > MAX_MEMBERS:
             raise ConfigError(
                 f"--initial-cluster has {len(cluster.members)} members",
                 hint=f"use at most {MAX_MEMBERS} voting members",
             )
         member = cluster.member(name)
+        if advertise_peer and member.peer != announced:
+            raise ConfigError(
+                f"--advertise-peer is {announced}, but --initial-cluster has {name} at {member.peer}",
+                hint="use the same address in both",
+            )
     else:
         cluster = ClusterIdentity(cluster_id=0, members=())
-        member = Member(id=0, name=name, peers=(peer,))
+        member = Member(id=0, name=name, peers=(announced,))
     advertised = [parse_address(url, what="--advertise-client") for url in advertise_client] or [client]
     return ServerConfig(
         member=member,
@@ -169,6 +195,11 @@ def make_config(
         hold_version=hold_version,
         election_timeout_s=election_timeout_s,
         heartbeat_interval_s=heartbeat_interval_s,
+        limits=limits,
+        retention=retention or Retention(),
+        wal_dir=wal_dir,
+        more_clients=tuple(more_clients),
+        listen_metrics=tuple(listen_metrics),
     )
 
 

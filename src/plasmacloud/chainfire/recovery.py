@@ -8,6 +8,9 @@ majority that excluded the survivor are lost. `Findings` reports what is known.
 The new cluster gets a random ID, and the survivor a new member ID. Members of the old cluster that come back can
 therefore never connect to it, vote in it or be mistaken for its members, so there is no split brain.
 
+The lost members may have shown clients revisions that the survivor lacks. The new cluster therefore continues far above
+them, with its history compacted, so that watchers are told to reread instead of silently missing changes.
+
 Nothing in the directory changes until the replacements are built and durable beside it. One atomic decision then
 replaces log, state and owner together (`storage.install`), and the old files are kept until the next successful start.
 So the command can be interrupted at any point and run again.
@@ -30,7 +33,7 @@ from plasmacloud.chainfire.datadir import data_format, version_of_founders
 from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.members import ClusterIdentity, Member, found_cluster
 from plasmacloud.chainfire.state.state_machine import StateMachine
-from plasmacloud.chainfire.state.state_meta import META_NAME, decode_state_meta
+from plasmacloud.chainfire.state.state_meta import META_NAME, StateMeta, decode_state_meta
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.quorum import VoteResult, joint_vote
 from plasmacloud.storage.disk import Disk, OsDisk
@@ -56,6 +59,8 @@ from plasmacloud.storage.wal_errors import write_error
 from plasmacloud.storage.wal_format import Identity, LogMark
 
 MAX_REVISION = 1 << 62
+RECOVERY_BUMP = 1_000_000_000
+"""The revisions that a recovery skips: far more than the lost members can have been ahead of the survivor."""
 _PEERS = "peers.json"
 _RESTORING = "restoring"  # marks a directory that holds only an unfinished restore
 _CHUNK_BYTES = 256 * 1024
@@ -166,13 +171,14 @@ class Survivor:
         scheme, _, client = (own[0].client_urls[0] if own and own[0].client_urls else "").rpartition("://")
         return RecoveryPlan(name, peer, token, found_cluster(f"{name}={peer}", token), client, scheme == "https")
 
-    def build(self, plan: RecoveryPlan) -> RecoveryOutcome:
+    def build(self, plan: RecoveryPlan, *, bump_revision: int = RECOVERY_BUMP) -> RecoveryOutcome:
         """Build the new member's files beside the old ones and commit to the replacement. Call `finish` afterwards.
 
-        This blocks. If it raises `StorageError`, nothing has changed.
+        ``bump_revision`` revisions are skipped; 0 also keeps the history. This blocks. If it raises `StorageError`,
+        nothing has changed.
         """
         self._discard_unfinished()
-        index, term, revision, version = self._build_state(plan)
+        index, term, revision, version = self._build_state(plan, bump_revision)
         conf = ConfState(voters=frozenset([plan.identity.member_id]))
         hard_state = HardState(max(self._log.hard_state.term, term), 0, index)
         log_path = self.data_dir / (LOG + FRESH_SUFFIX)
@@ -200,7 +206,7 @@ class Survivor:
         for name in (STATE, LOG, OWNER):
             self._disk.remove_tree(self.data_dir / (name + FRESH_SUFFIX))
 
-    def _build_state(self, plan: RecoveryPlan) -> tuple[int, int, int, int]:
+    def _build_state(self, plan: RecoveryPlan, bump_revision: int) -> tuple[int, int, int, int]:
         """Copy the state, apply the whole log to the copy, and make it that of the new cluster."""
         old, target = self.owner.identity, self.data_dir / (STATE + FRESH_SUFFIX)
         source = StateStore.open(self.data_dir / STATE, identity=old)
@@ -217,8 +223,10 @@ class Survivor:
                 if machine.unsaved_bytes > _COMMIT_BYTES:
                     _save(machine, store)
             begin_cluster(machine, plan.cluster)
-            _save(machine, store)
-            return machine.applied_index, machine.applied_term, machine.store.revision, machine.cluster.version
+            checkpoint = machine.take_checkpoint()
+            state = checkpoint.state = _bumped(checkpoint.state, bump_revision)
+            store.commit(checkpoint.puts, checkpoint.deletes, checkpoint.meta)
+            return state.applied_index, state.applied_term, state.revision, machine.cluster.version
         finally:
             store.close()
 
@@ -451,12 +459,15 @@ def _founded_meta(info: SnapshotInfo, cluster: ClusterIdentity, bump_revision: i
     state = decode_state_meta(info.meta)
     version = ClusterState.decode(state.cluster).version
     founded = msgspec.structs.replace(state, sessions={}, cluster=ClusterState.founded(cluster, version).encode())
-    if bump_revision:
-        revision = state.revision + bump_revision
-        founded = msgspec.structs.replace(
-            founded, revision=revision, compact_revision=revision, compaction_pending=True
-        )
-    return msgspec.msgpack.encode(founded)
+    return msgspec.msgpack.encode(_bumped(founded, bump_revision))
+
+
+def _bumped(state: StateMeta, bump_revision: int) -> StateMeta:
+    """Return the state ``bump_revision`` revisions later, with everything before that compacted. 0 changes nothing."""
+    if not bump_revision:
+        return state
+    revision = state.revision + bump_revision
+    return msgspec.structs.replace(state, revision=revision, compact_revision=revision, compaction_pending=True)
 
 
 def _save(machine: StateMachine, store: StateStore) -> None:

@@ -37,8 +37,10 @@ from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.members import Publication, format_id
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import mark_of_state
+from plasmacloud.chainfire.wal_directory import check_link, place_log
 from plasmacloud.raft.raft import Raft
 from plasmacloud.rpc.status import StatusCode
+from plasmacloud.storage.disk import OsDisk
 from plasmacloud.storage.entry import HardState
 from plasmacloud.storage.install import begin_install, finish_pending, forget_asides
 from plasmacloud.storage.record_store import RecordStore
@@ -46,10 +48,11 @@ from plasmacloud.storage.snapshot import SnapshotInfo, write_snapshot
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DiskFull
 from plasmacloud.storage.wal_format import Identity, LogMark
+from plasmacloud.storage.wal_pool import SLOW_DISK_S
 
 _AGAIN_S = 0.1
 _FOUNDER_QUIET_S = 1.0  # gives peers time to refuse a sole founder that has lost its disk and starts again
-_CLOSE_S = 5.0  # how long the log may take to write what is queued
+_CLOSE_S = 5.0  # how long the last checkpoint may take, and closing the log after a fatal error
 
 log = get_logger("chainfire")
 
@@ -137,6 +140,8 @@ class RunningMember:
             randbits=environment.randbits,
         )
         self._closers.callback(self.data.close)
+        if config.wal_dir is not None and (placed := place_log(config.data_dir, config.wal_dir)):
+            log.info("log placed in its own directory", directory=str(placed))
         self._restore()
         log.info(
             "restored",
@@ -204,6 +209,8 @@ class RunningMember:
     def _finish_installation(self, received: Received | None, path: Path) -> None:
         """Install a received snapshot, and finish any installation that a crash interrupted."""
         disk = self.environment.disk
+        if isinstance(disk, OsDisk):  # simulated disks have no links
+            check_link(path)
         if received is not None:
             begin_install(path, received.path, identity=self.identity, prepared=True, disk=disk)
         finished = finish_pending(path, disk=disk, segment_bytes=self.config.tuning.segment_bytes)
@@ -230,7 +237,7 @@ class RunningMember:
             window_bytes=tuning.window_bytes,
             initial_mark=begun,
         )
-        self._closers.callback(wal.close, _CLOSE_S)
+        self._closers.callback(lambda: wal.close(_CLOSE_S if self.fatal.done() else SLOW_DISK_S))
         wal.on_fatal = self._on_fatal
         wal.on_space = _on_space
         if wal.hard_state.term < wal.term(wal.last_index()):

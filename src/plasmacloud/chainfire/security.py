@@ -5,6 +5,9 @@ sides always present a member certificate (`rpc.peer.certificate`). When a membe
 join or bootstrap a cluster, it presents the certificate that it serves to clients.
 """
 
+import re
+import ssl
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -13,10 +16,13 @@ import msgspec
 from plasmacloud.base.address import Address, is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
+from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles, TlsPolicy
 from plasmacloud.rpc.peer.certificate import ALPN
 
 _WARN_DAYS = 30.0
+_VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
+_SUITE = re.compile(r"TLS_ECDHE_(RSA|ECDSA)_WITH_(?:AES_(128|256)_GCM_(SHA256|SHA384)|CHACHA20_POLY1305(?:_SHA256)?)")
+_TLS_1_3_SUITES = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
 
 log = get_logger("chainfire")
 
@@ -27,6 +33,8 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
     clients: TlsFiles | None = None
     client_auth: bool = False
     peers: TlsFiles | None = None
+    client_policy: TlsPolicy = TlsPolicy()
+    peer_policy: TlsPolicy = TlsPolicy()
 
     @property
     def client_scheme(self) -> str:
@@ -39,7 +47,9 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
 
     def for_clients(self) -> ServerTls | None:
         """Return the TLS settings of the client listener. Raises `ConfigError` for unusable files."""
-        return None if self.clients is None else ServerTls(self.clients, require_client=self.client_auth)
+        if self.clients is None:
+            return None
+        return ServerTls(self.clients, require_client=self.client_auth, policy=self.client_policy)
 
     def for_peers(self) -> tuple[ServerTls, ClientTls] | None:
         """Return the TLS settings for incoming and outgoing peer connections.
@@ -48,8 +58,8 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.peers is None:
             return None
-        called = ServerTls(self.peers, require_client=True, protocols=(ALPN,))
-        return called, ClientTls(self.peers, protocols=(ALPN,), check_server_name=False)
+        called = ServerTls(self.peers, require_client=True, protocols=(ALPN,), policy=self.peer_policy)
+        return called, ClientTls(self.peers, protocols=(ALPN,), check_server_name=False, policy=self.peer_policy)
 
     def as_client(self) -> ClientTls | None:
         """Return the TLS settings for calling other members' client ports. Raises `ConfigError` for unusable files."""
@@ -76,6 +86,9 @@ def make_security(
     client_auth: bool = False,
     clients: TlsFiles | None = None,
     peers: TlsFiles | None = None,
+    policy: TlsPolicy | None = None,
+    client_crl: Path | None = None,
+    peer_crl: Path | None = None,
 ) -> Security:
     """Build the TLS configuration of the member ``name`` from its flags. Raises `ConfigError` if it is incomplete.
 
@@ -94,7 +107,42 @@ def make_security(
             "peer TLS requires a certificate, its key and a CA certificate",
             hint="use --tls DIR, or --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
         )
-    return Security(clients=clients, client_auth=client_auth, peers=peers)
+    if client_crl is not None and not client_auth:
+        raise ConfigError("--client-crl-file has no effect without client certificates", hint="add --client-auth")
+    if peer_crl is not None and peers is None:
+        raise ConfigError("--peer-crl-file has no effect without peer TLS", hint="add --tls DIR, or --peer-cert-file")
+    policy = policy or TlsPolicy()
+    return Security(
+        clients=clients,
+        client_auth=client_auth,
+        peers=peers,
+        client_policy=msgspec.structs.replace(policy, revoked=client_crl),
+        peer_policy=msgspec.structs.replace(policy, revoked=peer_crl),
+    )
+
+
+def make_policy(min_version: str, max_version: str, cipher_suites: Sequence[str]) -> TlsPolicy:
+    """Build the restrictions from the values of etcd's flags. Raises `ConfigError`.
+
+    Cipher suites have their IANA names. Only those with forward secrecy and authenticated encryption are ever used, so
+    others in the list are skipped. As in etcd, the suites of TLS 1.3 cannot be restricted.
+    """
+    least, most = _VERSIONS[min_version], _VERSIONS[max_version]
+    if least > most:
+        raise ConfigError(f"--tls-min-version {min_version} is above --tls-max-version {max_version}")
+    ciphers = [
+        f"ECDHE-{found[1]}-" + (f"AES{found[2]}-GCM-{found[3]}" if found[2] else "CHACHA20-POLY1305")
+        for suite in cipher_suites
+        if (found := _SUITE.fullmatch(suite))
+    ]
+    if skipped := [suite for suite in cipher_suites if not _SUITE.fullmatch(suite) and suite not in _TLS_1_3_SUITES]:
+        log.warning("these cipher suites are unknown or weak, and are not offered", suites=",".join(skipped))
+    if cipher_suites and not ciphers and least is ssl.TLSVersion.TLSv1_2:
+        raise ConfigError(
+            "--cipher-suites has no usable suite for TLS 1.2",
+            hint="add one such as TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, or use --tls-min-version TLS1.3",
+        )
+    return TlsPolicy(min_version=least, max_version=most, ciphers=tuple(ciphers))
 
 
 def refuse_plaintext(security: Security, client: Address, peer: Address) -> None:

@@ -9,11 +9,13 @@ import gc
 
 import uvloop
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.descriptors import connections_within, raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tls import ServerTls
 from plasmacloud.chainfire.bootstrap.discovery_rpc import register_member
 from plasmacloud.chainfire.bootstrap.identity import resolve_identity
 from plasmacloud.chainfire.config import ServerConfig
@@ -27,7 +29,6 @@ from plasmacloud.chainfire.services.key_queue import KeyQueues
 from plasmacloud.chainfire.services.kv import KvService, MaintenanceService
 from plasmacloud.chainfire.services.lease import LeaseService
 from plasmacloud.chainfire.services.lock import LockService
-from plasmacloud.chainfire.services.validate import MAX_MESSAGE_BYTES
 from plasmacloud.chainfire.services.watch import WatchService
 from plasmacloud.chainfire.services.web import member_web
 from plasmacloud.rpc.limits import Limits
@@ -37,6 +38,7 @@ from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 
 _DRAIN_S = 3.0  # time that requests in progress get to finish at shutdown
+_MONITORS = 64  # connections to the metrics addresses
 _KEPT_BYTES = 16 << 20  # freed memory kept for the next large reply
 
 _SERVICES = tuple(f"etcdserverpb.{name}" for name in ("KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"))
@@ -69,13 +71,13 @@ async def _serve(config: ServerConfig, environment: Environment) -> None:
     await MemberSupervisor(config, environment, GrpcListener).run(stop)
 
 
-def _limits() -> Limits:
+def _limits(config: ServerConfig) -> Limits:
     """Return the RPC server limits, with the connection count capped by the open file limit."""
     wanted = Limits().max_connections
     connections = connections_within(raise_descriptor_limit(), wanted)
     if connections < wanted:
         log.warning("the open file limit reduces the maximum number of client connections", connections=connections)
-    return Limits(max_recv_bytes=MAX_MESSAGE_BYTES, max_connections=connections)
+    return config.limits.for_server(connections)
 
 
 class GrpcListener:
@@ -87,11 +89,11 @@ class GrpcListener:
         table = ServiceTable(access.check())
         founding = member.machine.cluster.founding_version
         register_member(table, config, disk=member.environment.disk, version=founding)
-        KvService(replica, access).register(table)
+        KvService(replica, access, config.limits).register(table)
         LeaseService(replica, access).register(table)
         self._auth = AuthService(replica, access, bcrypt_cost=config.auth.bcrypt_cost)
         self._auth.register(table)
-        self._watches = WatchService(replica, access)
+        self._watches = WatchService(replica, access, progress_s=config.limits.progress_interval_s)
         self._watches.register(table)
         queues = KeyQueues(table, member.machine.store, self._watches.local)
         LockService(queues).register(table)
@@ -103,6 +105,7 @@ class GrpcListener:
             hand_over_timeout_s=2 * config.election_timeout_s,
             make_snapshot=member.make_snapshot,
             directory=member.data.snapshots,
+            defragment=member.checkpointer.defragment,
         ).register(table)
         self._health = HealthService()
         self._health.register(table)
@@ -112,19 +115,17 @@ class GrpcListener:
         self._member = member
         member.state_check.on_corrupt = self._on_corrupt
         web = member_web(table, replica, member.store, member.wal, lambda: self._server)
-        self._server = Server(table, limits=_limits(), web=web)
+        self._server = Server(table, limits=_limits(config), web=web.pages())
+        self._monitor = Server(ServiceTable(), limits=Limits(max_connections=_MONITORS), web=web.monitoring_pages())
 
     async def open(self) -> None:
         """Start listening. Raises `ConfigError` if the address cannot be used."""
         config = self._config
-        try:
-            tls = config.security.for_clients()
-            await self._server.start(config.listen_client.host, config.listen_client.port, tls=tls)
-        except OSError as error:
-            raise ConfigError(
-                f"cannot listen for clients on {config.listen_client}: {error.strerror}",
-                hint="check --listen-client: the port may be in use, or the address may not belong to this machine",
-            ) from error
+        tls = config.security.for_clients()
+        for address, secure in ((config.listen_client, True), *config.more_clients):
+            await _listen(self._server, address, tls if secure else None, "clients", "--listen-client")
+        for address, secure in config.listen_metrics:
+            await _listen(self._monitor, address, tls if secure else None, "metrics", "--listen-metrics-urls")
         self._lead_if_alone()
         security = config.security
         log.info(
@@ -166,3 +167,14 @@ class GrpcListener:
         self._watches.end()
         self._auth.close()
         await self._server.close(0.0)
+        await self._monitor.close(0.0)
+
+
+async def _listen(server: Server, address: Address, tls: ServerTls | None, what: str, flag: str) -> None:
+    try:
+        await server.start(address.host, address.port, tls=tls)
+    except OSError as error:
+        raise ConfigError(
+            f"cannot listen for {what} on {address}: {error.strerror}",
+            hint=f"check {flag}: the port may be in use, or the address may not belong to this machine",
+        ) from error

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client.endpoints import Endpoint, EndpointPool
 
@@ -33,7 +34,7 @@ class EndpointFile:
         """Return the endpoints in the file. Raises `ConfigError` if it is unreadable, invalid or empty."""
         try:
             status = self._path.stat()
-            text = self._path.read_text()
+            text = decode_text(self._path.read_bytes())
         except (OSError, UnicodeError) as error:
             raise ConfigError(
                 f"cannot read the endpoints in {self._path}: {getattr(error, 'strerror', None) or error}",

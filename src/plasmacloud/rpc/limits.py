@@ -14,6 +14,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     max_header_list_bytes: int = 16 * KIB
     """Largest decoded header list, counted as RFC 7541 section 4.1 does; larger ones are refused."""
     max_concurrent_streams: int = 1024
+    max_waiting_streams: int = 0
+    """Additional streams for calls that may wait indefinitely, such as watches and locks.
+
+    A server grants them as they are needed, so that waiting calls never block the call that would end their wait.
+    """
     stream_window_bytes: int = 1 * MIB
     connection_window_bytes: int = 16 * MIB
     max_buffered_bytes: int = 64 * MIB

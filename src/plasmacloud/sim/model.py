@@ -138,7 +138,7 @@ class Model:
             answer = self._grant(rpc_pb2.LeaseGrantRequest.FromString(body))
         elif kind == CommandKind.LEASE_REVOKE:
             answer = self._end_lease(write, rpc_pb2.LeaseRevokeRequest.FromString(body).ID)
-        elif kind == CommandKind.LEASE_EXPIRE:
+        elif kind == CommandKind.LEASE_EXPIRE and len(body) == _EXPIRY.size:  # otherwise, it holds idle marks
             answer = self._expire(write, body, term)
         else:
             return None
@@ -244,12 +244,17 @@ class WriteTransaction:
             del self._change()[key]
 
     def txn(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse | RefusalKind:
-        """Apply a transaction that has no nested ones. It has no effect if it reads an unavailable revision."""
+        """Apply a transaction. It has no effect if it reads an unavailable revision or puts with a missing lease.
+
+        A nested transaction must not follow a write, and must not fail.
+        """
         succeeded = all(_holds(self.state, compare) for compare in request.compare)
         operations = request.success if succeeded else request.failure
         states = [self._past(op.request_range.revision) for op in operations if op.request_range.revision]
         if refusal := next((state for state in states if isinstance(state, RefusalKind)), None):
             return refusal
+        if any(op.request_put.lease and op.request_put.lease not in self._leases for op in operations):
+            return LEASE_NOT_FOUND
         responses = []
         for operation in operations:
             kind = operation.WhichOneof("request")
@@ -260,6 +265,11 @@ class WriteTransaction:
             elif kind == "request_delete_range":
                 deleted = self.delete(operation.request_delete_range)
                 responses.append(rpc_pb2.ResponseOp(response_delete_range=deleted))
+            elif kind == "request_txn":
+                nested = self.txn(operation.request_txn)
+                assert isinstance(nested, rpc_pb2.TxnResponse)
+                nested.header.revision = 0  # as in etcd
+                responses.append(rpc_pb2.ResponseOp(response_txn=nested))
             else:
                 assert kind == "request_range"
                 revision = operation.request_range.revision

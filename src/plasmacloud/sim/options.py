@@ -86,7 +86,8 @@ class WorkloadOptions(msgspec.Struct, frozen=True, kw_only=True):
     requests, and time out after ``patience_s``. ``weights`` holds the weight of each request type in
     `clients.workload.REQUESTS`; types without a weight are not sent. ``value_bytes`` is the maximum value size, and
     ``together`` is the number of keys written or deleted by one multi-key request. Compactions keep the last
-    ``compact_behind`` revisions. ``holders`` is the number of additional clients that hold leases.
+    ``compact_behind`` revisions. ``holders`` is the number of additional clients that hold leases, and
+    ``lockers`` the number of those that compete for a lock.
     """
 
     clients: int = 4
@@ -98,6 +99,7 @@ class WorkloadOptions(msgspec.Struct, frozen=True, kw_only=True):
     together: int = 10
     compact_behind: int = 50
     holders: int = 0
+    lockers: int = 0
 
 
 _COMPARE_S = 1.0
@@ -196,7 +198,9 @@ def draw_options(seed: int) -> Options:
         disk=rng.choice((DiskOptions(), DiskOptions(), DiskOptions(least_s=0.001, mean_s=0.01))),
         peers=PeerOptions(dead_after_s=rng.choice((1.0, 2.0, 2.0))),
         workload=msgspec.structs.replace(
-            _draw_workload(rng), holders=random.Random(f"holders/{seed}").choice((0, 0, 1, 3))
+            _draw_workload(rng),
+            holders=random.Random(f"holders/{seed}").choice((0, 0, 1, 3)),
+            lockers=random.Random(f"lockers/{seed}").choice((0, 0, 0, 0, 0, 3)),
         ),
         mean_gap_s=_draw_gaps(rng) | _draw_later_kinds(seed),
         compare_s=random.Random(f"comparisons/{seed}").choice((0.0, 0.0, 0.3, _COMPARE_S)),

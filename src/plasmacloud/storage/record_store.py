@@ -75,6 +75,9 @@ class RecordStore(Pinnable, Protocol):
         Raises `DiskFull`, after which nothing has changed, or `WriteFailed`, after which the state on disk is unknown.
         """
 
+    def defragment(self) -> None:
+        """Return unused space to the file system. Blocks; reads continue. Raises `DiskFull` or `StorageError`."""
+
     def close(self) -> None:
         """Close the store once any running commit has ended. A second call does nothing."""
 

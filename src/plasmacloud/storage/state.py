@@ -31,23 +31,24 @@ Every value carries a CRC-32 over key and value, because LMDB has no checksums a
 served, and sent to other members, indefinitely.
 
 **Threads.** `commit` runs on a worker thread while reads run on the event loop: LMDB readers see the last committed
-state and never wait for a writer. Reads are excluded only while the memory map grows, by a lock that they hold for
-microseconds.
+state and never wait for a writer. Reads are excluded only while the memory map grows or the file is replaced, by a lock
+that they hold for microseconds.
 """
 
 import errno
 import os
+import shutil
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self, cast
 
 import lmdb
 
 from plasmacloud.base.errors import StorageError
-from plasmacloud.base.units import format_duration
+from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.storage.disk import PAUSE_S
 from plasmacloud.storage.pinned_state import CRC_BYTES, RECORDS_PER_TURN, PinnedState, intact, seal, unsealed
 from plasmacloud.storage.record_store import DEFAULT_PIN_S, Sealed
@@ -71,6 +72,9 @@ _IDENTITY_NAME = b"\0identity"
 _SCAN_RECORDS = 512
 _SCAN_BYTES = 256 * 1024
 _BUILD_BYTES = 16 * 1024 * 1024
+_COMPACT_COPY = "defragment.tmp"
+_SPARE_BYTES = 128 * 1024 * 1024  # left for the log while a compact copy is written
+_PIN_WAIT_S = 10.0
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -102,6 +106,7 @@ class StateStore:
         """
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (path / _COMPACT_COPY).unlink(missing_ok=True)
             file = path / "data.mdb"
             fresh = not file.exists() or file.stat().st_size == 0
             env = _open_env(path, map_bytes)
@@ -147,7 +152,7 @@ class StateStore:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key as of the last finished commit."""
-        return self._read(key, self._kv)
+        return self._read(key, meta=False)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of ``keys`` from a single commit, in order, with None for each missing key."""
@@ -173,7 +178,7 @@ class StateStore:
 
     def meta(self, name: str) -> bytes | None:
         """Return a metadata value as of the last finished commit."""
-        return self._read(name.encode(), self._meta)
+        return self._read(name.encode(), meta=True)
 
     def size_bytes(self) -> int:
         return (self.path / "data.mdb").stat().st_size
@@ -238,6 +243,30 @@ class StateStore:
                     self._failure = failure
                 raise failure from error
 
+    def defragment(self) -> None:
+        """Replace the file with a copy that has no free pages. Blocks; call it on a worker thread.
+
+        Reads continue and commits wait. Both files hold the same commit, and one rename replaces the old file, so a
+        crash at any point is harmless. Pins get a few seconds to end, and are then revoked. Raises `DiskFull` or
+        `StorageError`.
+        """
+        deadline = time.monotonic() + _PIN_WAIT_S
+        while self._pins and time.monotonic() < deadline:
+            time.sleep(0.05)
+        copy = self.path / _COMPACT_COPY
+        with self._writer:
+            if self._failure is not None:
+                raise self._failure
+            if self._closed:
+                raise StorageError(f"state store {self.path} is closed")
+            try:
+                self._write_compact_copy(copy)
+                self._switch_to(copy)
+            except (lmdb.Error, OSError) as error:
+                with suppress(OSError):
+                    copy.unlink()
+                raise _translate(error, self.path, "defragmenting") from error
+
     def close(self) -> None:
         """Close the store once any running commit has ended. A second call does nothing."""
         with self._writer, self._pin_gate, self._remap:
@@ -247,6 +276,34 @@ class StateStore:
                 self._env.close()
 
     # --- internals ----------------------------------------------------------------------------------------------
+
+    def _write_compact_copy(self, copy: Path) -> None:
+        needed = self.in_use_bytes() + _SPARE_BYTES
+        if shutil.disk_usage(self.path).free < needed:
+            raise DiskFull(f"defragmenting {self.path} needs {format_size(needed)} of free disk space")
+        fd = os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        try:
+            self._env.copyfd(fd, compact=True)
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+
+    def _switch_to(self, copy: Path) -> None:
+        """Continue with the copy. A failure after the rename is permanent, because a crash might undo the rename."""
+        file = self.path / "data.mdb"
+        with file.open("rb"):  # frees the old blocks, which is slow, only after the readers are let in again
+            copy.replace(file)
+            try:
+                with self._pin_gate, self._remap:
+                    self._release_pins("the store was defragmented")
+                    map_bytes = self._env.info()["map_size"]
+                    self._env.close()
+                    self._env = _open_env(self.path, map_bytes)
+                    self._kv, self._meta = self._env.open_db(b"kv"), self._env.open_db(b"meta")
+                _sync_directories(self.path)
+            except (lmdb.Error, OSError) as error:
+                self._failure = WriteFailed(f"reopening state store {self.path} failed: {error}", hint="check the disk")
+                raise self._failure from error
 
     def _try_commit(
         self, puts: Sequence[tuple[bytes, bytes]], deletes: Sequence[bytes], meta: Mapping[str, bytes]
@@ -321,9 +378,9 @@ class StateStore:
             self._release_pins("the store had to grow")
             self._env.set_mapsize(self._env.info()["map_size"] * 2)
 
-    def _read(self, key: bytes, db: "lmdb._Database") -> bytes | None:
+    def _read(self, key: bytes, *, meta: bool) -> bytes | None:
         try:
-            with self._remap, self._env.begin(db=db) as txn:
+            with self._remap, self._env.begin(db=self._meta if meta else self._kv) as txn:
                 raw = txn.get(key)
         except lmdb.Error as error:
             raise _translate(error, self.path, "reading") from error
@@ -365,7 +422,7 @@ class StateStore:
     def _check_owner(self, fresh: bool, identity: Identity | None) -> None:
         """Record the format and owner in a new store, or verify them in an existing one."""
         mine = b"" if identity is None else b"%d/%d" % (identity.cluster_id, identity.member_id)
-        found = self._read(_FORMAT_NAME, self._meta)
+        found = self._read(_FORMAT_NAME, meta=True)
         if found is None and (fresh or self.count() == 0):
             self.commit((), (), {_FORMAT_NAME.decode(): _FORMAT, _IDENTITY_NAME.decode(): mine})
             return
@@ -377,7 +434,7 @@ class StateStore:
             )
         if found != _FORMAT:
             raise CorruptState(self.path, "not written by PlasmaCloud")
-        owner = self._read(_IDENTITY_NAME, self._meta) or b""
+        owner = self._read(_IDENTITY_NAME, meta=True) or b""
         if mine and owner and owner != mine:
             raise WrongIdentity(
                 f"state store {self.path} belongs to cluster/member {owner.decode()}, not {mine.decode()}",

@@ -41,7 +41,7 @@ from plasmacloud.storage.wal_format import (
 )
 from plasmacloud.storage.wal_index import LogIndex
 from plasmacloud.storage.wal_metrics import WalMetrics
-from plasmacloud.storage.wal_pool import SegmentPool
+from plasmacloud.storage.wal_pool import SLOW_DISK_S, SegmentPool
 from plasmacloud.storage.wal_reader import SegmentReader
 from plasmacloud.storage.wal_recovery import RecoveryReport, list_segments, recover, segment_name
 from plasmacloud.storage.wal_writer import AppendRequest, MarkChange, SegmentWriter
@@ -302,7 +302,7 @@ class Wal:
         """The error that prevents preparing the next segment, if any."""
         return self._pool.problem
 
-    def close(self, timeout_s: float = 10.0) -> None:
+    def close(self, timeout_s: float = SLOW_DISK_S) -> None:
         """Finish queued writes, run their callbacks and unlock the directory. Blocks up to ``timeout_s``; idempotent.
 
         Raises `WriteFailed` on timeout. The directory then stays locked until the process exits, because the write may

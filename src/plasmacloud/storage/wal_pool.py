@@ -22,7 +22,8 @@ from plasmacloud.storage.workers import Report, Worker, Workers
 
 PREPARED_SUFFIX = ".tmp"
 _RETRY_S = 2.0
-_TAKE_TIMEOUT_S = 60.0
+SLOW_DISK_S = 60.0
+"""How long the disk may take to prepare a segment or finish queued writes before it counts as failed."""
 
 
 class PreparedSegment:
@@ -99,8 +100,8 @@ class SegmentPool:
         if size_bytes > self._segment_bytes:
             return self._take_large(size_bytes, divisible)
         with self._changed:
-            if self._preparing and not self._changed.wait_for(lambda: not self._preparing, _TAKE_TIMEOUT_S):
-                raise WriteFailed(f"preparing a log segment in {self._directory} took over {_TAKE_TIMEOUT_S:.0f} s")
+            if self._preparing and not self._changed.wait_for(lambda: not self._preparing, SLOW_DISK_S):
+                raise WriteFailed(f"preparing a log segment in {self._directory} took over {SLOW_DISK_S:.0f} s")
             ready, self._ready = self._ready, None
         self._wake()
         if ready is not None:

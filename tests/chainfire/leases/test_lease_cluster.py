@@ -3,14 +3,15 @@
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import grpc
 import pytest
 from chainfire_cluster import Cluster, Node, wait_until
 from lease_client import Store
 
-from plasmacloud.rpc.proto.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest
+from plasmacloud.client import SyncClient
+from plasmacloud.rpc.proto.rpc_pb2 import LeaseGrantRequest, MoveLeaderRequest, PutRequest, RangeRequest
 
 TTL_S = 2
 
@@ -88,3 +89,28 @@ def test_without_a_quorum_no_renewal_is_confirmed(cluster: Cluster) -> None:
             return refused.value.details() == "etcdserver: no leader"
 
         wait_until("etcd's word for it", is_refused)
+
+
+@pytest.mark.extended
+def test_an_idle_lease_is_not_restarted_by_new_leaders_and_a_renewed_one_is(cluster: Cluster) -> None:
+    """Leaders change far more often than the TTL, so a lease that each of them restarted would never end."""
+    ttl_s = 8
+    with SyncClient(cluster.endpoints, timeout=30) as plain, client(cluster.nodes[0]) as store:
+        granted_at = time.monotonic()
+        for lease in (1, 2):
+            store.call(LeaseGrantRequest(ID=lease, TTL=ttl_s))
+            store.call(PutRequest(key=b"%d" % lease, value=b"v", lease=lease))
+        granted_index = plain.status(cluster.endpoints[0]).raft_index
+        wait_until("the leases are marked", lambda: plain.status(cluster.endpoints[0]).raft_index > granted_index)
+
+        def ends_under_the_next_leader() -> bool:
+            assert [answer.TTL for answer in store.keep_alive(2)] == [ttl_s]
+            transfer = MoveLeaderRequest(targetID=plain.status(cluster.followers()[0].client).header.member_id)
+            with client(cluster.leader()) as leader, suppress(grpc.RpcError):  # a busy machine may time it out
+                leader.channel.unary_unary("/etcdserverpb.Maintenance/MoveLeader")(transfer.SerializeToString(), 30)
+            time.sleep(1.0)  # each leader's term of office
+            return not plain.get("1").count
+
+        wait_until("the idle lease ends", ends_under_the_next_leader, 90)
+        assert time.monotonic() >= granted_at + ttl_s
+        assert plain.get("2").count

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from plasmacloud.chainfire.leases.idle_leases import IdleLeases
 from plasmacloud.chainfire.leases.lessor import MAX_ENDING, LeaseClock, Lessor
 from plasmacloud.chainfire.mvcc.lease_table import LeaseTable
 
@@ -114,11 +115,67 @@ def test_leases_that_were_ended_leave_nothing_behind() -> None:
     assert not lessor._terms
 
 
-def test_a_pause_of_the_process_counts_as_two_ticks() -> None:
+def test_an_occasional_long_pause_counts_as_half_a_second() -> None:
     clock = LeaseClock(0.05, now=0.0)
     assert clock.tick(0.05) == pytest.approx(0.05)
-    assert clock.tick(60.0) == pytest.approx(0.15)
-    assert clock.tick(60.05) == pytest.approx(0.2)
+    assert clock.tick(60.0) == pytest.approx(0.55)
+    for step in range(1, 202):
+        clock.tick(60.0 + step * 0.05)
+    assert clock.tick(200.0) == pytest.approx(11.1)
+
+
+@pytest.mark.parametrize("pause_s", [0.15, 0.3, 0.6, 2.0])
+def test_a_leader_that_runs_in_fits_expires_a_lease_at_most_four_pauses_late(pause_s: float) -> None:
+    table = LeaseTable()
+    table.grant(1, 5, 1)
+    clock, now = LeaseClock(0.05, now=0.0), 0.0
+    lessor = Lessor(table, 0.0)
+    while not lessor.expired(clock.tick(now), clock.settled_s):
+        now += pause_s
+    assert 5 <= now <= 5 + 4 * pause_s
+
+
+def test_renewals_that_waited_during_a_pause_are_read_before_anything_expires() -> None:
+    table = LeaseTable()
+    table.grant(1, 1, 1)
+    clock, lessor = LeaseClock(0.5, now=0.0), Lessor(table, 0.0)
+    for now in (0.5, 2.0, 2.1):
+        assert not lessor.expired(clock.tick(now), clock.settled_s)
+    assert lessor.expired(clock.tick(2.2), clock.settled_s)
+
+
+def test_a_new_leader_continues_the_countdown_of_idle_leases_only() -> None:
+    table = LeaseTable()
+    for lease_id in (1, 2, 3, 4):
+        table.grant(lease_id, 100, lease_id)
+    old, follower = Lessor(table, 0.0), IdleLeases(table, 0.5, 0.0)
+    old.renew(4, 9.0)
+    follower.record(3, old.mark_idle(10.0))
+    assert [old.is_marked(lease_id) for lease_id in (1, 2, 3, 4)] == [True, True, True, False]
+    follower.record(3, old.withdraw([2]))
+    for now in range(1, 41):
+        follower.tick(now, has_leader=now <= 31)
+    assert not list(follower.left_by(4)), "the leader of term 4 may have renewed them"
+    new = Lessor(table, 500.0)
+    new.renew(3, 500.0)
+    new.inherit(follower.left_by(3), 500.0)
+    assert [new.remaining_s(lease_id, 500.0) for lease_id in (1, 2, 3, 4)] == [60, 100, 100, 100]
+    assert new.mark_idle(500.0) == [(1, 1, 40_000)], "the next leader learns it too"
+
+
+def test_a_lease_stays_marked_until_the_withdrawal_is_known_to_be_executed() -> None:
+    table = LeaseTable()
+    table.grant(1, 4, 1)
+    lessor = Lessor(table, 0.0)
+    assert lessor.mark_idle(2.0)
+    lessor.renew(1, 3.0)
+    for executed in (False, True):
+        assert lessor.is_marked(1)
+        withdrawals = lessor.withdraw([1])
+        assert (withdrawals, lessor.withdraw([1])) == ([(1, 1, 0)], [])
+        lessor.withdrawn(withdrawals, executed=executed)
+    assert not lessor.is_marked(1)
+    assert (lessor.mark_idle(4.9), lessor.mark_idle(5.0)) == ([], [(1, 1, 2000)])
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.booleans()), max_size=50))

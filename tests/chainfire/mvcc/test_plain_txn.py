@@ -30,7 +30,7 @@ def compare_and_put(
 
 
 keys = st.sampled_from([b"a", b"b", b"lock/" + bytes(90)])
-requests = st.builds(
+simple_requests = st.builds(
     compare_and_put,
     keys,
     st.sampled_from([*OPERANDS]),
@@ -40,21 +40,35 @@ requests = st.builds(
     read=st.booleans(),
     put=keys,
 )
+operations = st.lists(
+    keys.map(lambda key: RequestOp(request_range=RangeRequest(key=key)))
+    | st.builds(
+        lambda key, size: RequestOp(request_put=PutRequest(key=key, value=bytes(size))), keys, st.integers(0, 200)
+    ),
+    max_size=3,
+)
+requests = simple_requests | st.builds(
+    lambda simple, success, failure: TxnRequest(compare=simple.compare, success=success, failure=failure),
+    simple_requests,
+    operations,
+    operations,
+)
 
 
 @given(st.lists(requests, max_size=8))
 def test_both_ways_lead_to_the_same_state_and_the_same_answers(history: list[TxnRequest]) -> None:
-    short, long = new_machine(), new_machine()
+    short, long, follower = new_machine(), new_machine(), new_machine()
     for index, request in enumerate(history, 1):
         batch = encode_batch(1, 1, index, [(int(CommandKind.TXN), request.SerializeToString())])
         here = short.apply(index, 1, batch, local_origin=(1, 1))
+        follower.apply(index, 1, batch)
         with mock.patch.object(state_machine, "plain_txn", return_value=None):
             there = long.apply(index, 1, batch, local_origin=(1, 1))
         assert [(seq, result.body, result.error) for seq, result in here] == [
             (seq, result.body, result.error) for seq, result in there
         ]
         TxnResponse.FromString(here[0][1].body)
-    assert short.state_hash() == long.state_hash()
+    assert short.state_hash() == long.state_hash() == follower.state_hash()
     assert short.store.change_crc == long.store.change_crc
 
 
@@ -63,7 +77,7 @@ def test_what_clients_send_goes_the_short_way(read: bool) -> None:
     request = compare_and_put(b"leader", Compare.MOD, Compare.EQUAL, 70_000, b"me", read=read)
     found = plain_txn(request.SerializeToString())
     put = PutRequest(key=b"leader", value=b"me").SerializeToString()
-    assert found == (b"leader", Compare.MOD, Compare.EQUAL, 70_000, put, 8)
+    assert found == (b"leader", Compare.MOD, Compare.EQUAL, 70_000, [(put, 8)], [(b"leader", 0)] * read)
     first = compare_and_put(b"leader", Compare.CREATE, Compare.EQUAL, 0, b"me", read=read)
     assert plain_txn(first.SerializeToString()) is not None
 
@@ -89,7 +103,8 @@ def others() -> list[TxnRequest]:
     )  # the value is not in the index
     return [
         changed(success=[put]),
-        changed(failure=[put]),
+        changed(failure=[put, put]),
+        TxnRequest(compare=of_the_past.compare, success=[RequestOp(request_range=RangeRequest(key=b"only read"))]),
         changed(compare=[Compare(key=b"k", target=Compare.MOD, mod_revision=1)]),
         compare_and_put(b"k", Compare.MOD, Compare.EQUAL, 1, b""),
         compare_and_put(b"", Compare.MOD, Compare.EQUAL, 1, b"v", put=b"k"),
@@ -112,10 +127,15 @@ def test_what_was_taken_apart_is_what_protobuf_reads(body: bytes, at: int, byte:
     for changed in (body, body[:at], body[:at] + bytes((byte,)) + body[at + 1 :]):
         found = plain_txn(changed)
         if found is not None:
-            key, target, result, operand, put, _ = found
+            key, target, result, operand, success, failure = found
             request = validate_txn(changed)
-            (comparison,), (op,) = request.compare, request.success
+            (comparison,) = request.compare
             assert (comparison.key, comparison.target, comparison.result) == (key, target, result)
             assert getattr(comparison, comparison.WhichOneof("target_union")) == operand
-            assert op.request_put == PutRequest.FromString(put)
-            assert len(request.failure) <= 1
+            for plain, branch in ((success, request.success), (failure, request.failure)):
+                assert list(branch) == [
+                    RequestOp(request_put=PutRequest.FromString(data))
+                    if value_at
+                    else RequestOp(request_range=RangeRequest(key=data))
+                    for data, value_at in plain
+                ]

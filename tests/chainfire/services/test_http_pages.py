@@ -132,7 +132,15 @@ def test_members_status_and_version_have_etcds_form(pair: Pair) -> None:
         assert (status, kind) == (200, "application/json")
         assert isinstance(ours, dict)
         assert isinstance(theirs, dict)
-        own = {"compact_revision", "plasmacloudVersion", "clusterVersion", "dbSizeQuota"}
+        own = {
+            "compact_revision",
+            "plasmacloudVersion",
+            "clusterVersion",
+            "dbSizeQuota",
+            "storageVersion",
+            "downgradeInfo",
+            "hash_revision",
+        }
         assert ours.keys() - own == theirs.keys() - own
         assert {key: type(value) for key, value in theirs.items()}.items() <= {
             **{key: type(value) for key, value in ours.items()},
@@ -187,7 +195,10 @@ def test_curl(pair: Pair, version: str) -> None:
     assert curl(f"{base}/health") == '{"health":"true","reason":""}'
     assert "etcd_server_has_leader 1.0\n" in curl(f"{base}/metrics")
     assert curl(f"{base}/livez") == "ok\n"
-    assert curl(f"{base}/readyz?verbose").splitlines()[1:] == ["[+]linearizable_read ok", "ok"]
+    assert curl(f"{base}/readyz?verbose").splitlines()[1:] == [
+        *(f"[+]{name} ok" for name in ("linearizable_read", "data_corruption", "non_learner")),
+        "ok",
+    ]
     large = "QUJD" * 100_000  # beyond every window, and beyond where curl asks before it sends
     body = json.dumps({"key": "Y3VybA==", "value": large})
     command = ["curl", "-sS", "--max-time", "20", version, "-X", "POST", f"{base}/v3/kv/put", "-d", "@-"]

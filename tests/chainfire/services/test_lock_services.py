@@ -280,3 +280,27 @@ def test_a_queue_longer_than_what_a_member_looks_at(ours: LockClient) -> None:
     assert not waiting.done()
     ours.delete(b"deep/1199")
     assert outcome(waiting, LockResponse).key == b"deep/7"
+
+
+def test_an_observer_hears_a_successor_that_is_older_than_the_last_proclamation(ours: LockClient) -> None:
+    first = ours.election("Campaign", name=b"older", lease=7, value=b"a").leader
+    with ours.observing(b"older") as heard:
+        assert next(heard).kv.value == b"a"
+        waiting = ours.begin_campaign(b"older", 8, b"b")
+        ours.until_keys(b"older/", 2)
+        ours.election("Proclaim", leader=first, value=b"a, moved")
+        ours.election("Resign", leader=first)
+        outcome(waiting, CampaignResponse)
+        assert [next(heard).kv.value for _ in range(2)] == [b"a, moved", b"b"]
+
+
+@pytest.mark.extended
+def test_the_holder_unlocks_on_a_connection_with_more_waiters_than_streams(ours: LockClient) -> None:
+    ours.lock(name=b"crowd", lease=7)
+    waiting = []
+    for _ in range(13):  # in portions, so that a busy machine sheds none
+        waiting += [ours.begin_lock(b"crowd", 0) for _ in range(100)]
+        ours.until_keys(b"crowd/", 1 + len(waiting))
+    assert not isinstance(ours.unlock(key=b"crowd/7"), tuple)
+    wait_until("a waiter has the lock", lambda: any(call.done() for call in waiting))
+    ours.delete(b"crowd/", b"crowd0")

@@ -361,3 +361,14 @@ def test_what_status_says_of_an_etcd_file(etcd: SyncClient, tmp_path: Path) -> N
     assert said["kind"] == "etcd"
     assert said["total_keys"] == 1
     assert said["revision"] == etcd.get("a").header.revision
+
+
+def test_the_largest_value_that_etcd_takes_is_copied(
+    stores: tuple[Store, Store], etcd: SyncClient, chainfire: SyncClient
+) -> None:
+    value = bytes(1536 * 1024 - 30)
+    etcd.put("large", value)
+    command = [*PLASMA, f"http://{stores[0].endpoints[0]}", "--endpoints", stores[1].endpoints[0]]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert done.returncode == 0, done.stderr
+    assert chainfire.get("large").kvs[0].value == value

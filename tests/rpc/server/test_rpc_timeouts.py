@@ -16,6 +16,7 @@ from plasmacloud.rpc.h2.lifecycle import (
     IllegalConnectionEvent,
     next_connection_state,
 )
+from plasmacloud.rpc.h2.settings import Setting
 from plasmacloud.rpc.limits import Limits
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.timeouts import Overdue, Progress, Timeouts
@@ -95,6 +96,27 @@ def test_silence_is_asked_and_then_given_up() -> None:
     assert timeouts.look(seen(heard_s=104.5), 104.9) is None, "answered"
     assert timeouts.look(seen(heard_s=104.5), 204.5) is Overdue.SILENCE
     assert timeouts.look(seen(heard_s=104.5), 209.5) is Overdue.PING
+
+
+def test_an_answer_within_the_same_tick_of_the_clock_counts() -> None:
+    timeouts, heard_s = Timeouts(LIMITS, 0.0), 0.0
+    for now_s in range(5000):  # far beyond every timer
+        overdue = timeouts.look(seen(heard_s=heard_s), now_s)
+        assert overdue in (None, Overdue.SILENCE)
+        heard_s = now_s if overdue else heard_s
+
+
+def test_waiting_calls_get_more_streams_and_never_the_last_ones() -> None:
+    async def test(wire: Wire, service: EchoService) -> None:
+        acknowledged(wire)
+        wire.connection.server.services.blocking.add("/test.Echo/Keep")
+        sent = wire.send(b"".join(request(2 * number + 1, "/test.Echo/Keep", b"") for number in range(12)))
+        raised = [dict(frames.parse_settings(frame.payload)) for frame in sent if frame.kind == frames.SETTINGS]
+        assert raised == [{Setting.MAX_CONCURRENT_STREAMS: 8}, {Setting.MAX_CONCURRENT_STREAMS: 12}]
+        assert len([frame for frame in sent if frame.kind == HEADERS]) == 2, "the calls beyond ten are refused"
+        assert (frames.DATA, 101) in kinds(wire.send(request(101, UNARY, b"unlock")))
+
+    on_wire(test, Limits(max_concurrent_streams=4, max_waiting_streams=8))
 
 
 def acknowledged(wire: Wire) -> None:

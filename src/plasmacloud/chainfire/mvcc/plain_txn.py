@@ -1,22 +1,40 @@
-"""A fast path for the most common transaction, compare-and-put, without protobuf parsing.
+"""A fast path for the most common transactions, without protobuf parsing.
 
-Locks, elections, Patroni, Kubernetes and the controllers send little else: one comparison of a key's revision or
-version, a `plain_put` on success, and nothing or a single-key read on failure. Only the canonical encoding is
-recognized. Everything else, including a failed comparison, goes through `mvcc.txn`, which gives the same result.
+Locks, elections, Patroni, Kubernetes and the controllers send little else than one comparison of a key's revision or
+version, with a `plain_put` and reads of single keys in the branches. Only the canonical encoding is recognized.
+Everything else goes through `mvcc.txn`, which gives the same result.
 """
 
-from plasmacloud.chainfire.mvcc.encoding import bare_header, plain_put
+from typing import Final
 
-PlainTxn = tuple[bytes, int, int, int, bytes, int]
-"""The comparison's key, target, result and operand, then the PutRequest and the offset of its value."""
+from plasmacloud.chainfire.mvcc.encoding import plain_put
 
-_VERSION, _CREATE, _MOD = 0, 1, 2
-_EQUAL, _GREATER, _LESS, _NOT_EQUAL = 0, 1, 2, 3
-_LONGEST_OPERAND = 9  # bytes: enough for any non-negative int64
+PlainOp = tuple[bytes, int]
+"""A PutRequest and the offset of its value, or the key of a read and 0."""
+PlainTxn = tuple[bytes, int, int, int, list[PlainOp], list[PlainOp]]
+"""The comparison's key, target, result and operand, then the operations on success and those on failure."""
+
+MAX_PLAIN_OPS: Final = 4
+"""The most operations in a branch."""
+_VERSION: Final = 0
+_CREATE: Final = 1
+_MOD: Final = 2
+_EQUAL: Final = 0
+_GREATER: Final = 1
+_LESS: Final = 2
+_NOT_EQUAL: Final = 3
+_LONGEST_OPERAND: Final = 9  # bytes: enough for any non-negative int64
+_SUCCESS_TAG: Final = 0x12
+_FAILURE_TAG: Final = 0x1A
+_RANGE_TAG: Final = 0x0A
+_PUT_TAG: Final = 0x12
 
 
 def plain_txn(body: bytes) -> PlainTxn | None:
-    """Decode a TxnRequest of the fast-path shape. Return None for any other bytes."""
+    """Decode a TxnRequest of the fast-path shape, which is valid and writes. Return None for any other bytes.
+
+    Each branch has at most one put, so its keys cannot overlap.
+    """
     size = len(body)
     if size < 16 or body[0] != 0x0A or body[1] > 127:  # field 1, `compare`
         return None
@@ -47,44 +65,45 @@ def plain_txn(body: bytes) -> PlainTxn | None:
     if at + 1 != behind or shift >= 7 * _LONGEST_OPERAND:
         return None
     operand |= body[at] << shift
-    # The put: field 2, `success`, and in it field 2, `request_put`.
-    if body[behind] != 0x12:
-        return None
-    at, length = _length(body, behind + 1)
-    end = at + length
-    if end > size or length < 4 or body[at] != 0x12:
-        return None
-    at, length = _length(body, at + 1)
-    if at + length != end:
-        return None
-    put = body[at:end]
-    value_at = plain_put(put)
-    if not value_at or (end != size and not _reads_one_key(body, end)):
-        return None
-    return key, target, result, operand, put, value_at
+    # The branches: fields 2 and 3, each element a RequestOp with one field.
+    success: list[PlainOp] = []
+    failure: list[PlainOp] = []
+    puts = 0  # the tag of the last branch with a put
+    tag = _SUCCESS_TAG
+    at = behind
+    while at < size:
+        if at + 7 > size or body[at] not in (tag, _FAILURE_TAG):
+            return None
+        tag = body[at]
+        branch = success if tag == _SUCCESS_TAG else failure
+        end = _field_end(body, at)
+        at += 2 if body[at + 1] < 128 else 3
+        if end > size or end - at < 5 or _field_end(body, at) != end or len(branch) == MAX_PLAIN_OPS:
+            return None
+        kind = body[at]
+        at += 2 if body[at + 1] < 128 else 3
+        if kind == _PUT_TAG and puts != tag:
+            put = body[at:end]
+            value_at = plain_put(put)
+            if not value_at:
+                return None
+            branch.append((put, value_at))
+            puts = tag
+        elif kind == _RANGE_TAG and body[at] == 0x0A and 0 < body[at + 1] < 128 and at + 2 + body[at + 1] == end:
+            branch.append((body[at + 2 : end], 0))
+        else:
+            return None
+        at = end
+    return (key, target, result, operand, success, failure) if puts else None
 
 
-def _length(body: bytes, at: int) -> tuple[int, int]:
-    """Decode a length of at most two bytes into (data offset, length). A longer one gives an impossible length."""
-    low = body[at]
-    if low < 128 or at + 1 >= len(body):
-        return at + 1, low
-    high = body[at + 1]
-    return at + 2, (low & 127 | high << 7) if 0 < high < 128 else len(body)
-
-
-def _reads_one_key(body: bytes, at: int) -> bool:
-    """Return whether the rest from ``at`` is field 3, `failure`, with a RangeRequest of only a short key."""
-    size = len(body) - at
-    return (
-        8 <= size < 128
-        and body[at] == 0x1A
-        and body[at + 1] == size - 2
-        and body[at + 2] == 0x0A
-        and body[at + 3] == size - 4
-        and body[at + 4] == 0x0A
-        and body[at + 5] == size - 6
-    )
+def _field_end(body: bytes, at: int) -> int:
+    """Return the end of the field whose tag is at ``at``, or an impossible offset if its length has over two bytes."""
+    low = body[at + 1]
+    if low < 128:
+        return at + 2 + low
+    high = body[at + 2]
+    return at + 3 + (low & 127 | high << 7) if 0 < high < 128 else len(body) + 1
 
 
 def holds(txn: PlainTxn, mod_revision: int, create_revision: int, version: int) -> bool:
@@ -96,10 +115,3 @@ def holds(txn: PlainTxn, mod_revision: int, create_revision: int, version: int) 
     if result == _GREATER:
         return actual > given
     return actual < given if result == _LESS else actual != given
-
-
-def put_reply(revision: int) -> bytes:
-    """Return the TxnResponse of a successful comparison, without its header."""
-    header = bare_header(revision)
-    size = len(header)
-    return b"".join((b"\x10\x01\x1a", bytes((size + 2, 0x12, size)), header))

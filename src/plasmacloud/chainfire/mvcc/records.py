@@ -141,6 +141,12 @@ class Records:
                 raise _missing(next(i for i, record in zip(identities, found, strict=True) if not record))
         return cast(list[bytes], found)
 
+    def has_revision(self, main: int) -> bool:
+        """Return whether the first change of a revision is stored."""
+        frozen = self._frozen or {}
+        ids = record_id(main, 0, False), record_id(main, 0, True)
+        return any(each in self.active or each in frozen or self._base.get(each) is not None for each in ids)
+
     def following(self, after: bytes, before: bytes, most: int) -> tuple[list[tuple[bytes, bytes]], bool]:
         """Return the next changes with ``after`` < ID < ``before``, and whether no more remain.
 

@@ -38,6 +38,8 @@ from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 
 FIRST_REVISION = 1
 NEVER_COMPACTED = -1
+_PUT_RESPONSES = [bytes((0x1A, size + 2, 0x12, size)) for size in range(16)]
+"""The prefix of a PutResponse in ``TxnResponse.responses``, by the size of its header."""
 
 
 class MvccStore:
@@ -182,12 +184,31 @@ class MvccStore:
         self.change_crc = crc32(record, self.change_crc)
         self.revision = self.tip = main
 
-    def try_plain_txn(self, txn: PlainTxn) -> bool:
-        """Apply a `plain_txn` if its comparison holds. Return False, with nothing changed, if it does not."""
-        if not holds(txn, *self.index.numbers(txn[0])):
-            return False
-        self.put_plain(txn[4], txn[5])
-        return True
+    def apply_plain_txn(self, txn: PlainTxn, want_reply: bool) -> bytes:
+        """Apply a `plain_txn` and return the serialized TxnResponse, or nothing unless ``want_reply`` is set."""
+        mod_revision, create_revision, version = self.index.numbers(txn[0])
+        succeeded = holds(txn, mod_revision, create_revision, version)
+        operations = txn[4] if succeeded else txn[5]
+        if not want_reply:
+            for data, value_at in operations:
+                if value_at:
+                    self.put_plain(data, value_at)
+            return b""
+        pieces = [b"", b"\x10\x01" if succeeded else b""]
+        header = b""
+        for data, value_at in operations:
+            if value_at:
+                self.put_plain(data, value_at)
+                header = bare_header(self.revision)
+                pieces.append(_PUT_RESPONSES[len(header)])
+                pieces.append(header)
+            else:
+                header = header or bare_header(self.revision)
+                found = self._newest_of_key(data, header)
+                size = varint(len(found))
+                pieces += (b"\x1a", varint(1 + len(size) + len(found)), b"\x0a", size, found)
+        pieces[0] = self.header.field(self.revision)
+        return b"".join(pieces)
 
     def put_part(self, request: rpc_pb2.PutRequest) -> bytes:
         """Apply a put within the current transaction and return its reply without the header.

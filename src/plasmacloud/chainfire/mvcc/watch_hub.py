@@ -268,6 +268,8 @@ class WatchHub:
         """Collect events from revision ``first`` until the current revision or until the batch is full."""
         store, last = self._store, self.revision
         after, before = end_of(first - 1), end_of(last)
+        if first == store.compact_revision and not store.records.has_revision(first):
+            after = end_of(first)  # a recovery has skipped to this revision
         parts: list[bytes] = []
         events: list[bytes] = []
         size = part_size = 0

@@ -1,4 +1,4 @@
-"""Automatic compaction, which limits the history to a number of bytes.
+"""Automatic compaction, which limits the history to a number of bytes, and optionally by age or revisions.
 
 Overwriting a few keys forever creates an unbounded history. By default etcd keeps it until the quota is exhausted and
 then refuses writes. Here the leader compacts everything older than the last ``limit_bytes`` of changes, as if a client
@@ -10,8 +10,12 @@ so the history may reach twice the limit once after a restart. This module is pu
 """
 
 from collections import deque
+from typing import NamedTuple
 
 _MARKS = 16  # samples kept within the limit; sets the granularity of compaction
+_STEPS = 10  # compactions per retention period
+_LONGEST_STEP_S = 3600.0
+_REVISIONS_EVERY_S = 300.0  # as in etcd
 RECORD_BYTES = 100
 """The overhead of a record: its index entry, its ID and its share of a disk page."""
 
@@ -38,3 +42,33 @@ class HistoryLimit:
             marks.popleft()
         oldest, then = marks[0]
         return then if written - oldest >= self._limit else 0
+
+
+class Retention(NamedTuple):
+    """How much history to keep: the changes of the last ``seconds``, or the last ``revisions``. 0 means no limit."""
+
+    seconds: float = 0.0
+    revisions: int = 0
+
+
+class HistoryRetention:
+    """A member's tracker for a `Retention`. After a restart, it takes one period to compact by age again."""
+
+    def __init__(self, retention: Retention) -> None:
+        self._retention = retention
+        self._step_s = min(retention.seconds / _STEPS, _LONGEST_STEP_S) or _REVISIONS_EVERY_S
+        self._marks: deque[tuple[float, int]] = deque()  # (time, revision then), the oldest first
+        self._target = 0
+
+    def compaction_target(self, now: float, revision: int) -> int:
+        """Return the revision to compact at, or 0 for none. Call this frequently, with monotonic seconds."""
+        marks, (seconds, revisions) = self._marks, self._retention
+        if not marks or now - marks[-1][0] >= self._step_s:
+            if revisions and marks:
+                self._target = max(0, revision - revisions)
+            marks.append((now, revision))
+        while len(marks) > 1 and now - marks[0][0] >= seconds:
+            _, then = marks.popleft()
+            if seconds:
+                self._target = then
+        return self._target

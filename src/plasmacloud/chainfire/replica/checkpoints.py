@@ -58,6 +58,7 @@ class Checkpointer:
         self._savings: dict[asyncio.Task[None], None] = {}
         self._tuning = replica.config.tuning
         self._taken: Checkpoint | None = None  # taken but not yet committed
+        self._rewrite: asyncio.Future[None] | None = None
         replica.space.quota.stored_bytes = store.in_use_bytes()
 
     async def run(self) -> None:
@@ -97,6 +98,18 @@ class Checkpointer:
         self._savings[saving] = None
         saving.add_done_callback(self._saved_or_not)
         await asyncio.shield(saving)
+
+    async def defragment(self) -> None:
+        """Save the state, and rewrite its file without free pages. Raises `DiskFull` or `StorageError`.
+
+        Checkpoints wait meanwhile, and new writes stay in memory and in the log. Cancelling the caller does not cancel
+        the rewrite, so concurrent and repeated calls share it.
+        """
+        await self.save_now()
+        if self._rewrite is None or self._rewrite.done():
+            self._rewrite = self._loop.run_in_executor(None, self._store.defragment)
+            self._rewrite.add_done_callback(asyncio.Future.exception)  # every caller may have gone
+        await asyncio.shield(self._rewrite)
 
     def _saved_or_not(self, saving: "asyncio.Task[None]") -> None:
         del self._savings[saving]

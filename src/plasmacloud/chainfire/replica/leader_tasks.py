@@ -22,7 +22,7 @@ from plasmacloud.chainfire.membership.policy import (
     ReportDead,
 )
 from plasmacloud.chainfire.membership.view import ACTIVE_S, MembershipView, build_view
-from plasmacloud.chainfire.replica.auto_compaction import RECORD_BYTES, HistoryLimit
+from plasmacloud.chainfire.replica.auto_compaction import RECORD_BYTES, HistoryLimit, HistoryRetention
 from plasmacloud.chainfire.replica.election_timeout import ElectionTiming
 from plasmacloud.chainfire.replica.version_tasks import releases
 from plasmacloud.chainfire.replica.waiters import Waiter
@@ -118,6 +118,7 @@ class LeaderTasks:
         self._loop = asyncio.get_running_loop()
         self._timing = ElectionTiming(config.election_timeout_s, keepalive_s=transport.keepalive_s, beat_s=self.beat_s)
         self._history = HistoryLimit(config.history_limit_bytes)
+        self._retention = HistoryRetention(config.retention)
         self._compacting: _Compacting | None = None
         transport.on_round_trip = self._timing.round_trip
 
@@ -178,6 +179,7 @@ class LeaderTasks:
         revision = self._history.compaction_target(
             records.added_bytes + RECORD_BYTES * records.added_count, store.revision
         )
+        revision = max(revision, self._retention.compaction_target(self._loop.time(), store.revision))
         if revision <= max(store.compact_revision, 0) or not host.is_leader or host.stopping:
             return
         if self._compacting is None or self._compacting.over:

@@ -5,7 +5,8 @@ confirmed, after that arrival, that it is still the leader. All queries of one e
 round with its linearizable reads. Renewals need no log entry and no disk write; `lessor` explains why that is safe.
 
 An expired lease is deleted by a command. A renewal that arrives in the meantime waits for the outcome, and is refused
-only once the lease is gone.
+only once the lease is gone. The renewal of a lease that is marked as idle (`idle_leases`) waits until the log has
+withdrawn the mark.
 """
 
 import asyncio
@@ -22,11 +23,12 @@ from plasmacloud.chainfire.leases.forwarding import (
     encode_answers,
     encode_queries,
 )
+from plasmacloud.chainfire.leases.idle_leases import IdleLeases
 from plasmacloud.chainfire.leases.lessor import LeaseClock, Lessor
 from plasmacloud.chainfire.mvcc.lease_table import Lease
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.waiters import NO_LEADER, NOT_EXECUTED, STOPPING, TIMED_OUT, TOO_MANY_REQUESTS
-from plasmacloud.chainfire.state.lease_commands import encode_expiry
+from plasmacloud.chainfire.state.lease_commands import IdleMark, encode_expiry, encode_idle_marks
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.status import StatusCode
 
@@ -59,7 +61,10 @@ class LeaseTasks:
         self._clock = LeaseClock(tick_s, self._loop.time())
         self._lessor: Lessor | None = None  # only while this member is the leader
         self._lessor_term = 0
-        # Renewals of leases that are being expired, by forwarding member and query number.
+        self._idle = IdleLeases(self._table, tick_s, self._loop.time())
+        self._inherited = False  # whether the lessor knows the previous leader's idle marks
+        replica.machine.on_idle_marks = self._idle.record
+        # Renewals of leases that are being expired or are marked as idle, by forwarding member and query number.
         self._held: dict[tuple[int, int], LeaseQuery] = {}
 
     # For the services
@@ -105,7 +110,7 @@ class LeaseTasks:
         self._pass_on(decode_answers(frame))
 
     def settle(self) -> None:
-        """Answer held renewals whose expiry is decided. Call this once per run of the pump, after applying."""
+        """Answer held renewals that need wait no longer. Call this once per run of the pump, after applying."""
         if not self._held:
             return
         held, self._held = self._held, {}
@@ -118,16 +123,19 @@ class LeaseTasks:
         """Expire overdue leases, and fail queries that have timed out."""
         time = self._clock.tick(now)
         replica = self._replica
+        self._idle.tick(now, has_leader=replica.leader_id != 0)
         for waiter in self._queries.abandon() if replica.leaderless else self._queries.expire(now):
             waiter.fail(StatusCode.UNAVAILABLE, NO_LEADER if replica.leaderless else TIMED_OUT)
         if not replica.is_leader:
             self._lessor = None
         elif replica.raft.takes_proposals and not replica.stopping:
             lessor = self._current_lessor(time)
-            for lease in lessor.expired(time):
+            for lease in lessor.expired(time, self._clock.settled_s):
                 log.debug("lease expired", lease=f"{lease.id:x}")
                 body = encode_expiry(self._lessor_term, lease)
                 replica.submit(CommandKind.LEASE_EXPIRE, body, _Ending(lessor, lease))
+            self._log_marks(lessor.mark_idle(time), _Marking(lessor, []))
+            self._withdraw_marks(lessor, self._held.values())  # again, if an attempt has failed
         if self._held:
             replica.wake()
 
@@ -149,12 +157,24 @@ class LeaseTasks:
     # On the leader
 
     def _current_lessor(self, time: float) -> Lessor:
-        """Return this term's lessor. A new one gives every lease its full TTL."""
-        term = self._replica.raft.term
+        """Return this term's lessor. A new one gives every lease its full TTL, until the idle marks are known."""
+        term, machine = self._replica.raft.term, self._replica.machine
         if self._lessor is None or self._lessor_term != term:
             self._lessor, self._lessor_term = self.lessor_class(self._table, time), term
             self._held.clear()  # they were waiting for an expiry of an earlier term
+            self._inherited = False
+        if not self._inherited and machine.applied_term == term:  # all entries of earlier terms are applied
+            self._inherited = True
+            self._lessor.inherit(self._idle.left_by(machine.previous_term), time)
         return self._lessor
+
+    def _withdraw_marks(self, lessor: Lessor, questions: Iterable[LeaseQuery]) -> None:
+        marks = lessor.withdraw([question.lease_id for question in questions if question.renew])
+        self._log_marks(marks, _Marking(lessor, marks))
+
+    def _log_marks(self, marks: list[IdleMark], waiter: "_Marking") -> None:
+        if marks:
+            self._replica.submit(CommandKind.LEASE_EXPIRE, encode_idle_marks(self._lessor_term, marks), waiter)
 
     def _take(self, sender: int, questions: list[LeaseQuery]) -> None:
         """Accept queries on the leader. Other members drop them, and their senders retry."""
@@ -166,6 +186,7 @@ class LeaseTasks:
         for question in questions:
             if question.renew:
                 lessor.renew(question.lease_id, time)
+        self._withdraw_marks(lessor, questions)
         replica.confirm(_Confirmation(self, replica.raft.term, sender, questions))
 
     def confirmed(self, term: int, sender: int, questions: list[LeaseQuery]) -> None:
@@ -184,7 +205,7 @@ class LeaseTasks:
             lease = self._table.get(question.lease_id)
             if lease is None:
                 answers.append(LeaseAnswer(question.number, 0, 0))
-            elif question.renew and lessor.is_ending(lease.id):
+            elif question.renew and (lessor.is_ending(lease.id) or lessor.is_marked(lease.id)):
                 self._held[sender, question.number] = question
             else:
                 remaining_ms = int(1000 * lessor.remaining_s(lease.id, time))
@@ -217,6 +238,22 @@ class _Confirmation:
 
     def fail(self, _code: StatusCode, _message: str) -> None:
         """Do nothing; the sender retries or times out."""
+
+
+class _Marking:
+    """A waiter for a command with idle marks. ``lessor`` learns the outcome of the ``withdrawals`` among them."""
+
+    done = False
+
+    def __init__(self, lessor: Lessor, withdrawals: list[IdleMark]) -> None:
+        self._lessor = lessor
+        self._withdrawals = withdrawals
+
+    def reply(self, _body: bytes) -> None:
+        self._lessor.withdrawn(self._withdrawals, executed=True)
+
+    def fail(self, _code: StatusCode, _message: str) -> None:
+        self._lessor.withdrawn(self._withdrawals, executed=False)
 
 
 class _Ending:

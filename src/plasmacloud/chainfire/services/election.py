@@ -50,6 +50,7 @@ class ElectionService:
         }.items():
             table.unary_async(f"/v3electionpb.Election/{name}", handler)
         table.stream("/v3electionpb.Election/Observe", self._observe)
+        table.blocking.add("/v3electionpb.Election/Campaign")
 
     async def _campaign(self, call: Call, body: bytes) -> bytes:
         request = parse(CampaignRequest, body)
@@ -115,11 +116,11 @@ class ElectionService:
         """Yield each proclamation. When a leadership ends, look up the successor at that same revision."""
         anybody = Selection(prefix, range_end(prefix_end(prefix)), deletes=False)
         header, leader = await caller.first(prefix)
-        told = 0
+        told = (0, 0)  # a successor is created later than its predecessor, but may have been modified earlier
         while True:
-            if leader is not None and leader.mod_revision > told:
+            if leader is not None and (leader.create_revision, leader.mod_revision) > told:
                 yield LeaderResponse(header=header, kv=leader)
-                told = leader.mod_revision
+                told = leader.create_revision, leader.mod_revision
             awaited = anybody if leader is None else Selection(leader.key)
             events = await self._queues.watches.next_events([awaited], header.revision)
             if events and events[0].type == Event.PUT:

@@ -6,6 +6,13 @@ etcd's client libraries (``client/v3/concurrency``), so their users share a queu
 
 Only entering the queue needs the leader. Waiting is local to the member that was called: every member sees the
 deletions in the same order, so a wait survives leader changes.
+
+A call that is abandoned removes its key, possibly much later: its member may have been frozen, while the client has
+asked another member with the same lease and now holds the lock. Two rules keep the lock with its holder:
+
+- A call that finds its key already there puts it again before it returns, which changes the key's mod revision.
+- An abandoned call removes the key only if nobody has put it since. If the call did not create the key, an earlier call
+  may hold the lock, so it also leaves the key alone if that is first in the queue.
 """
 
 import asyncio
@@ -40,6 +47,7 @@ from plasmacloud.rpc.status import RpcError, StatusCode
 GRANTED_TTL_S = 60
 """The TTL of the lease granted to a caller that supplies none. That lease is never renewed."""
 
+_REMEMBERED = 1024  # keys for which a repeated call by their holder needs no write
 _KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/Lease"
 _RETRYABLE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED, StatusCode.DEADLINE_EXCEEDED})
 
@@ -63,7 +71,7 @@ class QueueEntry(msgspec.Struct):
     created: int
     """The revision that created the key."""
     written: int
-    """The revision at which this caller last put the key, or 0 if it already existed."""
+    """The revision at which this caller last put the key, or 0 if it has not."""
     header: ResponseHeader
     """The header of the reply to entering the queue."""
     first_since: int = 0
@@ -154,6 +162,7 @@ class KeyQueues:
         self._turns: dict[bytes, QueueOrder] = {}  # by the prefix of the queue
         self._table = table
         self._leaving: set[asyncio.Task[None]] = set()
+        self._won: dict[tuple[bytes, int], None] = {}  # keys, with their create revisions, that were reported as first
 
     def caller(self, call: HasMetadata) -> Caller:
         """Return a proxy with the credentials of this call."""
@@ -169,7 +178,7 @@ class KeyQueues:
         entering = asyncio.get_running_loop().create_task(self._enter(caller, name, lease, value))
         try:
             place = await asyncio.shield(entering)
-            return place if await self._until_first(caller, place) else None
+            return place if await self._until_first(place) else None
         except asyncio.CancelledError:
             self._in_background(self._leave(caller, entering, granted=not lease))
             raise
@@ -186,37 +195,32 @@ class KeyQueues:
         put = RequestOp(request_put=PutRequest(key=key, value=value or b"", lease=lease))
         # As in etcd, entering the queue requires read permission on it.
         look = RequestOp(request_range=RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1, keys_only=True))
-        try:
-            entered = await caller.txn([put, look], [read(key), look], when=[created_in(key, 0)])
-        except RpcError:
-            if granted:
-                self._in_background(caller.revoke(granted))
-            raise
-        revision = entered.header.revision
-        if entered.succeeded:
-            return QueueEntry(prefix, key, lease, value or b"", revision, revision, entered.header)
-        there = entered.responses[0].response_range.kvs[0]
-        place = QueueEntry(
-            prefix, key, lease, there.value if value is None else value, there.create_revision, 0, entered.header
-        )
-        if place.value != there.value:
-            await self._write(caller, place)
-        return place
+        while True:
+            try:
+                entered = await caller.txn([put, look], [read(key), look], when=[created_in(key, 0)])
+            except RpcError:
+                if granted:
+                    self._in_background(caller.revoke(granted))
+                raise
+            revision = entered.header.revision
+            if entered.succeeded:
+                return QueueEntry(prefix, key, lease, value or b"", revision, revision, entered.header)
+            there = entered.responses[0].response_range.kvs[0]
+            place = QueueEntry(
+                prefix, key, lease, there.value if value is None else value, there.create_revision, 0, entered.header
+            )
+            # No abandoned call can remove a key that has been reported as first.
+            if (place.value == there.value and (key, place.created) in self._won) or await self._write(caller, place):
+                return place
 
-    async def _write(self, caller: Caller, place: QueueEntry) -> None:
-        """Put the key again, so that this call owns it.
-
-        Only the last call to put a key removes it on giving up, not an earlier call whose client has since reconnected.
-        """
+    async def _write(self, caller: Caller, place: QueueEntry) -> bool:
+        """Put the key again, so that no earlier call can remove it. Return False if it is already gone."""
         put = RequestOp(request_put=PutRequest(key=place.key, value=place.value, lease=place.lease))
         written = await caller.txn([put], when=[created_in(place.key, place.created)])
         place.written = written.header.revision if written.succeeded else 0
+        return written.succeeded
 
-    async def _until_first(self, caller: Caller, place: QueueEntry) -> bool:
-        if not place.written:
-            _, first = await caller.first(place.prefix, local=True)
-            if first is None or first.key != place.key:
-                await self._write(caller, place)
+    async def _until_first(self, place: QueueEntry) -> bool:
         turns = self._turns.get(place.prefix)
         if turns is None:
             turns = self._turns[place.prefix] = QueueOrder(self._store, self.watches, place.prefix)
@@ -225,18 +229,36 @@ class KeyQueues:
         finally:
             if turns.is_idle:
                 self._turns.pop(place.prefix, None)
-        place.first_since = since or 0
-        return since is not None
+        if since is None:
+            return False
+        place.first_since = since
+        self._won[place.key, place.created] = None
+        if len(self._won) > _REMEMBERED:
+            del self._won[next(iter(self._won))]
+        return True
 
     async def _leave(self, caller: Caller, entering: "asyncio.Task[QueueEntry]", *, granted: bool) -> None:
-        """Remove the key that an abandoned call has put."""
+        """Remove the key that an abandoned call has put, unless its lease may hold the lock through another call."""
         with suppress(RpcError):  # then the key ends with its lease
             place = await entering
             if granted:
                 await caller.revoke(place.lease)
             elif place.written:
-                unchanged = Compare(key=place.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=place.written)
-                await caller.txn([delete(place.key)], when=[unchanged])
+                await self._remove(caller, place)
+
+    async def _remove(self, caller: Caller, place: QueueEntry) -> None:
+        unchanged = Compare(key=place.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=place.written)
+        removal = delete(place.key)
+        if place.written != place.created:
+            is_first = Compare(
+                key=place.prefix,
+                range_end=prefix_end(place.prefix),
+                target=Compare.CREATE,
+                result=Compare.GREATER,
+                create_revision=place.created - 1,
+            )
+            removal = RequestOp(request_txn=TxnRequest(compare=[is_first], failure=[removal]))
+        await caller.txn([removal], when=[unchanged])
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)

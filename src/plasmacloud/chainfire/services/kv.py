@@ -15,9 +15,10 @@ from plasmacloud import __version__
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.auth.request_checks import check_txn
+from plasmacloud.chainfire.client_limits import ClientLimits
 from plasmacloud.chainfire.mvcc.errors import COMPACTED, RefusalKind
 from plasmacloud.chainfire.mvcc.hashing import StateHash
-from plasmacloud.chainfire.mvcc.plain_txn import plain_txn
+from plasmacloud.chainfire.mvcc.plain_txn import MAX_PLAIN_OPS, plain_txn
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.replica.corruption_check import CorruptionCheck
@@ -52,6 +53,8 @@ API_VERSION = "3.5.13"
 It is the first release whose watch progress notifications behave like ours: ordered with the events, and sent even
 without events. Kubernetes requires at least this version.
 """
+CLUSTER_VERSION = f"{API_VERSION.rpartition('.')[0]}.0"
+"""The same as etcd reports its cluster version and its storage version: with patch level 0."""
 
 _BLOB_BYTES = 64 * 1024
 _SNAPSHOT_S = 300.0
@@ -69,13 +72,16 @@ log = get_logger("chainfire")
 class KvService:
     """A member's implementation of ``etcdserverpb.KV``."""
 
-    def __init__(self, replica: Replica, access: Access | None = None) -> None:
+    def __init__(self, replica: Replica, access: Access | None = None, limits: ClientLimits | None = None) -> None:
         self._replica = replica
         self._store: MvccStore = replica.machine.store
         self._users = replica.machine.users
         self._access = access or Access(replica)
         self._loop = asyncio.get_running_loop()
         self._long_reads = LongReads(self._loop)
+        limits = limits or ClientLimits()
+        self._max_bytes = limits.max_request_bytes
+        self._max_ops = limits.max_txn_ops
 
     def register(self, table: ServiceTable) -> None:
         """Register the service's RPCs."""
@@ -93,7 +99,7 @@ class KvService:
 
     def _command(self, kind: CommandKind, call: Call, body: bytes, waiter: Waiter | None = None) -> None:
         try:
-            check_write(kind, body)
+            check_write(kind, body, self._max_bytes)
             sender = self._access.sender(call) if self._users.enabled else b""
         except RpcRefusal as refusal:
             call.fail(refusal.code, refusal.message)
@@ -120,10 +126,10 @@ class KvService:
 
     def _txn(self, call: Call, body: bytes) -> None:
         try:
-            if plain_txn(body) is not None:  # always valid
+            if self._max_ops >= MAX_PLAIN_OPS and plain_txn(body) is not None:  # always valid
                 self._write_txn(call, body)
                 return
-            request = validate_txn(body)
+            request = validate_txn(body, self._max_bytes, self._max_ops)
             if not is_read_only(request):
                 self._write_txn(call, body)
                 return
@@ -241,16 +247,19 @@ class MaintenanceService:
         hand_over_timeout_s: float,
         make_snapshot: Callable[[Path], Awaitable[object]],
         directory: Path,
+        defragment: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Create the service.
 
         ``size_bytes`` returns the allocated and used bytes of the applied state. ``make_snapshot`` writes a snapshot of
-        the current state to a file, and ``directory`` is the place for such files.
+        the current state to a file, and ``directory`` is the place for such files. ``defragment`` rewrites the
+        state file without its free pages.
         """
         self._host = host
         self._size_bytes = size_bytes
         self._make_snapshot = make_snapshot
         self._directory = directory
+        self._rewrite_state = defragment
         self._hand_over_timeout_s = hand_over_timeout_s
         # One at a time: a snapshot occupies a worker thread that checkpoints need too, and a hash takes a slice of
         # every event loop iteration.
@@ -265,7 +274,7 @@ class MaintenanceService:
         table.unary_async("/etcdserverpb.Maintenance/HashKV", self._hash_kv)
         table.unary_async("/etcdserverpb.Maintenance/MoveLeader", self._move_leader)
         table.stream("/etcdserverpb.Maintenance/Snapshot", self._snapshot)
-        table.unary("/etcdserverpb.Maintenance/Defragment", self._defragment)
+        table.unary_async("/etcdserverpb.Maintenance/Defragment", self._defragment)
 
     def _header(self) -> rpc_pb2.ResponseHeader:
         host = self._host
@@ -338,6 +347,8 @@ class MaintenanceService:
             dbSize=allocated,
             dbSizeInUse=in_use,
             dbSizeQuota=host.space.quota.limit_bytes,
+            storageVersion=CLUSTER_VERSION,
+            downgradeInfo=rpc_pb2.DowngradeInfo(enabled=False),
             leader=raft.leader_id,
             raftIndex=raft.commit,
             raftTerm=raft.term,
@@ -368,17 +379,20 @@ class MaintenanceService:
         ]
         call.reply(rpc_pb2.AlarmResponse(header=self._header(), alarms=alarms).SerializeToString())
 
-    def _defragment(self, call: Call, body: bytes) -> None:
-        """Succeed without doing anything.
-
-        etcd rewrites its file here, blocking the member, to return free pages to the file system. ChainFire keeps free
-        pages in the file, which never shrinks, and reuses them for later writes. `Status` reports both sizes; a newly
-        joined member gets a file without free pages.
-        """
+    async def _defragment(self, call: Call, body: bytes) -> bytes:
+        """Return the free pages of this member's state file to the file system. Unlike in etcd, it keeps serving."""
         parse(rpc_pb2.DefragmentRequest, body)
-        allocated, in_use = self._size_bytes()
-        log.info("nothing to defragment: free pages are reused", file_bytes=allocated, free_bytes=allocated - in_use)
-        call.reply(rpc_pb2.DefragmentResponse(header=self._header()).SerializeToString())
+        if self._rewrite_state is None:
+            raise RpcError(StatusCode.UNIMPLEMENTED, "chainfire: this member has no state file to defragment")
+        before, _ = self._size_bytes()
+        try:
+            await self._rewrite_state()
+        except DiskFull as error:
+            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"chainfire: no space to defragment: {error}") from error
+        except StorageError as error:
+            raise RpcError(StatusCode.UNAVAILABLE, f"chainfire: cannot defragment: {error}") from error
+        log.info("state file defragmented", bytes_before=before, bytes_after=self._size_bytes()[0])
+        return rpc_pb2.DefragmentResponse(header=self._header()).SerializeToString()
 
     async def _hash(self, call: Call, body: bytes) -> bytes:
         """Return a hash of the logical state. etcd hashes its database file, but ours differ between members."""
@@ -394,7 +408,9 @@ class MaintenanceService:
         if 0 < revision <= self._host.machine.store.compact_revision:
             raise RpcError(*COMPACTED)
         whole = await self._compute_hash(max(0, revision))
-        reply = rpc_pb2.HashKVResponse(header=header, hash=_uint32(whole), compact_revision=whole.compact_revision)
+        reply = rpc_pb2.HashKVResponse(
+            header=header, hash=_uint32(whole), compact_revision=whole.compact_revision, hash_revision=whole.revision
+        )
         return reply.SerializeToString()
 
     async def _compute_hash(self, revision: int) -> StateHash:

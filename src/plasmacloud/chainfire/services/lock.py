@@ -24,6 +24,7 @@ class LockService:
         """Register the service's RPCs."""
         table.unary_async("/v3lockpb.Lock/Lock", self._lock)
         table.unary_async("/v3lockpb.Lock/Unlock", self._unlock)
+        table.blocking.add("/v3lockpb.Lock/Lock")
 
     async def _lock(self, call: Call, body: bytes) -> bytes:
         request = parse(lock_pb2.LockRequest, body)

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.chainfire.client_limits import MAX_REQUEST_BYTES, MAX_TXN_OPS, MESSAGE_SLACK_BYTES
 from plasmacloud.chainfire.mvcc.encoding import plain_put, varint
 from plasmacloud.chainfire.mvcc.errors import (
     DUPLICATE_KEY,
@@ -35,10 +36,8 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
 )
 
-MAX_TXN_OPS = 128
-MAX_REQUEST_BYTES = 1536 * 1024
-MAX_MESSAGE_BYTES = MAX_REQUEST_BYTES + 512 * 1024
-"""Above this the gRPC layer itself refuses to receive a message."""
+MAX_MESSAGE_BYTES = MAX_REQUEST_BYTES + MESSAGE_SLACK_BYTES
+"""By default, above this the gRPC layer itself refuses to receive a message."""
 
 _LAST_ORDER = int(RangeRequest.DESCEND)  # cached: lookups on the message class are slow
 _LAST_TARGET = int(RangeRequest.VALUE)
@@ -77,18 +76,18 @@ def validate_range(body: bytes) -> RangeRequest:
     return request
 
 
-def validate_put(body: bytes) -> PutRequest:
+def validate_put(body: bytes, max_bytes: int = MAX_REQUEST_BYTES) -> PutRequest:
     """Parse and check a PutRequest. Raises `RpcRefusal`."""
     try:
         request = PutRequest.FromString(body)
     except DecodeError:
         raise not_a_message("PutRequest") from None
     _check_put(request)
-    check_size(body)
+    check_size(body, max_bytes)
     return request
 
 
-def validate_delete_range(body: bytes) -> DeleteRangeRequest:
+def validate_delete_range(body: bytes, max_bytes: int = MAX_REQUEST_BYTES) -> DeleteRangeRequest:
     """Parse and check a DeleteRangeRequest. Raises `RpcRefusal`."""
     try:
         request = DeleteRangeRequest.FromString(body)
@@ -96,11 +95,11 @@ def validate_delete_range(body: bytes) -> DeleteRangeRequest:
         raise not_a_message("DeleteRangeRequest") from None
     if not request.key:
         raise EMPTY_KEY()
-    check_size(body)
+    check_size(body, max_bytes)
     return request
 
 
-def validate_txn(body: bytes) -> TxnRequest:
+def validate_txn(body: bytes, max_bytes: int = MAX_REQUEST_BYTES, max_ops: int = MAX_TXN_OPS) -> TxnRequest:
     """Parse and check a TxnRequest. Raises `RpcRefusal`.
 
     A transaction that only reads is not limited in size, it is never proposed.
@@ -109,11 +108,11 @@ def validate_txn(body: bytes) -> TxnRequest:
         request = TxnRequest.FromString(body)
     except DecodeError:
         raise not_a_message("TxnRequest") from None
-    if _check_txn(request, MAX_TXN_OPS):
+    if _check_txn(request, max_ops):
         _check_overlaps(request.success)
         _check_overlaps(request.failure)
-    if len(body) > MAX_REQUEST_BYTES // 2 and not is_read_only(request):
-        check_size(body)
+    if len(body) > max_bytes // 2 and not is_read_only(request):
+        check_size(body, max_bytes)
     return request
 
 
@@ -125,22 +124,22 @@ def validate_compaction(body: bytes) -> CompactionRequest:
         raise not_a_message("CompactionRequest") from None
 
 
-def validate_write(kind: CommandKind, body: bytes) -> Request:
+def validate_write(kind: CommandKind, body: bytes, max_bytes: int = MAX_REQUEST_BYTES) -> Request:
     """Parse and check the request of a command. Raises `RpcRefusal`."""
     if kind is CommandKind.PUT:
-        return validate_put(body)
+        return validate_put(body, max_bytes)
     if kind is CommandKind.DELETE_RANGE:
-        return validate_delete_range(body)
+        return validate_delete_range(body, max_bytes)
     if kind is CommandKind.TXN:
-        return validate_txn(body)
+        return validate_txn(body, max_bytes)
     assert kind is CommandKind.COMPACT
     return validate_compaction(body)
 
 
-def check_write(kind: CommandKind, body: bytes) -> None:
+def check_write(kind: CommandKind, body: bytes, max_bytes: int = MAX_REQUEST_BYTES) -> None:
     """Validate a write without returning it. A `plain_put` is small and valid, so it is not parsed."""
     if kind is not CommandKind.PUT or not plain_put(body):
-        validate_write(kind, body)
+        validate_write(kind, body, max_bytes)
 
 
 def validate_peer_urls(urls: Iterable[str]) -> tuple[Address, ...]:
@@ -164,10 +163,10 @@ def validate_peer_urls(urls: Iterable[str]) -> tuple[Address, ...]:
     return tuple(dict.fromkeys(addresses))
 
 
-def check_size(body: bytes) -> None:
+def check_size(body: bytes, max_bytes: int = MAX_REQUEST_BYTES) -> None:
     """Refuse a request that is too large to be replicated. Raises `RpcRefusal`."""
     size = len(body)
-    if size > MAX_REQUEST_BYTES // 2 and _ENVELOPE_BYTES + len(varint(size)) + size > MAX_REQUEST_BYTES:
+    if size > max_bytes // 2 and _ENVELOPE_BYTES + len(varint(size)) + size > max_bytes:
         raise REQUEST_TOO_LARGE()
 
 

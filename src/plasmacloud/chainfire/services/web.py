@@ -15,7 +15,7 @@ from plasmacloud.chainfire.auth.errors import PERMISSION_DENIED, USER_EMPTY
 from plasmacloud.chainfire.replica.disk_space import Space
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.services.grpc_metrics import GrpcMetrics
-from plasmacloud.chainfire.services.kv import API_VERSION
+from plasmacloud.chainfire.services.kv import API_VERSION, CLUSTER_VERSION
 from plasmacloud.chainfire.services.metrics import MemberMetrics
 from plasmacloud.rpc.gateway.gateway import Gateway
 from plasmacloud.rpc.gateway.local_call import call_locally
@@ -115,8 +115,8 @@ Check = Callable[[], Awaitable[None]]
 
 def member_web(
     table: ServiceTable, replica: Replica, store: RecordStore, wal: Wal, server: Callable[[], Server | None]
-) -> WebTable:
-    """Build a member's HTTP routes. ``server`` returns the server that will serve them."""
+) -> MemberWeb:
+    """Build a member's HTTP handlers. ``server`` returns the server that will serve them."""
 
     def totals() -> tuple[Counters, int]:
         serving = server()
@@ -126,7 +126,7 @@ def member_web(
         return store.size_bytes(), store.in_use_bytes()
 
     metrics = MemberMetrics(replica, wal.metrics, size_bytes=size_bytes, totals=totals)
-    return MemberWeb(table, replica, metrics, server).pages()
+    return MemberWeb(table, replica, metrics, server)
 
 
 class MemberWeb:
@@ -141,22 +141,28 @@ class MemberWeb:
         self._replica = replica
         self._metrics = Metrics(metrics.collect, GrpcMetrics(table, server).collect)
 
-    def pages(self) -> WebTable:
-        """Return the table of all HTTP routes."""
+    def monitoring_pages(self) -> WebTable:
+        """Return the routes for metrics and health checks, which reveal and change no data."""
         web = WebTable()
         web.get("/health", self._health)
-        web.get("/livez", self._checks({"serializable_read": lambda: self._read(serializable=True)}))
-        web.get(
-            "/readyz",
-            self._checks(
-                {
-                    "serializable_read": lambda: self._read(serializable=True),
-                    "linearizable_read": lambda: self._read(serializable=False),
-                }
-            ),
-        )
+        alive: dict[str, Check] = {"serializable_read": lambda: self._read(serializable=True)}
+        ready: dict[str, Check] = {
+            **alive,
+            "linearizable_read": lambda: self._read(serializable=False),
+            "data_corruption": self._is_sound,
+            "non_learner": self._is_voter,
+        }
+        for path, checks in (("/livez", alive), ("/readyz", ready)):
+            web.get(path, self._checks(checks))
+            for name, check in checks.items():
+                web.get(f"{path}/{name}", self._checks({name: check}))
         web.get("/version", self._version)
         web.get("/metrics", self._render)
+        return web
+
+    def pages(self) -> WebTable:
+        """Return the table of all HTTP routes."""
+        web = self.monitoring_pages()
         gateway = Gateway(self._table, web)
         gateway.bind(KV_PATHS, rpc_pb2.DESCRIPTOR)
         gateway.bind_streams(STREAM_PATHS, rpc_pb2.DESCRIPTOR, self._server)
@@ -190,7 +196,10 @@ class MemberWeb:
         async def answer(request: HttpRequest) -> HttpResponse:
             lines = []
             failed = False
+            excluded = request.parameters().get("exclude", [])
             for name, check in checks.items():
+                if name in excluded:
+                    continue
                 try:
                     await check()
                     lines.append(f"[+]{name} ok")
@@ -202,6 +211,15 @@ class MemberWeb:
             return text_response(200, "ok")
 
         return answer
+
+    async def _is_sound(self) -> None:
+        if self._replica.state_check.is_corrupt:
+            raise RpcError(StatusCode.DATA_LOSS, "alarm activated: CORRUPT")
+
+    async def _is_voter(self) -> None:
+        member = self._replica.cluster.get(self._replica.member_id)
+        if member is None or member.is_learner:
+            raise RpcError(StatusCode.UNAVAILABLE, "not supported for learner")
 
     async def _read(self, *, serializable: bool) -> None:
         """Read a key that need not exist. Raises `RpcError`."""
@@ -218,8 +236,7 @@ class MemberWeb:
 
     async def _version(self, _: HttpRequest) -> HttpResponse:
         """Report the versions. Clients parse etcd's two as digits and dots; a cluster version has patch level 0."""
-        cluster = f"{API_VERSION.rpartition('.')[0]}.0"
-        return json_response({"etcdserver": API_VERSION, "etcdcluster": cluster, "plasmacloud": __version__})
+        return json_response({"etcdserver": API_VERSION, "etcdcluster": CLUSTER_VERSION, "plasmacloud": __version__})
 
     async def _render(self, _: HttpRequest) -> HttpResponse:
         if not self._metrics.loaded:

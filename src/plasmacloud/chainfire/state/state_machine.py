@@ -25,7 +25,7 @@ from plasmacloud.chainfire.auth.records import decode_users
 from plasmacloud.chainfire.auth.user_store import UserStore
 from plasmacloud.chainfire.mvcc.encoding import plain_put
 from plasmacloud.chainfire.mvcc.errors import RefusalKind, RpcRefusal, not_a_message
-from plasmacloud.chainfire.mvcc.plain_txn import plain_txn, put_reply
+from plasmacloud.chainfire.mvcc.plain_txn import plain_txn
 from plasmacloud.chainfire.mvcc.records import RecordStore
 from plasmacloud.chainfire.mvcc.slices import CHUNK_KEYS, SLICE_KEYS, Work
 from plasmacloud.chainfire.mvcc.store import MvccStore
@@ -34,7 +34,7 @@ from plasmacloud.chainfire.state.cluster_state import CHANGE_UNDER_WAY, ClusterS
 from plasmacloud.chainfire.state.cluster_version import LEASES, NO_LEASES_YET, NO_USERS_YET, USERS, state_format
 from plasmacloud.chainfire.state.commands import CommandBatch, decode
 from plasmacloud.chainfire.state.hash_command import StateDigest, discard_digest, execute_hash_command
-from plasmacloud.chainfire.state.lease_commands import expired_lease
+from plasmacloud.chainfire.state.lease_commands import IdleMark, decode_idle_marks, expired_lease, holds_idle_marks
 from plasmacloud.chainfire.state.member_commands import (
     MEMBERSHIP_KINDS,
     CommandKind,
@@ -115,8 +115,10 @@ class StateMachine:
         self.sessions: dict[int, Session] = {}
         self.applied_index = 0
         self.applied_term = 0
+        self.previous_term = 0  # of the last entry before ``applied_term``; 0 if this process has not seen the change
         self.peer_scheme = "http"  # for peer URLs in membership replies, see `chainfire.security`
         self.on_noted: Callable[[StateDigest], None] = discard_digest
+        self.on_idle_marks: Callable[[int, list[IdleMark]], None] | None = None
         self._slice_keys = SLICE_KEYS
         self._entry_index = 0  # of the entry being applied
         self._steps_left = 0  # configuration changes that this entry may still make
@@ -261,9 +263,9 @@ class StateMachine:
                         seq += 1
                     cost += 1
                     continue
-                if kind == _TXN and (txn := plain_txn(body)) is not None and store.try_plain_txn(txn):
+                if kind == _TXN and (txn := plain_txn(body)) is not None:
+                    reply = store.apply_plain_txn(txn, asked_here)
                     if asked_here:
-                        reply = store.header.field(store.revision) + put_reply(store.revision)
                         results.append((seq, Applied(reply)))
                         seq += 1
                     cost += 1
@@ -290,7 +292,7 @@ class StateMachine:
         assert term >= self.applied_term, f"entry {index} has term {term} after term {self.applied_term}"
         self._entry_index = index
         if term != self.applied_term:
-            self.applied_term = term
+            self.previous_term, self.applied_term = self.applied_term, term
             self.store.header.set_term(term)
 
     def _begin(self, origin: int, incarnation: int, first_seq: int) -> int | None:
@@ -338,6 +340,11 @@ class StateMachine:
                 reply = yield from store.txn_work(TxnRequest.FromString(body), want_reply=want_reply)
             elif kind == CommandKind.LEASE_REVOKE:
                 reply = yield from store.revoke_work(store.leases.get(LeaseRevokeRequest.FromString(body).ID))
+            elif kind == CommandKind.LEASE_EXPIRE and holds_idle_marks(body):
+                marks = decode_idle_marks(body, self.applied_term)
+                if self.on_idle_marks is not None:
+                    self.on_idle_marks(self.applied_term, marks)
+                reply = b""
             elif kind == CommandKind.LEASE_EXPIRE:
                 reply = yield from store.revoke_work(expired_lease(store.leases, body, self.applied_term))
             else:

@@ -36,3 +36,21 @@ class Interval(ParamType[float]):
         return (
             0.0 if str(value).strip().lower() in ("0", "0s", "0.0", "none") else Duration().convert(value, param, ctx)
         )
+
+
+class Timer(ParamType[float]):
+    """A duration in seconds. As in etcd, a plain number is in milliseconds."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        return Duration().convert(f"{value}ms" if str(value).isdecimal() else value, param, ctx)
+
+
+class ByteSize(ParamType[int]):
+    """A size in bytes. As in etcd, it needs no unit."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        return Size().convert(f"{value}B" if str(value).isdecimal() else value, param, ctx)

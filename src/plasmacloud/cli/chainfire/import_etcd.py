@@ -25,7 +25,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _MIN_TIMEOUT_S = 30.0
 _PROGRESS_INTERVAL_S = 2.0
 MAX_KEY_BYTES = 1536 * 1024 - 64
-"""The combined size of key and value that a member is guaranteed to accept in a put."""
+"""The combined size of key and value that a member with the default limit is guaranteed to accept in a put."""
 
 
 @click.command(
@@ -239,7 +239,9 @@ class _Import:
             )
         if too_large:
             errors.say(
-                f"the largest key has {found.largest_bytes} bytes, but the limit is {MAX_KEY_BYTES}", color="red"
+                f"the largest key has {found.largest_bytes} bytes, but the default limit is {MAX_KEY_BYTES}; "
+                f"the members need --max-request-bytes {found.largest_bytes + 64} or more",
+                color="yellow",
             )
         return found.is_same
 

@@ -37,6 +37,13 @@ if TYPE_CHECKING:
     metavar="HOST:PORT",
     help="Client address to use in the printed commands. [default: the advertised address]",
 )
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(0, 1 << 50),
+    metavar="N",
+    help="Skip N revisions and compact the history, so that watchers that have seen lost writes are told to reread. "
+    "0 keeps the history and reuses revisions. [default: 1000000000]",
+)
 @click.option("--dry-run", is_flag=True, help="Only show the member's state and what would be done.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--force", is_flag=True, help="Recover even if enough members answer to form a quorum.")
@@ -50,6 +57,7 @@ def recover(
     dry_run: bool,
     yes: bool,
     force: bool,
+    bump_revision: int | None = None,
 ) -> None:
     """Turn the stopped member in --data-dir into a new single-member cluster, keeping everything in its log.
 
@@ -60,7 +68,7 @@ def recover(
     `--dry-run` shows each survivor's last index, and the one with the highest has the most data. The old log and state
     are kept until the next successful start.
     """
-    from plasmacloud.chainfire.recovery import finish, grow_commands, open_survivor
+    from plasmacloud.chainfire.recovery import RECOVERY_BUMP, finish, grow_commands, open_survivor
 
     with open_survivor(data_dir) as survivor:
         if survivor is None:
@@ -86,7 +94,7 @@ def recover(
             raise refusal
         if not yes:
             _ask(findings)
-        outcome = survivor.build(plan)
+        outcome = survivor.build(plan, bump_revision=RECOVERY_BUMP if bump_revision is None else bump_revision)
     finish(data_dir)
     if settings.output != "table":
         body = _plain(findings, plan, others, commands, done=True)

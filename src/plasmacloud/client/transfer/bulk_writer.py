@@ -82,21 +82,30 @@ class StoreWriter:
         until = loop.time() + _RETRY_TIMEOUT_S
         while True:
             try:
-                await self._client.txn(Txn().then(*ops))
+                first = ops[0]
+                if len(ops) == 1 and isinstance(first, Put):  # a transaction would make the largest values too large
+                    await self._client.put(first.key, first.value, lease=first.lease)
+                else:
+                    await self._client.txn(Txn().then(*ops))
                 return
             except (NotExecuted, OutcomeUnknown):
                 if loop.time() > until:
                     raise
                 await asyncio.sleep(_PAUSE_S)
             except RequestRefused as error:
-                key = max(ops, key=_size).key
+                largest = max(ops, key=_size)
+                hint = f"start the members with --max-request-bytes {_size(largest)} or more"
                 raise RequestRefused(
-                    f"{error} (largest key-value pair in the batch: {key!r})",
+                    f"{error} (largest key-value pair in the batch: {largest.key!r})",
                     code=error.code,
                     reason=error.reason,
                     attempts=error.attempts,
-                    hint=error.hint,
+                    hint=hint if _size(largest) > _MAX_BYTES and _is_too_large(error) else error.hint,
                 ) from error
+
+
+def _is_too_large(error: RequestRefused) -> bool:
+    return "too large" in str(error) or "larger than" in str(error)
 
 
 def _size(op: Put | Delete) -> int:

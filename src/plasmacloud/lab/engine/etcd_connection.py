@@ -110,6 +110,14 @@ class NodeApi:
         answer = rpc_pb2.RangeResponse.FromString(body)
         return answer.header.revision, answer.kvs[0].value.decode() if answer.kvs else None
 
+    async def last_written(self, *, timeout: float) -> int:
+        """Return the highest mod revision of any key, using a linearizable read, or 0 if there is no key."""
+        request = rpc_pb2.RangeRequest(
+            key=b"\0", range_end=b"\0", limit=1, keys_only=True, sort_order="DESCEND", sort_target="MOD"
+        )
+        body = await self._call(_RANGE, request.SerializeToString(), timeout, Effect.READ, metadata=_NEEDS_LEADER)
+        return max((kv.mod_revision for kv in rpc_pb2.RangeResponse.FromString(body).kvs), default=0)
+
     async def read_state(self, key: str, *, timeout: float) -> KeyState:
         """Read a key linearizably, and return its value and mod revision."""
         request = rpc_pb2.RangeRequest(key=key.encode()).SerializeToString()

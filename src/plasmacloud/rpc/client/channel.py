@@ -74,6 +74,7 @@ class Channel:
         self._leaving: set[ClientConnection] = set()
         self._attempt: asyncio.Task[ClientConnection] | None = None
         self._failures = 0
+        self._timed_out = False  # whether the last attempt did
         self._next_attempt_s = 0.0
         self._last_error = ""
         self._closed = False
@@ -219,8 +220,12 @@ class Channel:
         loop = asyncio.get_running_loop()
         if self._wheel is None:
             self._wheel = DeadlineWheel(loop)
+        # A starved server's kernel accepts connections that the server does not read, and each abandoned attempt stays
+        # in its queue. Waiting longer makes fewer of them, and unlike a pause it connects as soon as the server runs.
+        patience_s = self.options.connect_timeout_s * (2 if self._timed_out else 1)
+        self._timed_out = False
         try:
-            async with asyncio.timeout(self.options.connect_timeout_s):
+            async with asyncio.timeout(patience_s):
                 addresses = await resolve(self.host, self.port)
                 addresses.sort(key=lambda address: address != self._good_address)
                 attempts = [partial(self._dial, address, self._wheel) for address in addresses]
@@ -228,6 +233,7 @@ class Channel:
         except (OSError, TimeoutError, AllFailed) as error:
             self._last_error = "; ".join(dict.fromkeys(map(_describe, getattr(error, "errors", [error]))))
             self._failures += 1
+            self._timed_out = isinstance(error, TimeoutError)
             wait_s = self.options.backoff_initial_s * self.options.backoff_factor ** min(self._failures - 1, 16)
             self._next_attempt_s = loop.time() + min(wait_s, self.options.backoff_max_s) * random.uniform(0.8, 1.2)
             raise ConnectionError(self._last_error) from error

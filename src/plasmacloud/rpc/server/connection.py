@@ -48,6 +48,7 @@ _MAX_CACHED_BLOCK_BYTES: Final = 2048
 _MAX_CACHE_BYTES: Final = 128 * 1024
 _CALL_BYTES: Final = 1024  # approximate memory of a pending call
 _UNWANTED_S: Final = 2.0
+_TOO_MANY_WAITING: Final = "too many waiting calls on this connection; open another connection"
 _DRAIN_PING: Final = b"drain\0\0\0"
 _ALIVE_PING: Final = b"alive\0\0\0"
 _HTTP1_ANSWER: Final = (
@@ -113,6 +114,8 @@ class ServerConnection(Connection):
         self._templates: dict[tuple[Field, ...], RequestHead] = {}
         self.state = ConnectionState.GREETING
         self._cache_bytes = 0
+        self._stream_limit = self.limits.max_concurrent_streams
+        self._crowded = self._stream_limit // 2  # with this many streams, a waiting call raises the limit
         self._greeting = b""
         self._timeouts = Timeouts(self.limits, self.received_s)
         self._turns = server.turns
@@ -323,10 +326,14 @@ class ServerConnection(Connection):
 
     def _open(self, stream_id: int, head: RequestHead, end_stream: bool) -> None:
         route = head.route
-        if len(self.streams) >= self.limits.max_concurrent_streams or self._is_beyond_goaway(stream_id):
+        streams = len(self.streams)
+        if streams >= self._stream_limit or self._is_beyond_goaway(stream_id):
             self.requests_refused += 1
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
             self._control.spend()
+            return
+        if streams >= self._crowded and self._may_wait(head) and not self._raise_stream_limit():
+            self._shed(stream_id, _TOO_MANY_WAITING, end_stream)
             return
         if self.server.overloaded or self.is_congested:
             self.server.counters.refused += 1
@@ -361,6 +368,26 @@ class ServerConnection(Connection):
             if isinstance(call, UnaryCall):
                 call.advance(StreamEvent.RECV_END)
             call.on_request_end()
+
+    def _may_wait(self, head: RequestHead) -> bool:
+        """Return whether the call may stay open indefinitely, on a server that has extra streams for such calls."""
+        if not self.limits.max_waiting_streams:
+            return False
+        route, web = head.route, self.server.web
+        if route is None:
+            return web is not None and head.path in web.patient
+        return route.kind is CallKind.STREAM or route.path in self.server.services.blocking
+
+    def _raise_stream_limit(self) -> bool:
+        """Allow the client more concurrent streams. Return False if it has all that it can get."""
+        step = self.limits.max_concurrent_streams
+        more = min(step, step + self.limits.max_waiting_streams - self._stream_limit)
+        if more <= 0:
+            return False
+        self._stream_limit += more
+        self._crowded += more
+        self.write(frames.settings_frame([(Setting.MAX_CONCURRENT_STREAMS, self._stream_limit)]))
+        return True
 
     def _is_beyond_goaway(self, stream_id: int) -> bool:
         return self.goaway_sent is not None and stream_id > self.goaway_sent
@@ -480,7 +507,7 @@ class ServerConnection(Connection):
         buffered = self.transport.get_write_buffer_size()
         excess = self.queued_bytes - self.limits.max_queued_bytes // 4
         seen = Progress(
-            heard_s=self.received_s,
+            heard_s=now_s if self._writing_paused else self.received_s,  # while paused, `Overdue.READER` applies
             consumed_bytes=self.bytes_received - len(self._partial),
             partial=bool(self._partial),
             block=self._assemblies if self._assembly is not None else 0,

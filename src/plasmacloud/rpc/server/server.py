@@ -30,6 +30,7 @@ _BACKLOG = 1024
 _CHECK_INTERVAL_S = 1.0
 _FAST_CHECK_INTERVAL_S = 0.1
 _FULL_WARNING_INTERVAL_S = 10.0
+_PAUSED_S = 3.0  # this much time between two checks means that the process did not run
 
 
 class ServedConnection(Protocol):
@@ -109,6 +110,7 @@ class Server:
         self._tasks: set[asyncio.Task[None]] = set()
         self._idle: asyncio.Event = asyncio.Event()
         self._check_timer: asyncio.TimerHandle | None = None
+        self._checked_s = float("inf")
         self._logged = OncePerReason()
 
     async def start(self, host: str, port: int, *, tls: ServerTls | None = None) -> tuple[str, int]:
@@ -180,6 +182,10 @@ class Server:
             _FAST_CHECK_INTERVAL_S if closely else _CHECK_INTERVAL_S, self._check_connections
         )
         now_s = loop.time()
+        paused = now_s - self._checked_s > _PAUSED_S
+        self._checked_s = float("inf") if paused else now_s
+        if paused:
+            return  # what the clients have sent meanwhile is read first, and the next check is never skipped
         for connection in list(self.connections):
             try:
                 connection.check(now_s)

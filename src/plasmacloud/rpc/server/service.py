@@ -50,6 +50,8 @@ class ServiceTable:
         """``check`` runs before every call. If it returns an error, the call fails with that error."""
         self.routes: dict[bytes, Route] = {}
         self.batch_end: Callable[[], None] | None = None
+        self.blocking: set[str] = set()
+        """Paths of unary calls that may wait indefinitely; see `Limits.max_waiting_streams`."""
         self._check = check
 
     def unary(self, path: str, handler: UnaryHandler, shedding: Shedding | None = None) -> None:

@@ -78,7 +78,8 @@ class Timeouts:
         return self._silence(seen, now_s)
 
     def _silence(self, seen: Progress, now_s: float) -> Overdue | None:
-        if self._asked_s is not None and seen.heard_s > self._asked_s:
+        # The loop's clock is coarse, so the answer may bear the same time as the PING.
+        if self._asked_s is not None and seen.heard_s >= self._asked_s:
             self._asked_s = None
         if self._asked_s is not None:
             return Overdue.PING if now_s - self._asked_s >= self._limits.keepalive_timeout_s else None

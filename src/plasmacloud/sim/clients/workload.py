@@ -20,6 +20,7 @@ from plasmacloud.rpc.status import StatusCode
 from plasmacloud.sim.clients import bulk_requests
 from plasmacloud.sim.clients.bulk_requests import TOGETHER, RevisionHistory
 from plasmacloud.sim.clients.lease_holders import LeaseGuarantees, make_holders
+from plasmacloud.sim.clients.lockers import Lockers
 from plasmacloud.sim.clients.requests import draw_change, draw_range
 from plasmacloud.sim.invariants.execution import check_read
 from plasmacloud.sim.model import Model
@@ -492,12 +493,14 @@ class Workload:
         self.clients = [Client(self, number) for number in range(options.clients)]
         self.promises = LeaseGuarantees(world, model, fail)
         self.holders = make_holders(options.holders, seed, world, trace, self.asked_nodes, self.promises)
+        self.lockers = Lockers(options.lockers, seed, world, trace, self.asked_nodes, fail)
 
     def start(self) -> None:
         for client in self.clients:
             self.world.after(client.number * NS_PER_S // 10, client.ask)
         for holder in self.holders:
             self.world.after(holder.number * NS_PER_S // 10, holder.act)
+        self.lockers.start()
 
     def asked_nodes(self) -> list[Node]:
         """Return the nodes that accept requests, or none once the workload has stopped."""

@@ -135,6 +135,9 @@ class SimStore:
     def size_bytes(self) -> int:
         return self._tables.size_bytes()
 
+    def defragment(self) -> None:
+        """Do nothing: the simulated file has no free pages."""
+
     def in_use_bytes(self) -> int:
         return self._tables.size_bytes()
 

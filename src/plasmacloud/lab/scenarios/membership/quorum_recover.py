@@ -138,11 +138,11 @@ async def recover(rig: Rig, survivor: str) -> int:
 
 
 async def _revision(rig: Rig, node: str) -> int:
-    """Return the node's current revision, using a linearizable read."""
+    """Return the revision of the node's last write. Its current revision may be far higher after a recovery."""
     address = rig.cluster[node].spec.client
     api = NodeApi(address.host, address.port)
     try:
-        revision, _ = await api.read("lab/none", timeout=5.0)
+        revision = await api.last_written(timeout=5.0)
     except AttemptFailed as error:
         raise WaitTimeout(f"cannot read from the survivor: {error}") from error
     finally:
