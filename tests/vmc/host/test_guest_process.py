@@ -53,7 +53,8 @@ def test_all_that_changes_is_kept_for_the_next_program() -> None:
     guest = Guest(order, cast(DataDir, Mock()), cast(LineSocket, Mock()), cast(ManagedProcess, Mock()))
     by_themselves = {"monitor", "process", "exit_fd", "state", "mentioned"}
     from_the_order = {"_order", "vm", "uuid", "generation", "epoch", "arrives", "segment", "_directory", "_stem"}
-    assert vars(guest).keys() - by_themselves - from_the_order == set(FACTS)
+    for_grants = {"instance", "frozen", "grant_servers", "should_run", "_held_back"}  # The next agent renews these.
+    assert vars(guest).keys() - by_themselves - from_the_order - for_grants == set(FACTS)
 
 
 def test_a_guest_that_forgot_its_power_button_is_reminded(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from plasmacloud.vmc.host.keeper.lease_guard import FenceActions, GuardTimes, HeldLease, LeaseGuard
 
 TTL_S = 3.0
-TIMES = GuardTimes(pause_before_s=0.75, kill_before_s=0.2)
+TIMES = GuardTimes(pause_before_s=0.75, freeze_before_s=0.2)
 
 
 def guard_with(vm: str = "web") -> LeaseGuard:
@@ -20,10 +20,10 @@ def guard_with(vm: str = "web") -> LeaseGuard:
 
 
 def test_times_grow_with_the_lease() -> None:
-    assert GuardTimes.of(3.0) == GuardTimes(pause_before_s=0.75, kill_before_s=0.2)
+    assert GuardTimes.of(3.0) == GuardTimes(pause_before_s=0.75, freeze_before_s=0.2)
 
 
-def test_guests_are_paused_before_the_lease_ends_and_killed_when_they_do_not_answer() -> None:
+def test_guests_are_paused_before_the_lease_ends_and_frozen_when_they_do_not_answer() -> None:
     guard = guard_with()
     lease = HeldLease(1, TTL_S)
     assert guard.wake_at() == 2.25
@@ -32,7 +32,7 @@ def test_guests_are_paused_before_the_lease_ends_and_killed_when_they_do_not_ans
     assert not guard.may_run
     assert guard.wake_at() == 2.8
     assert guard.check(2.79, lease) == FenceActions()
-    assert guard.check(2.8, lease) == FenceActions(kill=("web",))
+    assert guard.check(2.8, lease) == FenceActions(freeze=("web",))
     assert guard.wake_at() == math.inf
 
 
@@ -55,7 +55,9 @@ def test_another_lease_is_a_gap_even_if_nobody_saw_one() -> None:
     assert guard.check(0.6, HeldLease(2, 3.5)) == FenceActions()
     assert guard.may_run
     assert guard.epoch == epoch + 1
-    assert guard.check(1.05, HeldLease(2, 3.5)) == FenceActions(kill=("web",)), "it never answered; its time has passed"
+    assert guard.check(1.05, HeldLease(2, 3.5)) == FenceActions(freeze=("web",)), (
+        "it never answered; its time has passed"
+    )
 
 
 def test_a_renewal_at_the_last_moment_spares_whoever_was_slow_to_pause() -> None:
@@ -70,7 +72,7 @@ def test_after_a_freeze_guests_are_paused_first_and_get_time_to_answer() -> None
     guard = guard_with()
     assert guard.check(60.0, HeldLease(1, TTL_S)) == FenceActions(pause=("web",))
     assert guard.wake_at() == 60.55
-    assert guard.check(60.55, None) == FenceActions(kill=("web",))
+    assert guard.check(60.55, None) == FenceActions(freeze=("web",))
 
 
 def test_a_guest_that_somebody_lets_run_without_the_lease_is_paused() -> None:
@@ -96,7 +98,7 @@ def test_a_guard_that_goes_on_for_another_has_its_deadlines() -> None:
     assert guard.check(2.25, HeldLease(1, TTL_S)) == FenceActions(pause=("web",))
 
 
-GRACE_S = TIMES.pause_before_s - TIMES.kill_before_s
+GRACE_S = TIMES.pause_before_s - TIMES.freeze_before_s
 STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("sleep"), st.floats(0.001, 0.1)),
@@ -145,13 +147,13 @@ def test_no_guest_runs_past_the_lease(steps: list[tuple[str, float]]) -> None:
         epoch, could_run = guard.epoch, guard.may_run
         due = guard.check(now_s, lease)
         told = (told | set(due.pause)) & running
-        running -= set(due.kill)
+        running -= set(due.freeze)
         if guard.may_run:
             assert lease is not None
             assert now_s < lease.valid_until_s - TIMES.pause_before_s
             lasts_until_s = lease.valid_until_s
         else:
             assert running <= told
-            assert not running or now_s < max(lasts_until_s - TIMES.kill_before_s, woke_s + GRACE_S)
-        assert set(due.pause) <= running | set(due.kill)
+            assert not running or now_s < max(lasts_until_s - TIMES.freeze_before_s, woke_s + GRACE_S)
+        assert set(due.pause) <= running | set(due.freeze)
         assert guard.epoch == epoch + (guard.may_run and not could_run)

@@ -1,4 +1,4 @@
-"""Seeded random walks through both models, with more faults than an exhaustive search can afford.
+"""Seeded random walks through all models, with more faults than an exhaustive search can afford.
 
 Any enabled step may come next. So messages can be delayed indefinitely, a crash can occur between any two steps, and a
 host's clock may be so slow that it never notices that its lease has expired.
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypeVar
 
 from plasmacloud.control.reconciler import Reconciler
-from plasmacloud.sim.vms import controllers, ownership, pool_mutants, replication
+from plasmacloud.sim.vms import controllers, grant_mutants, grants, ownership, pool_mutants, replication
 from plasmacloud.vmc.storage.replication.steps import next_step
 
 W = TypeVar("W", ownership.World, replication.World)
@@ -21,7 +21,7 @@ _OF_CONTROLLERS: Final[dict[str, Callable[[], Reconciler]]] = {
     re.sub(r"\B(?=[A-Z])", "-", each.__name__).lower(): each for each in controllers.Mutant.__subclasses__()
 }
 _OF_POOLS: Final = {each.__name__.replace("_", "-"): each for each, _ in pool_mutants.MUTANTS}
-MUTANTS: Final = (*_OF_CONTROLLERS, *_OF_POOLS)
+MUTANTS: Final = (*_OF_CONTROLLERS, *_OF_POOLS, *grant_mutants.MUTANTS)
 
 
 class Walk(NamedTuple):
@@ -33,6 +33,10 @@ class Walk(NamedTuple):
 
 def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
     """Walk through each model once. With one of the `MUTANTS`, walk only through the model that it belongs to."""
+    if not mutant or mutant in grant_mutants.MUTANTS:
+        yield Walk(*grants.walk(random.Random(seed), grant_mutants.MUTANTS.get(mutant, grants.Rules())))
+        if mutant:
+            return
     if mutant not in _OF_POOLS:
         yield _of_ownership(random.Random(seed), _OF_CONTROLLERS.get(mutant))
     if mutant not in _OF_CONTROLLERS:

@@ -37,6 +37,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
                 ovn=host.record.ovn,
                 certificate=host.record.certificate,
                 hardware=host.record.hardware,
+                cpu_models=host.record.cpu_models,
             )
             found.append(room)
     return tuple(found)
@@ -65,6 +66,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             segment=vm.spec.segment,
             tls=inventory.pools[vm.spec.pool].tls,
             hardware=vm.spec.hardware,
+            cpu_model=vm.spec.cpu_model,
         )
         for name, host in avoid.items()
         if (vm := inventory.vms[name]).spec is not None and vm.spec.pool in inventory.pools
@@ -84,7 +86,15 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
         segment=vm.owner.segment,
         tls=pool is not None and pool.tls,
         hardware=vm.running_hardware or vm.spec.hardware,
+        cpu_model=running_cpu_model(vm),
     )
+
+
+def running_cpu_model(vm: Vm) -> str:
+    """Return the CPU model that the VM's current generation was started with."""
+    if vm.owner is not None and vm.owner.cpu_model is not None:
+        return vm.owner.cpu_model
+    return vm.spec.cpu_model if vm.spec is not None else ""
 
 
 def reserved_host(inventory: Inventory, vm: str) -> Choice | None:

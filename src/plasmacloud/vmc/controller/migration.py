@@ -8,8 +8,9 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
+from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities, running_cpu_model
 from plasmacloud.vmc.controller.placement import Choice, place
+from plasmacloud.vmc.model.cpu_models import is_named
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import Departure, MigrationTarget, Owner, Phase
 
@@ -17,11 +18,12 @@ ATTEMPTS: Final = 3
 """How often a drain tries to live-migrate a VM before it shuts the VM down and restarts it elsewhere."""
 
 
-def incompatibility(source: Host, target: Host) -> str:
+def incompatibility(source: Host, target: Host, cpu_model: str = "") -> str:
     """Return why a VM cannot be live-migrated from ``source`` to ``target``, or "" if it can.
 
-    Emulated CPUs differ between QEMU versions, and real ones between models. A newer QEMU accepts the migration stream
-    of an older one, but not the reverse.
+    ``cpu_model`` is what the guest runs with. Without a named model, it sees the host's processor, or an emulated one
+    that differs between QEMU versions. Under KVM it always sees the host's vendor. A newer QEMU accepts the migration
+    stream of an older one, but not the reverse.
     """
     here, there = source.record, target.record
     if here is None or there is None:
@@ -30,13 +32,19 @@ def incompatibility(source: Host, target: Host) -> str:
         return f"runs guests with {there.accelerator}, {source.name} with {here.accelerator}"
     if there.tls and not here.certificate:
         return f"accepts migrations over TLS only, and {source.name} has no certificate"
-    if here.accelerator == "kvm":
-        if here.cpu != there.cpu:
+    if is_named(cpu_model):
+        if cpu_model not in there.cpu_models:
+            return f"does not provide the CPU model {cpu_model}"
+        if here.accelerator == "kvm" and here.cpu_vendor != there.cpu_vendor:
+            return f"has a CPU of {there.cpu_vendor}, {source.name} one of {here.cpu_vendor}"
+    elif here.accelerator == "kvm":
+        # Equal names do not mean equal features: microcode and firmware settings show in the lists of models.
+        if here.cpu != there.cpu or (there.cpu_models and not set(here.cpu_models) <= set(there.cpu_models)):
             return f"has a different CPU model than {source.name}"
-        if _version(there.qemu) < _version(here.qemu):
-            return f"has QEMU {there.qemu}, {source.name} the newer {here.qemu}"
     elif here.qemu != there.qemu:
         return f"emulates with QEMU {there.qemu}, {source.name} with {here.qemu}"
+    if _version(there.qemu) < _version(here.qemu):
+        return f"has QEMU {there.qemu}, {source.name} the newer {here.qemu}"
     return ""
 
 
@@ -50,7 +58,7 @@ def can_migrate(vm: Vm, inventory: Inventory, target: str) -> bool:
     if owner is None or owner.phase is not Phase.RUNNING or not vm.matches_spec:
         return False
     source, there = inventory.hosts.get(owner.host), inventory.hosts.get(target)
-    if source is None or there is None or there.record is None or incompatibility(source, there):
+    if source is None or there is None or there.record is None or incompatibility(source, there, running_cpu_model(vm)):
         return False
     return owner.drain_attempts < ATTEMPTS and (vm.running_hardware or 0) <= there.record.hardware
 
@@ -70,7 +78,7 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     candidates = [others[spec.migrate_to]] if spec.migrate_to else list(others.values())
     fitting, reasons = [], []
     for room in candidates:
-        reason = incompatibility(inventory.hosts[owner.host], inventory.hosts[room.host])
+        reason = incompatibility(inventory.hosts[owner.host], inventory.hosts[room.host], running_cpu_model(vm))
         if reason:
             reasons.append(f"{room.host} {reason}")
         else:
@@ -94,8 +102,8 @@ class Transfer(msgspec.Struct, frozen=True):
 
     @property
     def complete(self) -> bool:
-        """Whether all memory is on the target and the guest is paused on the source."""
-        return self.departure is not None and self.departure.complete
+        """Whether the target has loaded the guest's state and has not failed since. The source guest is paused."""
+        return self.departure is not None and self.departure.complete and not self.problem
 
     @property
     def problem(self) -> str:

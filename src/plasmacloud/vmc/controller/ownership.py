@@ -91,6 +91,7 @@ class OwnerEditor:
             network=vm.spec.network,
             segment=vm.spec.segment,
             screen=vm.spec.screen,
+            cpu_model=vm.spec.cpu_model,
             failures=need.failures,
         )
         move = Move(

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.vmc.model.cpu_models import is_named
 from plasmacloud.vmc.model.network_names import bridge_of, network_of
 
 CPUS_SHARED: Final = 4
@@ -39,6 +40,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     certificate: bool = False
     hardware: int = 1
     """The newest hardware version that it can provide."""
+    cpu_models: tuple[str, ...] = ()
 
 
 class Demand(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +59,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     segment: str = ""
     tls: bool = False
     hardware: int = 1
+    cpu_model: str = ""
     among: frozenset[str] | None = None  # the hosts that reach its disk, if not all do
 
 
@@ -112,10 +115,16 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
         and not _lacks_network(demand, room)
         and (room.certificate or not demand.tls)
         and demand.hardware <= room.hardware
+        and provides_cpu_model(room, demand.cpu_model)
         and demand.cpus <= room.cpus
         and demand.memory_mib <= room.memory_mib - room.memory_taken_mib
         and demand.cpus <= room.cpus * CPUS_SHARED - room.cpus_taken
     )
+
+
+def provides_cpu_model(room: HostCapacity, model: str) -> bool:
+    """Return whether the host can run a VM with this setting for its CPU model."""
+    return not is_named(model) or model in room.cpu_models
 
 
 def _lacks_network(demand: Demand, room: HostCapacity) -> str:
@@ -143,6 +152,8 @@ def _lack(demand: Demand, room: HostCapacity) -> str:
         return "has no certificate, and the disk requires TLS"
     if demand.hardware > room.hardware:
         return f"does not support hardware version {demand.hardware}"
+    if not provides_cpu_model(room, demand.cpu_model):
+        return f"does not provide the CPU model {demand.cpu_model}"
     if demand.cpus > room.cpus:
         return f"has {format_cpus(room.cpus)}, {demand.cpus} are needed"
     free_mib = max(0, room.memory_mib - room.memory_taken_mib)

@@ -33,9 +33,10 @@ from plasmacloud.vmc.controller.next_step import (
 )
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor
-from plasmacloud.vmc.controller.placement import Choice, HostCapacity, format_cpus, place
+from plasmacloud.vmc.controller.placement import Choice, HostCapacity, format_cpus, place, provides_cpu_model
 from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.controller.storage_partition import cut_off_vms
+from plasmacloud.vmc.model.failover_settings import FailoverSettings, failover_settings_in
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
 from plasmacloud.vmc.model.network_names import bridge_of
@@ -50,6 +51,10 @@ MANY_MARGIN_S: Final = 30.0
 That indicates a power, network or store outage, after which hosts return one by one. The first to return must not take
 over the VMs of all the others.
 """
+RECOVERY_S: Final = 5.0
+"""The time that hosts get to regain their leases after an outage of the store."""
+RECONNECT_S: Final = 3.0
+"""With the cluster's lease setting, the time that a host gets to reconnect after an interruption of that length."""
 
 log = get_logger("controller")
 
@@ -58,7 +63,7 @@ class Controller:
     """The `Reconciler` for VMs.
 
     ``host`` (where it runs) and ``wall_clock_ns`` are only written into records. ``here_s`` returns how long that host
-    has been up since its last restart.
+    has been up since its last restart, and ``since_outage_s`` how long ago it regained a lease that it had lost.
     """
 
     def __init__(
@@ -70,6 +75,7 @@ class Controller:
         many_margin_s: float = MANY_MARGIN_S,
         wall_clock_ns: Callable[[], int] = time.time_ns,
         here_s: Callable[[], float] = lambda: math.inf,
+        since_outage_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._host = host
         self._rules = rules or Rules()
@@ -77,6 +83,7 @@ class Controller:
         self._many_margin_s = many_margin_s
         self._wall_clock_ns = wall_clock_ns
         self._here_s = here_s
+        self._since_outage_s = since_outage_s
         self._reader = InventoryReader()
         self._missing: FirstSeen[str] = FirstSeen()
         self._many_s: float | None = None  # when more hosts were missing than alive
@@ -91,12 +98,13 @@ class Controller:
         self._log_illegible(inventory, now)
         missing = self._missing.look(_missing_hosts(inventory), now)
         phases = self._phases.look(map(_phase_of, inventory.vms.values()), now)
-        lost_at_s = self._lost_at(missing, _alive(inventory), now)
+        settings = failover_settings_in(view)
+        lost_at_s = self._lost_at(missing, _alive(inventory), settings, now)
         lost_at_s |= {
             host.name: now.s for host in inventory.hosts.values() if host.confirmed_dead and host.name in missing
         }
         lost = {host: since for host, since in missing.items() if lost_at_s[host] <= now.s}
-        again = [at_s - now.s for at_s in lost_at_s.values() if at_s > now.s]
+        again = [at_s - now.s for at_s in lost_at_s.values() if now.s < at_s < math.inf]
         editor = OwnerEditor(view, self._host, now)
         edits: list[Edit] = []
         needs: dict[str, NeedHost] = {}
@@ -122,7 +130,7 @@ class Controller:
             elif isinstance(step, Wait):
                 settled.add(vm.name)
                 again += [] if step.again_in_s is None else [step.again_in_s]
-        rescues, due_s = self._rescues(inventory, settled, now)
+        rescues, due_s = self._rescues(inventory, settled, settings, now)
         needs, again = needs | rescues, again + due_s
         others_s = returning_hosts.wait_s(inventory, self._here_s()) if needs else 0.0
         if others_s:
@@ -134,12 +142,13 @@ class Controller:
         return Decision(tuple(transactions(edits)), min(again, default=None))
 
     def _rescues(
-        self, inventory: Inventory, settled: Collection[str], now: Moment
+        self, inventory: Inventory, settled: Collection[str], settings: FailoverSettings, now: Moment
     ) -> tuple[dict[str, NeedHost], list[float]]:
         """Pick the next VM to restart because its host cannot reach its disk. Also return when others become due."""
-        cut_off = cut_off_vms(inventory)
+        cut_off = {} if settings.suspension else cut_off_vms(inventory)
+        cut_off_s = max(self._rules.cut_off_s, settings.lease_s + 2 * RECONNECT_S if settings.lease_s else 0.0)
         since = self._cut_off.look((_phase_of(inventory.vms[name]) for name in cut_off), now)
-        left_s = {phase[0]: seen.s + self._rules.cut_off_s - now.s for phase, seen in since.items()}
+        left_s = {phase[0]: seen.s + cut_off_s - now.s for phase, seen in since.items()}
         due = {name: "" for name, wait_s in left_s.items() if wait_s <= 0 and name in settled}
         asked = [replace(demand, among=cut_off[demand.vm]) for demand in demands(inventory, due)]
         choices = place(asked, host_capacities(inventory)) if due else {}
@@ -148,15 +157,25 @@ class Controller:
         rescues = {name: NeedHost(cause=Cause.CUT_OFF, keep_host=True, among=cut_off[name]) for name in going[:1]}
         return rescues, [wait_s for wait_s in left_s.values() if wait_s > 0]
 
-    def _lost_at(self, missing: Mapping[str, Moment], alive: int, now: Moment) -> dict[str, float]:
+    def _lost_at(
+        self, missing: Mapping[str, Moment], alive: int, settings: FailoverSettings, now: Moment
+    ) -> dict[str, float]:
         """Return, for each missing host, the time from which its VMs may fail over."""
+        if settings.suspension:
+            return dict.fromkeys(missing, math.inf)
         many = len(missing) > alive
         if many and self._many_s is None:
             self._many_s = now.s
         elif not many and self._many_s is not None and now.s >= self._many_s + self._many_margin_s:
             self._many_s = None
         not_before_s = 0.0 if self._many_s is None else self._many_s + self._many_margin_s
-        return {host: max(since.s + self._margin_s, not_before_s) for host, since in missing.items()}
+        # A lease is renewed six times per TTL, so an interruption can end it up to a sixth of the TTL early.
+        margin_s = max(self._margin_s, settings.lease_s / 6 + RECONNECT_S if settings.lease_s else 0.0)
+        recovered_s = now.s - self._since_outage_s() + RECOVERY_S
+        return {
+            host: max(since.s + margin_s, not_before_s, min(recovered_s, since.s + 2 * RECOVERY_S))
+            for host, since in missing.items()
+        }
 
     def _log_illegible(self, inventory: Inventory, now: Moment) -> None:
         keys = [key for host in inventory.hosts.values() for key in host.illegible]
@@ -265,6 +284,8 @@ def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> s
         return "all live hosts are drained"
     if all(room.hardware < vm.spec.hardware for room in free if not room.closed):
         return f"no available host supports hardware version {vm.spec.hardware}"
+    if not any(provides_cpu_model(room, vm.spec.cpu_model) for room in free if not room.closed):
+        return f"no available host provides the CPU model {vm.spec.cpu_model}"
     bridge = bridge_of(vm.spec.segment)
     which = f"no host with the bridge {bridge}" if bridge else "no host"
     if any(room.hardware < vm.spec.hardware for room in free):

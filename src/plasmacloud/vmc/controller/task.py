@@ -12,16 +12,21 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 
-async def run_controller(client: "Client", host_name: str, here_s: Callable[[], float] = lambda: math.inf) -> None:
+async def run_controller(
+    client: "Client",
+    host_name: str,
+    here_s: Callable[[], float] = lambda: math.inf,
+    since_outage_s: Callable[[], float] = lambda: math.inf,
+) -> None:
     """Campaign for leadership and run the VM controller while elected, until cancelled.
 
-    See `Controller` for ``here_s``.
+    See `Controller` for ``here_s`` and ``since_outage_s``.
     """
     loop = ElectedLoop(
         client,
         election=CONTROLLER_ELECTION,
         identity=host_name,
         prefixes=[PREFIX],
-        reconciler=Controller(host_name, here_s=here_s),
+        reconciler=Controller(host_name, here_s=here_s, since_outage_s=since_outage_s),
     )
     await loop.run()

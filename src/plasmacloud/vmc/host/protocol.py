@@ -12,7 +12,9 @@ A request names the guest's generation, and is refused if the keeper has a diffe
 Requests that let a guest run also name the epoch (`keeper.lease_guard`) of the view that they are based on.
 """
 
+import math
 from enum import Enum
+from typing import Annotated
 
 import msgspec
 
@@ -48,19 +50,31 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     console_from: int = 0  # where its output begins in the VM's console log
     arrives: bool = False  # started as a migration target
     segment: str = ""  # the network of its NIC; see `VmSpec.segment`
+    unconfirmed: bool = False  # it runs on grants or its process is frozen, and it needs `Confirm`
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view"):
     """The keeper's complete state.
 
     ``may_run`` means that the host holds its lease. ``since_s`` is when it first got one, on the `boottime_s` clock.
+    ``lease_lost`` means that it has lost its lease, and ``regained_s`` is when it last got a new one after that.
     """
 
     incarnation: str
     epoch: int
     may_run: bool
     since_s: float = 0.0
+    lease_lost: bool = False
+    regained_s: float = 0.0
+    lease_ttl_s: int = 0  # of the current lease; 0 from a keeper of release 0.2.0
+    wanted_ttl_s: int = 0
     guests: tuple[GuestView, ...] = ()
+
+    def since_outage_s(self, now_s: float) -> float:
+        """Return how long ago the host regained a lost lease: 0 while it is lost, and infinity if it never was."""
+        if self.lease_lost:
+            return 0.0
+        return now_s - self.regained_s if self.regained_s else math.inf
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="answer"):
@@ -107,6 +121,29 @@ class Resume(_Request, frozen=True, kw_only=True, tag="resume"):
     epoch: int
 
 
+class Confirm(_Request, frozen=True, kw_only=True, tag="confirm"):
+    """The guest still belongs to this host, so the lease of ``epoch`` covers it."""
+
+    vm: str
+    generation: int
+    epoch: int
+
+
+class UseGrants(_Request, frozen=True, kw_only=True, tag="use-grants"):
+    """Name the storage servers to ask for the guest's grants. With ``resume``, grants may also end a pause."""
+
+    vm: str
+    generation: int
+    servers: tuple[str, ...]
+    resume: bool
+
+
+class SetLease(_Request, frozen=True, kw_only=True, tag="set-lease"):
+    """Change the TTL of the host's lease, without a gap."""
+
+    ttl_s: Annotated[int, msgspec.Meta(ge=1)]
+
+
 class DisconnectDisk(_Request, frozen=True, kw_only=True, tag="hang-up"):
     """Break the guest's disk connections, except the one named ``keep`` (see `qemu.nbd_connection`)."""
 
@@ -137,7 +174,9 @@ class Forget(_Request, frozen=True, kw_only=True, tag="forget"):
     generation: int
 
 
-KeeperRequest = GetView | Start | Pause | Resume | DisconnectDisk | PowerDown | End | Forget
+KeeperRequest = (
+    GetView | Start | Pause | Resume | Confirm | UseGrants | SetLease | DisconnectDisk | PowerDown | End | Forget
+)
 
 _order_decoder: msgspec.json.Decoder[KeeperRequest] = msgspec.json.Decoder(KeeperRequest)
 _reply_decoder: msgspec.json.Decoder[View | Answer] = msgspec.json.Decoder(View | Answer)

@@ -19,6 +19,7 @@ from plasmacloud.base.nonblocking_log import NonBlockingLog
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig
 from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.keeper.grant_holder import GrantHolder
 from plasmacloud.vmc.host.keeper.handover import HandoverState, inherit
 from plasmacloud.vmc.host.keeper.keeper import Keeper
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, LeaseGuard
@@ -27,6 +28,8 @@ from plasmacloud.vmc.host.keeper.priority import protect_this_process
 from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.qemu_programs import find_qemu
+from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
 _LOCKED_WITHIN_S = 2.0
 
@@ -105,7 +108,9 @@ def _keep(initial: HandoverState, data_dir: DataDir, before: str) -> None:
     if initial.agent_pid:
         agent.adopt(initial.agent_pid)
     lease = LeaseHolder(config.name, initial.incarnation, before, config.store, config.lease_ttl_s, initial.lease)
-    Keeper(initial=initial, data_dir=data_dir, guard=guard, lease=lease, agent=agent).run()
+    files = config.store.tls_files
+    grants = GrantHolder(PoolTls(TlsCredentials(files, data_dir.path / "keeper-tls") if is_complete(files) else None))
+    Keeper(initial=initial, data_dir=data_dir, guard=guard, lease=lease, grants=grants, agent=agent).run()
 
 
 def _bind(listen: Address) -> socket.socket:

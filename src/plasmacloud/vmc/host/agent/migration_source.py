@@ -1,7 +1,9 @@
 """The source side of a live migration.
 
 QEMU copies all memory, then repeatedly the pages changed since, until the rest is small enough to copy with the guest
-paused. If anything fails before completion, the guest keeps running here.
+paused. A guest that changes its memory faster than it is copied is throttled (auto-converge). With the return path on,
+QEMU reports completion only after the target has loaded the whole state. If anything fails before that, including a
+refusal of the very last device, the guest keeps running here.
 """
 
 import asyncio
@@ -24,6 +26,10 @@ _UNLIMITED: Final = 1 << 40
 """The bandwidth limit in bytes per second. QEMU's default of 128 MiB/s is below network speed."""
 _PAUSES_MS: Final = ((0.0, 50), (20.0, 300), (60.0, 2000))
 """(elapsed seconds, allowed downtime in ms): the longer a migration runs, the more downtime it may cause."""
+_THROTTLING: Final = {"cpu-throttle-initial": 30, "cpu-throttle-increment": 20, "cpu-throttle-tailslow": True}
+"""Auto-converge, in percent of CPU time. Each step takes two passes over memory, so QEMU's steps of 10 are slow."""
+SWITCHOVER_S: Final = 10.0
+"""How long the guest stays paused for a target that does not confirm that it has loaded the state."""
 _LOSES_PAGES: Final = (9,)
 """Older QEMU versions lose writes of an emulated guest during live migration, so the guest must be paused."""
 
@@ -146,10 +152,10 @@ class OutgoingMigrations:
 
 async def _begin(monitor: GuestMonitor, address: str, credentials: str, *, pause: bool) -> int:
     """Start the migration. Return the time at which the guest was paused, or 0 if it keeps running."""
-    capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge")]
+    capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge", "return-path")]
     await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})
     limits: dict[str, object] = {"max-bandwidth": _UNLIMITED, "downtime-limit": allowed_pause_ms(0.0)}
-    limits["tls-creds"] = credentials  # empty: plain text
+    limits |= {**_THROTTLING, "tls-creds": credentials}  # Empty credentials mean plain text.
     await monitor.execute("migrate-set-parameters", limits)
     stopped_ns = 0
     if pause:
@@ -162,19 +168,26 @@ async def _begin(monitor: GuestMonitor, address: str, credentials: str, *, pause
 async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
     """Yield the migration status every second, and finally its outcome.
 
-    The migration is cancelled if the guest's disk fails, because the guest cannot be resumed during a migration.
+    The migration is cancelled if the guest's disk fails, because the guest cannot be resumed during a migration, and if
+    the target hangs during the switchover.
     """
-    began_s, allowed_ms, blocked = time.monotonic(), allowed_pause_ms(0.0), False
-    told_s = began_s
+    began_s, allowed_ms, problem = time.monotonic(), allowed_pause_ms(0.0), ""
+    told_s = running_s = began_s
     while True:
         status = await monitor.migration_status(within_s=_PROGRESS_S)
         now_s = time.monotonic()
         if status.get("status") in FINAL:
-            yield {**status, "error-desc": "the VM's disk could not be reached"} if blocked else status
+            yield {**status, "error-desc": problem} if problem else status
             return
-        if not blocked and (await monitor.execute("query-status")).get("status") == "io-error":
-            blocked = True
-            await monitor.execute("migrate_cancel")
+        if not problem:
+            guest = (await monitor.execute("query-status")).get("status")
+            running_s = running_s if guest == "finish-migrate" else now_s
+            if guest == "io-error":
+                problem = "the VM's disk could not be reached"
+            elif now_s > running_s + SWITCHOVER_S:
+                problem = f"the target did not confirm the switchover within {SWITCHOVER_S:g} s"
+            if problem:
+                await monitor.execute("migrate_cancel")
         if now_s >= told_s + _PROGRESS_S:
             told_s = now_s
             yield status
@@ -191,7 +204,10 @@ def _read(arrival: MigrationTarget, host: str, status: dict[str, Any], stopped_n
     """Convert the result of QEMU's `query-migrate` to a departure record."""
     memory, ended = status.get("ram", {}), status.get("status")
     if ended in ("failed", "cancelled"):
-        return _departure(arrival, host, problem=status.get("error-desc", "the migration was aborted"))
+        unexplained = (
+            f"{arrival.host} did not load the VM's state" if ended == "failed" else "the migration was aborted"
+        )
+        return _departure(arrival, host, problem=status.get("error-desc", unexplained))
     complete = ended == "completed"
     since_ns = stopped_ns or time.time_ns() - int(status.get("downtime", 0)) * 1_000_000
     return _departure(
@@ -199,6 +215,7 @@ def _read(arrival: MigrationTarget, host: str, status: dict[str, Any], stopped_n
         host,
         copied_bytes=memory.get("transferred", 0),
         left_bytes=memory.get("remaining", 0),
+        throttle_percent=status.get("cpu-throttle-percentage", 0),
         complete=complete,
         stopped_ns=since_ns if complete else 0,
     )

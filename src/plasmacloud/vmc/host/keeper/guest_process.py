@@ -5,6 +5,9 @@ https://www.qemu.org/docs/master/interop/qmp-spec.html. Commands are sent withou
 from events. After `stop`, the STOP event means that no vCPU runs, but the reply can take as long as an unreachable disk
 does. Until then QEMU accepts no other command and no new monitor connection, except for out-of-band commands on a
 monitor that is already open, such as this one (`Guest.disconnect_disk`).
+
+With ioeventfd, even the STOP event waits for the disk. A guest that has not confirmed its pause in time is therefore
+frozen with SIGSTOP. That stops it as surely as SIGKILL would, but it can continue if it still belongs to this host.
 """
 
 import contextlib
@@ -25,6 +28,7 @@ from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.keeper.priority import make_ordinary
 from plasmacloud.vmc.host.protocol import GuestState, GuestView, Start
 from plasmacloud.vmc.host.qemu import nbd_connection
+from plasmacloud.vmc.model.grants import Instance
 
 QUIT_WITHIN_S = 2.0
 """How long QEMU gets to flush and exit; with an unreachable disk it would wait forever."""
@@ -52,7 +56,7 @@ _decoder = msgspec.json.Decoder(_Message)
 
 FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
-    *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered"),
+    *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -94,6 +98,12 @@ class Guest:
         self.changed_s = 0.0  # when the keeper has seen that state first
         self.ready = False  # QMP negotiation is done
         self.resets = 0  # number of guest-initiated reboots
+        self.instance = Instance(order.vm, order.uuid, order.generation)
+        self.frozen = False  # its process is stopped by a signal
+        self.grant_servers: tuple[str, ...] = ()
+        self.should_run = False  # the agent knows no reason for a pause
+        self._held_back = False  # it was paused only because it had neither a lease nor grants
+        self._migrates = False  # an outgoing migration has begun, and has not failed
         self._started_ns = time.time_ns()
         self._running_ns = 0
         self._cause = ""
@@ -168,13 +178,14 @@ class Guest:
             facts={name: getattr(self, name) for name in FACTS},
         )
 
-    def view(self) -> GuestView:
+    def view(self, *, on_grants: bool = False) -> GuestView:
         """Return the guest's state for the agent."""
         return GuestView(
             vm=self.vm,
             uuid=self.uuid,
             generation=self.generation,
-            state=self.state,
+            state=GuestState.PAUSED if self.frozen else self.state,
+            unconfirmed=on_grants or self.frozen,
             pid=self.process.pid,
             started_ns=self._started_ns,
             running_ns=self._running_ns,
@@ -188,13 +199,37 @@ class Guest:
             segment=self.segment,
         )
 
+    @property
+    def waits_for_grants(self) -> bool:
+        """Whether the guest is stopped, and grants are enough to let it continue without asking the agent."""
+        stopped = self.state is GuestState.BLOCKED or (self.state is GuestState.PAUSED and self._held_back)
+        return self.frozen or (
+            stopped and self.should_run and not (self._migrates or self._ordered or self._unanswered)
+        )
+
     def run(self) -> None:
         """Resume the vCPUs."""
+        self.thaw()
+        self._held_back = self._migrates = False
         self._let("cont")
 
-    def pause(self) -> None:
+    def pause(self, *, for_lease: bool = False) -> None:
         """Stop the vCPUs; `GuestState.PAUSED` follows."""
+        self._held_back = for_lease and (self._held_back or self._unanswered != "stop")
         self._let("stop")
+
+    def freeze(self) -> None:
+        """Stop the whole process, because QEMU has not confirmed a pause."""
+        with contextlib.suppress(ProcessError):  # it has just ended
+            self.process.signal(signal.SIGSTOP)
+            self.frozen = True
+
+    def thaw(self) -> None:
+        """Let a frozen process continue. It then completes its pause."""
+        if self.frozen:
+            self.frozen = False
+            with contextlib.suppress(ProcessError):  # it has just ended
+                self.process.signal(signal.SIGCONT)
 
     def disconnect_disk(self, keep: str) -> None:
         """Break all disk connections except ``keep``, even while QEMU is blocked."""
@@ -211,7 +246,7 @@ class Guest:
     def power_down(self, now_s: float, within_s: float) -> None:
         """Press the ACPI power button if the guest has enabled it; otherwise quit immediately."""
         self._ordered = True
-        if self.state is GuestState.RUNNING:
+        if self.state is GuestState.RUNNING and not self.frozen:
             self._quit_at_s = now_s + within_s
             self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
         else:
@@ -224,6 +259,8 @@ class Guest:
 
     def tick(self, now_s: float) -> None:
         """End a guest whose time to power down is over, and kill a QEMU that does not quit."""
+        if self.frozen:
+            self.freeze()  # in case another program has sent SIGCONT
         if self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = None
             self.kill(ordered=True)
@@ -254,7 +291,7 @@ class Guest:
     def ended(self) -> None:
         """Reap the exited process and remove its sockets and seed disk."""
         self.process.wait(1.0)
-        self.state = GuestState.ENDED
+        self.state, self.frozen = GuestState.ENDED, False
         self._quit_at_s = self._kill_at_s = self._press_at_s = None
         os.close(self.exit_fd)
         self._remove("qmp", "ctl", "tty", "nic", "vnc", "seed")
@@ -277,6 +314,8 @@ class Guest:
             self.state = GuestState.BLOCKED if self._disk_failed else GuestState.PAUSED
         elif event == "BLOCK_IO_ERROR":
             self._disk_failed = self._disk_failed or data.get("action") == "stop"
+        elif event == "MIGRATION" and self._running_ns:
+            self._migrates = data.get("status") not in ("failed", "cancelled")
         elif event == "SHUTDOWN":
             self._cause = str(data.get("reason", ""))
         elif event == "RESET" and data.get("guest"):

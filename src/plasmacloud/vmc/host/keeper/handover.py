@@ -111,7 +111,7 @@ class Handover:
             inheritance = self._look()
             lease = inheritance.lease if inheritance is not None else None
             if inheritance is not None and lease is not None:
-                ttl_s = inheritance.config.lease_ttl_s
+                ttl_s = lease.ttl_s or inheritance.config.lease_ttl_s
                 if lease.valid_until_s - boottime_s() > ttl_s * _FRESH:
                     self._hand_over(inheritance, lease)
 
@@ -135,12 +135,12 @@ class Handover:
     def _hand_over(self, inheritance: HandoverState, lease: HeldLease) -> None:
         """Start the guard and execute the new version. Returns only on failure."""
         self._let_go()
-        times = GuardTimes.of(inheritance.config.lease_ttl_s)
+        times = GuardTimes.of(lease.ttl_s or inheritance.config.lease_ttl_s)
         guests = (guest for guest in inheritance.guests if guest.order.vm in inheritance.running)
         pid, guard_socket = handover_guard.begin(
             tuple(handover_guard.RunningGuest(guest.monitor, guest.exit_fd) for guest in guests),
             pause_at_s=lease.valid_until_s - times.pause_before_s,
-            kill_at_s=lease.valid_until_s - times.kill_before_s,
+            kill_at_s=lease.valid_until_s - times.freeze_before_s,
         )
         problem = "the process that guards the lease during the handover did not start"
         try:

@@ -1,16 +1,16 @@
 """The keeper: parent of this host's QEMU processes, and holder of the host's lease.
 
-It is a single non-blocking loop. On every wakeup it first asks `LeaseGuard` whether guests must be paused or killed,
+It is a single non-blocking loop. On every wakeup it first asks `LeaseGuard` whether guests must be paused or frozen,
 and only then handles QEMU events, requests and the agent. So a host that resumes after a freeze pauses its guests
-before anything else. Blocking work happens elsewhere: store access in a thread (`lease_holder`), all complex logic in
-the agent.
+before anything else. Blocking work happens elsewhere: the lease and grants in threads (`lease_holder`,
+`grant_holder`), and all complex logic in the agent.
 """
 
 import contextlib
 import selectors
 import signal
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
@@ -22,9 +22,10 @@ from plasmacloud.client.leases import boottime_s
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.agent_process import AgentProcess
+from plasmacloud.vmc.host.keeper.grant_holder import GrantHolder
 from plasmacloud.vmc.host.keeper.guest_process import Guest
 from plasmacloud.vmc.host.keeper.handover import REPLACES, Handover, HandoverState, complete_handover
-from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard
+from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard, has_time
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.protocol import GuestState
@@ -35,6 +36,7 @@ _MAX_CLIENTS = 8
 _FINAL_READS = 64  # reads from the monitor of a QEMU: as much as a socket holds
 _STEADY_S = 5.0
 """A guest with a failed disk is resumed repeatedly; it is logged as running once it has run this long."""
+_DISK_RETRY_S = 1.0
 _AGENT_ENDS_WITHIN_S = 2.0
 _LEASE_RETURNS_WITHIN_S = 3.0
 
@@ -54,12 +56,14 @@ class Keeper:
         data_dir: DataDir,
         guard: LeaseGuard,
         lease: LeaseHolder,
+        grants: GrantHolder,
         agent: ManagedProcess,
     ) -> None:
         self._initial = initial
         self._data_dir = data_dir
         self._guard = guard
         self._lease = lease
+        self._grants = grants
         self._agent_process = agent
         self._agent = AgentProcess(agent, boottime_s())
         self._handover = Handover(data_dir, self._leave, self._drop_all)
@@ -74,6 +78,7 @@ class Keeper:
         """Run until a stop signal arrives and all guests have exited. A second signal kills them."""
         with self._listen(), self._signals():
             self._lease.start()
+            self._grants.start()
             self._inherit()
             woke_s = boottime_s()
             while not self._stops:
@@ -105,17 +110,46 @@ class Keeper:
 
     def _guard_guests(self, now_s: float) -> None:
         could_run = self._guard.may_run
-        due = self._guard.check(now_s, self._lease.held)
+        held = self._grants.held
+        grants = {vm: held[guest.instance] for vm, guest in self._guests.items() if guest.instance in held}
+        due = self._guard.check(now_s, self._lease.held, grants)
         for vm in due.pause:
-            self._guests[vm].pause()
-        for vm in due.kill:
-            self._guests[vm].kill(ordered=False)
+            self._guests[vm].pause(for_lease=True)
+        for vm in due.freeze:
+            self._guests[vm].freeze()
         if could_run and not self._guard.may_run and not self._lease.given_back:
-            log.warning("the host's lease may expire; pausing all guests", paused=",".join(due.pause))
-        if due.kill:
-            log.error("guests that did not pause in time were killed", guests=",".join(due.kill))
+            paused, granted = ",".join(due.pause), ",".join(vm for vm in self._guard.on_grants if vm not in due.pause)
+            if granted:
+                log.warning("the store is unavailable; guests keep running on grants", guests=granted, paused=paused)
+            else:
+                log.warning("the host's lease may expire; pausing all guests", paused=paused)
+        elif due.pause:
+            log.warning("pausing guests that have neither a lease nor grants", guests=",".join(due.pause))
+        if due.freeze:
+            log.warning("guests that did not pause in time were frozen", guests=",".join(due.freeze))
         if self._guard.may_run and not could_run:
             log.info("the lease is valid; guests may run", epoch=self._guard.epoch)
+        self._use_grants(now_s, grants)
+
+    def _use_grants(self, now_s: float, grants: Mapping[str, float]) -> None:
+        """Ask for grants while the lease is in doubt, and without a lease, resume the guests that have them."""
+        asking = self._alive() if self._guard.wants_grants(now_s) else ()
+        self._grants.want({guest.instance: guest.grant_servers for guest in asking if guest.grant_servers})
+        if self._guard.may_run or self._stops:
+            return
+        for vm, until_s in grants.items():
+            guest = self._guests[vm]
+            if not (guest.waits_for_grants and has_time(until_s, now_s)):
+                continue
+            if guest.frozen:
+                self._thaw(guest)
+            elif guest.state is GuestState.PAUSED or now_s >= guest.changed_s + _DISK_RETRY_S:
+                self._let_run(guest)
+
+    def _thaw(self, guest: Guest) -> None:
+        if guest.frozen and guest.state is GuestState.RUNNING:
+            self._guard.set_running(guest.vm)  # until QEMU confirms the pause
+        guest.thaw()
 
     def _supervise_agent(self, now_s: float, gap_s: float) -> None:
         if self._lease.name_taken and self._guard.epoch == 0:
@@ -230,12 +264,17 @@ class Keeper:
 
     def _tell_all(self) -> None:
         """Broadcast the view if it has changed, then send the answers, so that the view already shows their effects."""
+        on_grants = self._guard.on_grants
         view = protocol.View(
             incarnation=self._initial.incarnation,
             epoch=self._guard.epoch,
             may_run=self._guard.may_run,
             since_s=self._guard.since_s,
-            guests=tuple(guest.view() for guest in self._guests.values()),
+            lease_lost=self._guard.epoch > 0 and not self._guard.may_run and self._lease.lost,
+            regained_s=self._guard.regained_s,
+            lease_ttl_s=self._lease.ttl_s,
+            wanted_ttl_s=self._lease.wanted_ttl_s,
+            guests=tuple(guest.view(on_grants=vm in on_grants) for vm, guest in self._guests.items()),
         )
         said = protocol.encode(view)
         if said != self._said:
@@ -259,6 +298,9 @@ class Keeper:
         """Carry out a request. Return the reason if it is refused, otherwise ""."""
         if isinstance(order, protocol.GetView):
             return ""
+        if isinstance(order, protocol.SetLease):
+            self._lease.wanted_ttl_s = order.ttl_s
+            return ""
         guest = self._guests.get(order.vm)
         if isinstance(order, protocol.Start):
             return self._start(order, guest)
@@ -278,7 +320,15 @@ class Keeper:
             case protocol.Resume():
                 if refused := self._refusal(order.epoch):
                     return refused
+                self._guard.confirm(guest.vm)
                 self._let_run(guest)
+            case protocol.Confirm():
+                if refused := self._refusal(order.epoch):
+                    return refused
+                self._guard.confirm(guest.vm)
+                self._thaw(guest)
+            case protocol.UseGrants():
+                guest.grant_servers, guest.should_run = order.servers, order.resume
             case protocol.DisconnectDisk():
                 guest.disconnect_disk(order.keep)
             case protocol.PowerDown():
@@ -334,9 +384,10 @@ class Keeper:
             log.info("the new keeper version has taken over", guests=len(self._guests))
 
     def _leave(self) -> HandoverState | None:
-        """Return the state to hand over, or None if the host has no lease or a QMP command is still unsent."""
+        """Return the state to hand over, or None if the lease does not cover all guests or a QMP command is unsent."""
         lease = self._lease.held
-        if lease is None or not self._guard.may_run or any(guest.monitor.wants_to_write for guest in self._alive()):
+        busy = any(guest.monitor.wants_to_write or guest.frozen for guest in self._alive())
+        if lease is None or not self._guard.may_run or self._guard.on_grants or busy:
             return None
         return msgspec.structs.replace(
             self._initial,

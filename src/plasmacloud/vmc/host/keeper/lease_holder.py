@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.records import ALIVE, DEATHS, HostLease, decode_recor
 
 _AGAIN_AFTER_S = 0.25
 _GRACE_S = 2.0
+_LOOK_EVERY_S = 0.5
 
 log = get_logger("keeper")
 
@@ -43,7 +44,11 @@ class LeaseHolder:
         self._host = host
         self._ours = (incarnation, before)
         self._store = store
-        self._ttl_s = ttl_s
+        self.ttl_s = (inherited.ttl_s if inherited is not None else 0) or ttl_s
+        """The TTL that the current lease was requested with."""
+        self.wanted_ttl_s = self.ttl_s
+        """The keeper sets this to change the TTL."""
+        self._successor: Lease | None = None  # the lease that the host's key is being moved to
         self._lease: Lease | None = None
         self._asked_s = boottime_s()
         self.given_back = False
@@ -61,10 +66,20 @@ class LeaseHolder:
     def held(self) -> HeldLease | None:
         """The current lease once the host's key is stored, or None. It must be read regularly to keep the lease."""
         self._asked_s = boottime_s()
-        lease = self._lease
+        successor, lease = self._successor, self._lease
         if lease is None:
             return self._inherited
-        return None if lease.lost.is_set() else HeldLease(lease.id, lease.valid_until(), self._follows)
+        both = (lease, successor or lease)  # While the key is being moved, either lease may be the one that holds it.
+        if any(each.lost.is_set() for each in both):
+            return None
+        valid_until_s, ttl_s = min(each.valid_until() for each in both), min(each.ttl_s for each in both)
+        return HeldLease(lease.id, valid_until_s, self._follows, ttl_s)
+
+    @property
+    def lost(self) -> bool:
+        """Whether the host has no lease at all, as opposed to one whose renewal is late."""
+        lease = self._lease
+        return self._inherited is None if lease is None else lease.lost.is_set()
 
     def give_back(self) -> None:
         """Begin to revoke the lease, so that the host's VMs can be started elsewhere at once. See `gone`."""
@@ -104,32 +119,66 @@ class LeaseHolder:
         async with self._store.connect() as client:
             while True:
                 try:
-                    async with client.lease(self._ttl_s) as lease:
+                    async with contextlib.AsyncExitStack() as current:
+                        self.ttl_s = self.wanted_ttl_s if self._inherited is None else self.ttl_s
+                        lease = await current.enter_async_context(client.lease(self.ttl_s))
                         if await self._claim(client, lease):
                             log.info("the host has its lease", host=self._host, lease=f"{lease.id:x}")
                             said = ""
                             self._lease, self._inherited = lease, None
-                            await self._until_over(lease)
+                            while await self._until_over(lease):
+                                lease = await self._change_ttl(client, lease, current)
                             log.warning("the host has lost its lease", host=self._host, lease=f"{lease.id:x}")
                 except ClientError as error:
                     if str(error) != said:
                         said = str(error)
                         log.warning("cannot acquire the host's lease; retrying", host=self._host, problem=said)
                 finally:
-                    self._lease = None
+                    self._lease = self._successor = None
                 await asyncio.sleep(_AGAIN_AFTER_S)
 
-    async def _until_over(self, lease: Lease) -> None:
-        """Wait until the lease is lost or the keeper hangs: a keeper that cannot pause its guests must not keep
-        them.
+    async def _until_over(self, lease: Lease) -> bool:
+        """Return True when the TTL is to change, or False when the lease is lost or the keeper hangs.
+
+        A keeper that cannot pause its guests must not keep them.
         """
-        while not lease.lost.is_set():
-            if boottime_s() - self._asked_s > self._ttl_s:
-                log.error("the keeper's loop is stalled; giving up the host's lease", host=self._host)
-                return
+        while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._ttl_s / 4):
+                async with asyncio.timeout(_LOOK_EVERY_S):
                     await lease.lost.wait()
+            if lease.lost.is_set():
+                return False
+            if boottime_s() - self._asked_s > self.ttl_s:
+                log.error("the keeper's loop is stalled; giving up the host's lease", host=self._host)
+                return False
+            if self.wanted_ttl_s != self.ttl_s:
+                return True
+
+    async def _change_ttl(self, client: Client, lease: Lease, current: contextlib.AsyncExitStack) -> Lease:
+        """Move the host's key to a lease with the wanted TTL, and return the lease that ``current`` then holds."""
+        ttl_s, key = self.wanted_ttl_s, ALIVE + self._host
+        async with contextlib.AsyncExitStack() as spare:
+            try:
+                self._successor = successor = await spare.enter_async_context(client.lease(ttl_s))
+            except ClientError:
+                return lease  # Nothing has changed, and the caller tries again.
+            while not (lease.lost.is_set() or successor.lost.is_set()):
+                with contextlib.suppress(ClientError):  # The next read shows the outcome.
+                    found = (await client.get(key)).first
+                    if found is None or found.lease not in (lease.id, successor.id):
+                        break
+                    if found.lease == lease.id:
+                        move = put(key, found.value, lease=successor.id)
+                        await client.txn(Txn().when(mod_revision(key) == found.mod_revision).then(move))
+                        continue
+                    self._follows, self._lease, self._successor, self.ttl_s = lease.id, successor, None, ttl_s
+                    log.info("changed the TTL of the host's lease", host=self._host, ttl_s=ttl_s)
+                    await current.aclose()
+                    await current.enter_async_context(spare.pop_all())
+                    return successor
+                await asyncio.sleep(_AGAIN_AFTER_S)
+            lease.give_up("it was lost while its TTL was being changed")
+        return lease
 
     async def _claim(self, client: Client, lease: Lease) -> bool:
         """Attach the host's key to the lease. Return False if the lease ends first.
@@ -139,7 +188,7 @@ class LeaseHolder:
         key = ALIVE + self._host
         record = HostLease(incarnation=self._ours[0], since_ns=time.time_ns())
         ours = put(key, encode_record(record), lease=lease.id), delete(DEATHS + self._host)
-        taken_at_s = boottime_s() + self._ttl_s + _GRACE_S
+        taken_at_s = boottime_s() + self.ttl_s + _GRACE_S
         while not lease.lost.is_set():
             found = (await client.get(key)).kvs
             if not found or decode_record(found[0].value, HostLease).incarnation in self._ours:

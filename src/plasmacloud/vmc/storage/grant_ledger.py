@@ -1,0 +1,66 @@
+"""A storage server's decisions about grants, without I/O. `plasmacloud.vmc.model.grants` has the safety argument."""
+
+from typing import Final, NamedTuple
+
+from plasmacloud.vmc.model.grants import GRANT_S, Instance
+from plasmacloud.vmc.model.records import Copies, Export, Owner
+
+PROMISE_S: Final = GRANT_S * 1.01
+"""How long a server keeps a promise. The excess covers clocks that run at different rates."""
+
+
+class Known(NamedTuple):
+    """A VM's records at one revision of the store. ``revision`` is that of the last change to ``copies``."""
+
+    owner: Owner
+    copies: Copies
+    revision: int
+
+
+class GrantLedger:
+    """The promises of the server ``name``, and its writes that may still take effect.
+
+    ``promised_until_s`` is when the promises of the server's previous process end.
+    """
+
+    def __init__(self, name: str, promised_until_s: float = 0.0) -> None:
+        self._name = name
+        self._inherited_until_s = promised_until_s
+        self._promises: dict[str, tuple[Instance, float]] = {}  # by VM
+        self._proposals: dict[str, dict[str, int]] = {}  # by VM and added server: the revision that the write replaces
+
+    def grant(self, instance: Instance, known: Known, started_at: int, now_s: float) -> tuple[str, ...]:
+        """Grant an instance and return the servers whose grants it needs, or refuse it and return none.
+
+        ``started_at`` is the first revision of the store that this process has read.
+        """
+        owner, copies, revision = known
+        if (owner.uuid, owner.generation, copies.uuid) != (instance.uuid, instance.generation, instance.uuid):
+            return ()
+        proposed = self._proposals.get(instance.vm, {})
+        needed = {*copies.complete, *(server for server, replaces in proposed.items() if replaces >= revision)}
+        if revision <= started_at and copies.server == self._name:
+            needed |= {*copies.holders, copies.joining} - {""}  # The previous process may have proposed any of these.
+        self._promises[instance.vm] = instance, now_s + PROMISE_S
+        return tuple(sorted(needed))
+
+    def propose(self, copies: Copies, before: Copies | None, replaces: int) -> float:
+        """Note that ``copies`` is about to replace the revision ``replaces``, and return when it may be written.
+
+        ``before`` is the record at that revision, or None if it is not known.
+        """
+        added = set(copies.complete) - set(before.complete if before else ())
+        if not added:
+            return 0.0
+        self._proposals.setdefault(copies.vm, {}).update(dict.fromkeys(added, replaces))
+        return max(self._inherited_until_s, self._promises[copies.vm][1] if copies.vm in self._promises else 0.0)
+
+    def may_fence_at(self, vm: str, export: Export) -> float:
+        """Return when an export may be recorded."""
+        instance, until_s = self._promises.get(vm, (None, 0.0))
+        same = instance == Instance(vm, export.uuid, export.generation)
+        return max(self._inherited_until_s, 0.0 if same else until_s)
+
+    def forget(self, vm: str) -> None:
+        """Drop the proposals for a VM whose disk has been deleted."""
+        self._proposals.pop(vm, None)

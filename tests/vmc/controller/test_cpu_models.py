@@ -1,0 +1,65 @@
+"""Named CPU models: the default, placement, and live migration between unlike hosts."""
+
+import msgspec
+import pytest
+from vm_cluster import Cluster
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.controller.migration import incompatibility, transfer
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.cpu_models import check_model, cpu_option, default_model
+from plasmacloud.vmc.model.inventory import Host
+from plasmacloud.vmc.model.records import Departure, HostRecord, MigrationTarget, Owner, Phase
+
+OLD = HostRecord(name="h", incarnation="1", boot_id="b", accelerator="kvm", qemu="7.2", cpus=4, memory_mib=1000)
+HASWELL = msgspec.structs.replace(OLD, cpu="E5", cpu_vendor="GenuineIntel", cpu_models=("Haswell-v4", "Nehalem-v1"))
+SKYLAKE = msgspec.structs.replace(HASWELL, cpu="Gold", cpu_models=("Skylake-Server-v4", *HASWELL.cpu_models))
+EPYC = msgspec.structs.replace(OLD, cpu="EPYC", cpu_vendor="AuthenticAMD", cpu_models=("EPYC-v2", "Nehalem-v1"))
+
+
+def test_the_default_is_the_best_model_that_all_hosts_provide() -> None:
+    assert default_model([SKYLAKE, HASWELL]) == "Haswell-v4"
+    assert default_model([SKYLAKE, HASWELL, EPYC]) == "Nehalem-v1"
+    assert default_model([SKYLAKE, OLD]) == default_model([]) == ""
+
+
+def test_a_requested_model_is_checked() -> None:
+    assert check_model("skylake-server", [HASWELL, SKYLAKE]) == "Skylake-Server-v4"
+    assert check_model("Host", []) == "host"
+    with pytest.raises(ConfigError, match="no host provides the CPU model 'EPYC'"):
+        check_model("EPYC", [HASWELL])
+    with pytest.raises(ConfigError, match="not a valid CPU model"):
+        cpu_option("Haswell,+vmx", "kvm")
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "model", "problem"),
+    [
+        (SKYLAKE, HASWELL, "Haswell-v4", ""),
+        (SKYLAKE, HASWELL, "Skylake-Server-v4", "does not provide the CPU model Skylake-Server-v4"),
+        (SKYLAKE, HASWELL, "host", "has a different CPU model than a"),
+        (SKYLAKE, msgspec.structs.replace(HASWELL, cpu="Gold"), "", "has a different CPU model than a"),
+        (SKYLAKE, EPYC, "Nehalem-v1", "has a CPU of AuthenticAMD, a one of GenuineIntel"),
+    ],
+)
+def test_which_hosts_a_guest_can_migrate_between(
+    source: HostRecord, target: HostRecord, model: str, problem: str
+) -> None:
+    assert incompatibility(Host(name="a", record=source), Host(name="b", record=target), model) == problem
+
+
+def test_a_vm_runs_only_on_hosts_that_provide_its_model() -> None:
+    cluster = Cluster()
+    cluster.put(records.HOSTS + "h3", msgspec.structs.replace(SKYLAKE, name="h3"))
+    cluster.launch("web", cpu_model="Haswell-v4")
+    cluster.launch("db", cpu_model="EPYC-v2")
+    cluster.settle()
+    assert cluster.where() == {"db": "waiting", "web": "running h3"}
+    assert cluster.owner("web").cpu_model == "Haswell-v4"
+    assert cluster.owner("db").reason == "no available host provides the CPU model EPYC-v2"
+
+
+def test_a_vm_is_not_handed_over_to_a_target_that_has_failed() -> None:
+    owner = Owner(uuid="u", generation=1, phase=Phase.MIGRATING, next_generation=2)
+    sent = Departure(uuid="u", generation=2, host="h1", complete=True)
+    assert not transfer(owner, MigrationTarget(uuid="u", generation=2, host="h2", problem="signal 9"), sent).complete
