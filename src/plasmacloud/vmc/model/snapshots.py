@@ -17,7 +17,7 @@ _IMAGE: Final = re.compile(rf"snapshot:({SNAPSHOT_ID.pattern})(?::([a-z0-9][a-z0
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """An immutable copy of all volumes of a VM at one moment. The record changes only by compare-and-swap.
 
-    The primary writes it before it starts, and makes the snapshot usable by becoming its first holder.
+    The primary writes it before it starts, and makes the snapshot usable by recording its sizes.
     """
 
     id: str
@@ -28,8 +28,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     taker: str  # the server that takes it
     description: str = ""
     quiesced: bool = False  # the guest's file systems were frozen
-    temporary: bool = False  # it was taken for a clone or an image, and is not listed
-    sizes: dict[str, int] = {}  # by volume
+    sizes: dict[str, int] = {}  # by volume; empty while it is being taken
     checkpoint: str = ""  # its position in the disk's change log
     servers: tuple[str, ...] = ()  # the servers that may have files of it
     holders: tuple[str, ...] = ()  # the servers that have all of it

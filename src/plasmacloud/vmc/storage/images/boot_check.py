@@ -97,7 +97,7 @@ def _read_head(qemu: Qemu, image: Image) -> bytes:
         with tempfile.TemporaryDirectory(prefix="plasma-image-") as directory:
             head = Path(directory, "head")
             operands = (f"bs={_HEAD_BYTES}", "count=1", f"if={image.path.absolute()}", f"of={head}")
-            argv = [qemu.img, "dd", "-f", image.format, "-O", "raw", *operands]
+            argv = [str(qemu.img), "dd", "-f", image.format, "-O", "raw", *operands]
             head.touch()
             subprocess.run(
                 qemu.confined(argv, read=[image.path], write=[head]),

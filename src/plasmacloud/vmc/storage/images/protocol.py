@@ -98,13 +98,16 @@ class TakeSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="take-snapshot
     name: str
     description: str = ""
     quiesced: bool = False
-    temporary: bool = False
 
 
 class CheckRollback(msgspec.Struct, frozen=True, kw_only=True, tag="check-rollback"):
-    """Ask whether this server has the space to roll its replica back to a snapshot."""
+    """Ask whether this server has the space to roll its replica back to a snapshot.
+
+    The primary answers with the space that it needs in ``total_bytes``. Secondaries are asked for that ``size_bytes``.
+    """
 
     id: str
+    size_bytes: int | None = None
 
 
 class SaveImage(msgspec.Struct, frozen=True, kw_only=True, tag="save-image"):

@@ -128,15 +128,19 @@ async def clone_file(source: Path, target: Path, progress: CopyProgress) -> None
         await copy_volume(FileSource({"": source}), "", target, progress)
 
 
-async def copy_volume(source: VolumeSource, volume: str, target: Path, progress: CopyProgress) -> None:
+async def copy_volume(
+    source: VolumeSource, volume: str, target: Path, progress: CopyProgress, *, keep_reserve: bool = True
+) -> None:
     """Write a whole volume to a new sparse file, and sync it. Raises `OSError` and `PlasmaError`."""
     await asyncio.to_thread(_create, target, source.sizes[volume])
     extents = await source.extents(volume)
-    check_space(target.parent, sum(length for _, length in extents))
+    if keep_reserve:
+        check_space(target.parent, sum(length for _, length in extents))
     progress.total_bytes += sum(length for _, length in extents)
     unsynced = 0
     for offset, length in split_extents(extents):
-        check_space(target.parent, length)
+        if keep_reserve:
+            check_space(target.parent, length)
         data = await source.read(volume, offset, length)
         await asyncio.to_thread(write_sparse, target, offset, data)
         if (unsynced := unsynced + length) >= SYNC_BYTES:

@@ -1,0 +1,254 @@
+"""A storage server's snapshots: takes them, serves them and live disks to readers, and provides them for rollbacks.
+
+The primary writes the record, captures the disk, saves it, and then records the sizes, which makes the snapshot usable.
+Each in-sync secondary captures the same moment and saves it too, so nothing crosses the network. A server that has
+missed that moment fetches the files (`follower`).
+"""
+
+import asyncio
+import contextlib
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.units import format_size
+from plasmacloud.client import Client, Txn, missing, mod_revision, put
+from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.images.peers import Peers
+from plasmacloud.vmc.storage.images.protocol import (
+    GAVE_WAY,
+    NOT_HERE,
+    Answer,
+    CheckRollback,
+    ImageRefused,
+    ReadDisk,
+    ReadSnapshot,
+    SnapshotRequest,
+    TakeSnapshot,
+)
+from plasmacloud.vmc.storage.images.provisioning import write_image
+from plasmacloud.vmc.storage.images.session import Session
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, reflink
+from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
+from plasmacloud.vmc.storage.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.snapshots.moments import Moment, using
+from plasmacloud.vmc.storage.snapshots.space import rollback_bytes
+from plasmacloud.vmc.storage.tls import PoolTls
+
+_ALIVE_S: Final = 1.0
+_ATTEMPTS: Final = 10
+
+log = get_logger("pool")
+
+
+class LocalDisk(Protocol):
+    """This server's replica of a disk."""
+
+    def volumes(self) -> Mapping[str, Path]: ...
+
+    async def capture(self, label: str = "", since: str = "") -> Moment:
+        """Fix a point in time. Raises `PlasmaError` unless this server is the primary."""
+
+
+class SnapshotManager:
+    """The snapshots of the server named ``server``, below the pool's ``directory``. ``disks`` is by disk name."""
+
+    def __init__(
+        self,
+        client: Client,
+        pool: str,
+        server: str,
+        directory: Path,
+        qemu: Qemu,
+        tls: PoolTls,
+        disks: Mapping[str, LocalDisk],
+    ) -> None:
+        self._client = client
+        self._server = server
+        self._qemu = qemu
+        self._disks = disks
+        self._files = SnapshotFiles(directory)
+        self._files.discard_drafts()
+        peers = Peers(client, pool, server, tls)
+        self._follower = SnapshotFollower(client, pool, server, self._files, peers, self._has_replica)
+        self._naming = asyncio.Lock()
+        self._keeping: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        """Fetch and delete snapshots until cancelled. ``disks`` must already have every replica in the directory."""
+        try:
+            await self._follower.run()
+        finally:
+            await cancel_all(*self._keeping)
+
+    def keep(self, disk: str, label: str, moment: Moment) -> None:
+        """Save, in the background, a moment that this secondary has captured for the snapshot with the ID ``label``."""
+        stack = contextlib.ExitStack()
+        stack.enter_context(self._follower.in_use(label))
+        task = asyncio.create_task(self._keep(disk, label, moment))
+        self._keeping.add(task)
+        task.add_done_callback(self._keeping.discard)
+        task.add_done_callback(lambda _: stack.close())
+
+    async def source(self, disk: str, value: str) -> tuple[dict[str, Path], str]:
+        """Return the files and the checkpoint of the snapshot that `VmSpec.rollback` names. Raises `PlasmaError`."""
+        snapshot = await self._find(rollback_snapshot(value))
+        if snapshot.disk != disk:
+            raise ImageRefused(f"the snapshot {snapshot.name} belongs to another VM")
+        return self._paths(snapshot), snapshot.checkpoint
+
+    async def handle(self, request: SnapshotRequest, session: Session) -> None:
+        """Answer a request, except for its last response. Raises `PlasmaError` and `OSError`."""
+        match request:
+            case TakeSnapshot():
+                with self._follower.in_use(request.id):
+                    await self._take(request, session)
+            case ReadSnapshot():
+                with self._follower.in_use(request.id):
+                    await session.serve_volumes(FileSource(self._paths(await self._find(request.id))))
+            case ReadDisk():
+                async with using(await self._capture(request.disk, since=request.since)) as source:
+                    if request.since:
+                        await source.find_changes()
+                    await session.serve_volumes(source, source.checkpoint)
+            case CheckRollback(size_bytes=size_bytes):
+                needed = await self._rollback_bytes(request.id) if size_bytes is None else size_bytes
+                if needed > (free := shutil.disk_usage(self._files.directory.parent).free):
+                    raise ImageRefused(
+                        f"the rollback needs {format_size(needed)} on {self._server}; {format_size(free)} is free",
+                        hint="delete snapshots, images or VMs that you no longer need",
+                    )
+                await session.respond(Answer(total_bytes=needed))
+
+    async def copy_disk(self, disk: str, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
+        """Write the root volume to a qcow2 file for a 0.2.0 backup. Return False unless this is the primary."""
+        try:
+            moment = await self._capture(disk)
+        except ImageRefused:
+            return False
+        raw = target.with_name(f"{target.name}.raw")
+
+        async def copy() -> None:
+            async with using(moment) as source:
+                await source.save({ROOT: raw}, CopyProgress())
+            await write_image(self._qemu, raw, target, "qcow2")
+
+        task = asyncio.create_task(copy())
+        try:
+            while not (await asyncio.wait({task}, timeout=_ALIVE_S))[0]:
+                await alive()
+            task.result()
+        finally:
+            await cancel_all(task)
+            await asyncio.to_thread(raw.unlink, missing_ok=True)
+        return True
+
+    async def _take(self, request: TakeSnapshot, session: Session) -> None:
+        """Take a snapshot. If this fails, the follower finds an abandoned record and deletes it."""
+        snapshot, progress = await self._reserve(request), CopyProgress()
+        async with using(await self._capture(request.disk, label=request.id)) as source:
+            await session.respond(Answer())
+            async with self._follower.writing(request.id, request.disk):
+                paths = {volume: self._files.path(request.id, volume, draft=True) for volume in source.sizes}
+                await session.reporting(source.save(paths, progress), progress)
+        session.check_connected()
+        for _ in range(_ATTEMPTS):
+            stored = await self._client.get(snapshot.key)
+            found = decode_snapshots(stored)
+            if stored.first is None or not found or found[0].deleted:
+                break
+            done = msgspec.structs.replace(
+                found[0], sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,)
+            )
+            unchanged = mod_revision(done.key) == stored.first.mod_revision
+            if (await self._client.txn(Txn().when(unchanged).then(put(done.key, msgspec.json.encode(done))))).succeeded:
+                log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)
+                return
+        raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")
+
+    async def _reserve(self, request: TakeSnapshot) -> Snapshot:
+        """Write the record. Only the primary does that, so its lock keeps the names unique."""
+        self._files.path(request.id, ROOT)  # This validates the ID.
+        async with self._naming:
+            stored = (await self._client.get(COPIES + request.disk)).first
+            copies = None if stored is None else decode_record(stored.value, Copies)
+            if stored is None or copies is None or copies.server != self._server or copies.deleted:
+                raise ImageRefused(NOT_HERE)
+            others = decode_snapshots(await self._client.get(f"{SNAPSHOTS}{copies.uuid}/", prefix=True))
+            if any(other.name == request.name and not other.deleted for other in others):
+                raise ImageRefused(f"there is already a snapshot {request.name!r}", hint="choose another name")
+            snapshot = Snapshot(
+                **msgspec.structs.asdict(request),
+                uuid=copies.uuid,
+                pool=copies.pool,
+                taker=self._server,
+                servers=copies.complete,
+                created_ns=time.time_ns(),
+            )
+            txn = Txn().when(missing(snapshot.key), mod_revision(COPIES + request.disk) == stored.mod_revision)
+            if not (await self._client.txn(txn.then(put(snapshot.key, msgspec.json.encode(snapshot))))).succeeded:
+                raise ImageRefused(GAVE_WAY)
+        return snapshot
+
+    async def _keep(self, disk: str, label: str, moment: Moment) -> None:
+        try:
+            async with using(moment) as source, self._follower.writing(label, disk):
+                paths = {volume: self._files.path(label, volume, draft=True) for volume in source.sizes}
+                await source.save(paths, CopyProgress())
+        except (PlasmaError, OSError) as error:
+            log.warning("cannot save a snapshot; it will be fetched", disk=disk, snapshot=label, problem=str(error))
+
+    async def _capture(self, disk: str, label: str = "", since: str = "") -> Moment:
+        if disk not in self._disks:
+            raise ImageRefused(NOT_HERE)
+        try:
+            return await self._disks[disk].capture(label, since)
+        except PlasmaError as error:
+            raise ImageRefused(NOT_HERE, hint=str(error)) from error
+
+    async def _rollback_bytes(self, snapshot_id: str) -> int:
+        snapshot = await self._find(snapshot_id)
+        saved, needed = FileSource(self._paths(snapshot)), 0
+        reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
+        async with using(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
+            await live.find_changes()
+            for volume in saved.sizes.keys() & live.sizes.keys():
+                changed = await live.extents(volume, changed=True) if volume in live.incremental else None
+                needed += rollback_bytes(
+                    await saved.extents(volume), await live.extents(volume), changed, reflinks=reflinks
+                )
+        return needed
+
+    def _has_reflinks(self, snapshot_id: str) -> bool:
+        directory = self._files.path(snapshot_id, ROOT).parent
+        try:
+            return reflink(directory / "disk", directory / "probe")
+        except OSError:
+            return True  # The file system is full, so the larger estimate applies.
+        finally:
+            (directory / "probe").unlink(missing_ok=True)
+
+    async def _find(self, snapshot_id: str) -> Snapshot:
+        for snapshot in decode_snapshots(await self._client.get(SNAPSHOTS, prefix=True)):
+            if snapshot.id == snapshot_id and snapshot.sizes:
+                return snapshot
+        raise ImageRefused(f"the snapshot {snapshot_id} no longer exists", hint="roll back to another snapshot")
+
+    def _paths(self, snapshot: Snapshot) -> dict[str, Path]:
+        paths = {volume: self._files.path(snapshot.id, volume) for volume in snapshot.sizes}
+        if not all(path.exists() for path in paths.values()):
+            raise ImageRefused(f"the snapshot {snapshot.name} has not been copied to {self._server} yet")
+        return paths
+
+    def _has_replica(self, disk: str) -> bool:
+        return disk in self._disks and any(path.exists() for path in self._disks[disk].volumes().values())
