@@ -15,7 +15,8 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.operations.notifications import rules
-from plasmacloud.operations.notifications.notifier import TOLD, Webhook, run_notifier
+from plasmacloud.operations.notifications.notifier import TOLD, run_notifier
+from plasmacloud.operations.notifications.sinks import Webhook
 
 WAIT_S = 20.0
 

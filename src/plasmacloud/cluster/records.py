@@ -25,6 +25,8 @@ DRILLS = PREFIX + "drills/"
 REJECTED = PREFIX + "rejected/"
 MAINTENANCE = PREFIX + "maintenance"
 """The lock held while a machine is deliberately taken down."""
+SHUTDOWN = PREFIX + "shutdown"
+"""Exists from `plasma cluster shutdown` until `start`, and holds the names of the VMs to start again, in order."""
 
 
 class MachineRecord(msgspec.Struct, frozen=True, kw_only=True):

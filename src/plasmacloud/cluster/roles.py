@@ -231,7 +231,9 @@ KINDS: Final[Mapping[str, RoleKind]] = {
     "backup": RoleKind(
         ("backup", "serve"), "plasmacloud.cli.backup.commands:serve", _backup, _no_test, secret={"election"}
     ),
-    "notify": RoleKind(("notify",), "plasmacloud.cli.status.notify:notify", _notify, _no_test, secret={"webhook"}),
+    "notify": RoleKind(
+        ("notify",), "plasmacloud.cli.status.notify:notify", _notify, _no_test, secret={"webhook", "heartbeat"}
+    ),
 }
 """All roles in start order. A role needs the earlier ones in order to stop cleanly."""
 ON_EVERY_MACHINE: Final = "cluster"

@@ -3,12 +3,15 @@
 import asyncio
 import os
 import socket
+from pathlib import Path
 
 import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.password_input import read_password
+from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
@@ -24,6 +27,16 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 )
 @click.option("--mail", "recipients", multiple=True, metavar="ADDRESS", help="Send alerts to this address; repeatable.")
 @click.option("--smtp", default="127.0.0.1:25", show_default=True, metavar="HOST:PORT", help="SMTP server.")
+@click.option(
+    "--smtp-security",
+    type=click.Choice(["auto", "starttls", "tls", "none"]),
+    default="auto",
+    help="Encryption of mail.  [default: TLS on port 465, STARTTLS on port 587 or with --smtp-user]",
+)
+@click.option("--smtp-user", metavar="NAME", help="Log in to the SMTP server as this user.")
+@click.option("--smtp-password-file", type=FILE, help="File with the password of --smtp-user.")
+@click.option("--smtp-ca", type=FILE, help="CA certificate of the SMTP server.  [default: the system's CAs]")
+@click.option("--heartbeat", metavar="URL", help="Request this URL every minute while the cluster is being watched.")
 @click.option("--mail-from", metavar="ADDRESS", help="Sender of the mail. [default: plasma@HOSTNAME]")
 @click.option("--test", is_flag=True, help="Send a test notification, report the result and exit.")
 @log_options
@@ -33,6 +46,11 @@ def notify(
     webhooks: tuple[str, ...],
     recipients: tuple[str, ...],
     smtp: str,
+    smtp_security: str,
+    smtp_user: str | None,
+    smtp_password_file: Path | None,
+    smtp_ca: Path | None,
+    heartbeat: str | None,
     mail_from: str | None,
     test: bool,
     log_level: str,
@@ -41,23 +59,30 @@ def notify(
     """Send notifications about lost hosts and their failovers, persistent problems, and recoveries.
 
     Problems that clear within ten seconds are not reported. Each piece of advice from `plasma status` and `plasma
-    doctor` is sent once. Run it on several machines: only one of them sends. Logs go to stderr.
+    doctor` is sent once. Run it on several machines: only one of them sends, except that each reports when it cannot
+    reach the store. Webhooks and the heartbeat use HTTPS_PROXY. Logs go to stderr.
     """
     from datetime import UTC, datetime
 
     from plasmacloud.base.address import parse_address
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
-    from plasmacloud.common.http_api.http_client import parse_url
-    from plasmacloud.operations.notifications.notifier import Mail, Sink, Webhook, run_notifier
+    from plasmacloud.common.http_api.http_client import fetch, parse_url
+    from plasmacloud.operations.notifications.notifier import run_notifier
     from plasmacloud.operations.notifications.rules import Notice
+    from plasmacloud.operations.notifications.sinks import SEND_S, Mail, Sink, Webhook
 
     configure_logging(log_level, log_format)
     machine = socket.gethostname()
     sinks: list[Sink] = [Webhook(parse_url(url, what="--webhook")) for url in webhooks]
+    if (smtp_user is None) != (smtp_password_file is None):
+        raise click.UsageError("--smtp-user and --smtp-password-file must be given together")
     if recipients:
-        sinks.append(Mail(recipients, mail_from or f"plasma@{machine}", *parse_address(smtp, what="--smtp")))
-    if not sinks:
+        login = (smtp_user, read_password(smtp_password_file)) if smtp_user and smtp_password_file else None
+        sender, server = mail_from or f"plasma@{machine}", parse_address(smtp, what="--smtp")
+        sinks.append(Mail(recipients, sender, *server, security=smtp_security, login=login, ca=smtp_ca))
+    beat = None if heartbeat is None else parse_url(heartbeat, what="--heartbeat")
+    if not sinks and beat is None:
         raise ConfigError("no notification target given", hint="pass --webhook URL or --mail ADDRESS")
 
     async def try_out() -> None:
@@ -68,6 +93,10 @@ def notify(
             except OSError as error:
                 raise ConfigError(f"{sink.name}: {error}") from error
             click.echo(f"{sink.name}: delivered")
+        if beat is not None:
+            if (status := (await fetch("GET", beat, timeout_s=SEND_S, external=True)).status) >= 300:
+                raise ConfigError(f"the heartbeat URL returned HTTP status {status}")
+            click.echo(f"heartbeat at {beat.host}: delivered")
 
     if test:
         asyncio.run(try_out())
@@ -76,7 +105,7 @@ def notify(
 
     async def main() -> None:
         async with make_client() as client:
-            task = asyncio.create_task(run_notifier(client, settings.tls, sinks, f"{machine}-{os.getpid()}"))
+            task = asyncio.create_task(run_notifier(client, settings.tls, sinks, f"{machine}-{os.getpid()}", beat))
             stop_on_signals(task.cancel, log=get_logger("notices"))
             await asyncio.wait([task])
             if not task.cancelled():

@@ -1,9 +1,9 @@
 """Which VMs, buckets and metrics tenants have no recent backup. No I/O."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
-from plasmacloud.operations.backup.records import Report
+from plasmacloud.operations.backup.records import EXCLUDED, LOST, Report
 from plasmacloud.vmc.model.inventory import Inventory
 
 DAY_S: Final = 86400
@@ -12,6 +12,21 @@ BOOT_CHECK_PREFIX: Final = "boot-check-"
 _UNSCHEDULED_S: Final = 7 * DAY_S
 _FIRST_BACKUP_S: Final = 3600
 _NAMED: Final = 5
+
+
+class Coverage(NamedTuple):
+    """The sources that have opted out of backups, and those that a disaster recovery has yet to restore."""
+
+    excluded: frozenset[str] = frozenset()
+    lost: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, keys: Collection[str]) -> "Coverage":
+        """Read both from the keys of the store."""
+        return cls(
+            frozenset(key.removeprefix(EXCLUDED) for key in keys if key.startswith(EXCLUDED)),
+            tuple(sorted(key.removeprefix(LOST) for key in keys if key.startswith(LOST))),
+        )
 
 
 def vms_with_disks(inventory: Inventory) -> dict[str, int]:
@@ -69,3 +84,14 @@ def find_uncovered(
 def name_sources(sources: Sequence[str]) -> str:
     """List sources for a message, abbreviating a long list."""
     return ", ".join(sources[:_NAMED]) + (f" and {len(sources) - _NAMED} more" if len(sources) > _NAMED else "")
+
+
+def describe_gaps(
+    inventory: Inventory, tenants: Iterable[str], reports: Sequence[Report], coverage: Coverage, now_ns: int
+) -> str:
+    """Return what status says about the sources that backups do not cover, or an empty string."""
+    buckets = {name: created_ns for report in reports for name, created_ns in report.buckets.items()}
+    left_out = coverage.excluded.union(coverage.lost)
+    uncovered = find_uncovered(sources_of(inventory, buckets, tenants), reports, left_out, now_ns)
+    gaps = (("no recent backup of", uncovered), ("not restored yet:", coverage.lost))
+    return "; ".join(f"{what} {name_sources(sources)}" for what, sources in gaps if sources)

@@ -60,6 +60,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """Empty if the stored file holds the data. Otherwise that file is the manifest of an incremental backup."""
     data_bytes: int = 0
     read_bytes: int = 0
+    skipped: int = 0
+    """The number of objects that were left out because they are encrypted with a client's key."""
     read_all_ns: int = 0
     """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad."""
 
@@ -84,6 +86,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     others: dict[str, int] = {}
     """The ``proven_ns`` of each backup source other than the store."""
     every_s: float = 0.0
+    buckets: dict[str, int] = {}
+    """The creation time of each bucket that it saw, for status, which does not watch the object store's records."""
     automatic: bool = False
     """Whether its schedule includes new VMs, buckets and tenants by itself."""
     problem: str = ""

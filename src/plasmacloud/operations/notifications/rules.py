@@ -101,6 +101,30 @@ class NotificationRules:
         self.told = msgspec.structs.replace(self.told, **changes)
 
 
+class StoreOutage:
+    """Turns one machine's attempts to read from the store into notifications."""
+
+    def __init__(self, machine: str) -> None:
+        self._machine = machine
+        self._since_s: float | None = None
+        self._reported = False
+
+    def look(self, asked_s: float, now_s: float, *, answers: bool) -> list[Notice]:
+        """Record an attempt that began at ``asked_s``, and return the notifications that are due."""
+        since_s = asked_s if self._since_s is None else self._since_s
+        self._since_s = None if answers else since_s
+        if answers and self._reported:
+            self._reported = False
+            took = format_elapsed(int((now_s - since_s) * 1e9))
+            text = f"Resolved: {self._machine} reaches the store again after {took}"
+            return [Notice(kind="over", subject="the store", text=text)]
+        if not answers and not self._reported and now_s - since_s >= LASTS_S:
+            self._reported = True
+            text = f"The store has no quorum, or {self._machine} cannot reach it: no VM can fail over or be changed"
+            return [Notice(kind="down", subject="the store", text=text, command="plasma status")]
+        return []
+
+
 def _during(incident: Incident, now_ns: int) -> Notice:
     moving = sum(each.way in (RecoveryState.MOVING, RecoveryState.BACK) for each in incident.returns)
     text = f"{incident.what} {format_elapsed(now_ns - incident.began_ns)} ago: {_vms(moving)} restarting elsewhere"
