@@ -10,7 +10,7 @@ from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.hosts import no_such_host
 from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk
 from plasmacloud.vmc.service.protection import once_placed, read_protections
-from plasmacloud.vmc.service.store_health import StoreHealth, store_health_if_known
+from plasmacloud.vmc.service.store_health import StoreHealth
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -48,9 +48,6 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
     store_waits_for: list[str]
     hosts: list[HostOutlook]
     others: list[Risk] = []
-
-
-missing_members = store_health_if_known
 
 
 async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlook:
