@@ -1,0 +1,97 @@
+"""`plasma cluster failover`: the cluster's lease, and suspending failover for planned work."""
+
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.units import format_duration
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, printable
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.vmc.model.failover_settings import FailoverSettings
+from plasmacloud.vmc.service import failover as service
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+@click.group(
+    epilog=examples(
+        "plasma cluster failover show",
+        "plasma cluster failover set --lease 15s",
+        'plasma cluster failover suspend --for 30m --reason "new switch"',
+    )
+)
+def failover() -> None:
+    """Set how long hosts may be unreachable, or suspend failover."""
+
+
+@failover.command(epilog=examples("plasma cluster failover show -o json"))
+@cluster_command
+def show(settings: Settings) -> None:
+    """Show the cluster's lease, and whether failover is suspended."""
+    _print(settings, settings.run(service.read_settings))
+
+
+@failover.command("set", epilog=examples("plasma cluster failover set --lease 15s"))
+@click.option("--lease", type=Duration(), required=True, help="Longest interruption that moves no VM, from 2s to 1h.")
+@cluster_command
+def set_lease(settings: Settings, lease: float) -> None:
+    """Set the lease of all hosts, without restarting guests.
+
+    A network interruption that is shorter than the lease moves no VM. In exchange, the VMs of a dead host restart
+    later: after the lease, a sixth of it, and 3 s. The setting overrides `plasma host run --lease`.
+    """
+    _change(settings, lambda client: service.set_lease(client, lease))
+
+
+@failover.command(epilog=examples("plasma cluster failover reset"))
+@cluster_command
+def reset(settings: Settings) -> None:
+    """Remove the cluster's lease, so that each host uses its own (3 s by default)."""
+    _change(settings, lambda client: service.set_lease(client, None))
+
+
+@failover.command(epilog=examples('plasma cluster failover suspend --for 30m --reason "new switch"'))
+@click.option("--for", "for_s", type=Duration(), default="1h", show_default=True, help="Resume by itself after this.")
+@click.option("--reason", default="", help="A note for other operators.")
+@cluster_command
+def suspend(settings: Settings, for_s: float, reason: str) -> None:
+    """Suspend failover for planned network work.
+
+    The VMs of an unreachable host stay there. They pause while the host is cut off, and continue when it returns. The
+    VMs of a host that really dies stay down until you run `plasma host confirm-dead` or failover resumes.
+    """
+    _change(settings, lambda client: service.suspend(client, for_s=for_s, reason=reason))
+
+
+@failover.command(epilog=examples("plasma cluster failover resume"))
+@cluster_command
+def resume(settings: Settings) -> None:
+    """Resume failover. The VMs of hosts that are still unreachable restart elsewhere at once."""
+    _change(settings, service.resume)
+
+
+def _change(settings: Settings, change: Callable[["Client"], Awaitable[object]]) -> None:
+    async def work(client: "Client") -> FailoverSettings:
+        await change(client)
+        return await service.read_settings(client)
+
+    _print(settings, settings.run(work))
+
+
+def _print(settings: Settings, found: FailoverSettings) -> None:
+    suspension = found.suspension
+    left_s = max(0, round((suspension.until_ns - time.time_ns()) / 1e9)) if suspension else None
+    if settings.output != "table":
+        details = {"reason": suspension.reason if suspension else "", "resumes_in_s": left_s}
+        emit({"lease_s": found.lease_s or None, "suspended": suspension is not None, **details}, settings.output)
+        return
+    state = "enabled"
+    if suspension is not None:
+        state = f"suspended, resumes in {format_duration(left_s)}" if left_s else "suspended, resumes soon"
+        state += f" ({printable(suspension.reason.encode())})" if suspension.reason else ""
+    click.echo(f"failover  {state}")
+    click.echo(f"lease     {format_duration(found.lease_s) if found.lease_s else 'set by each host (default: 3s)'}")
