@@ -14,6 +14,9 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "token": Lazy("plasmacloud.cli.cluster.token:token", "Create a single-use join token."),
         "members": Lazy("plasmacloud.cli.cluster.members:members", "List the machines and their roles."),
         "monitoring": Lazy("plasmacloud.cli.cluster.monitoring:monitoring", "Write files for Prometheus and Grafana."),
+        "failover": Lazy(
+            "plasmacloud.cli.cluster.failover:failover", "Set how long hosts may be unreachable, or suspend failover."
+        ),
         "leave": Lazy("plasmacloud.cli.cluster.leave:leave", "Remove a machine from the cluster."),
     },
     epilog=examples(
