@@ -1,0 +1,175 @@
+"""The VM suite in which the store loses its quorum while all hosts and storage servers stay healthy."""
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, Final
+
+import msgspec
+
+from plasmacloud.lab.engine.checks import (
+    Case,
+    bad_if,
+    check_completed,
+    check_fault_landed,
+    check_longest,
+    check_traffic,
+)
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.suite import WriteCounts
+from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.checks import (
+    check_one_writer,
+    check_paused,
+    check_runs_once,
+    check_store_back,
+    check_unaffected_vms,
+    tick_gaps_ms,
+)
+from plasmacloud.lab.targets.vmc.deployment import MEMBER
+from plasmacloud.lab.targets.vmc.failovers import Evidence, failovers
+from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, all_tick
+from plasmacloud.lab.targets.vmc.observations import ClusterState, StoreBack
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
+from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.events import FaultInjected, FaultProof
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import ScenarioResult
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+_OUTAGE: Final = "outage_s"
+_SHORTEST_S: Final = 8.0
+"""An outage outlasts both the hosts' leases and their first grants."""
+_LAST_TICKS_S: Final = 5.0
+_AFTERMATH_S: Final = 6.0
+"""A trial continues until the hosts' last grants have run out, so that a late pause or failover is seen."""
+_STOPPED_S: Final = 5.0
+
+
+class LoseStore(HostFault):
+    """Kills two of the three store members in odd trials, and freezes them in even trials."""
+
+    name = names.LOSE_STORE
+
+    async def arrange(self, rig: VmRig) -> None:
+        await all_in_sync(rig)
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        lost = _two_of(host)
+        pids = [rig.hosts.programs[each, MEMBER].pid for each in lost]
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
+        for each, pid in zip(lost, pids, strict=True):
+            if rig.trial % 2:
+                rig.hosts.kill_member(each)
+            else:
+                os.kill(pid, signal.SIGSTOP)
+
+        async def halted() -> bool:
+            if rig.trial % 2:
+                return not any(rig.hosts.programs[each, MEMBER].running for each in lost)
+            return all(all_stopped(thread_states(pid)) for pid in pids)
+
+        landed = await rig.happens(halted, timeout=_STOPPED_S)
+        evidence = f"{'killed' if rig.trial % 2 else 'froze'} {', '.join(map(str, pids))}"
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        return at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+        await asyncio.sleep(float(rig.plan.options[_OUTAGE]))
+        seen = dict(rig.workload.seen)
+        await rig.ticks(1, timeout=_LAST_TICKS_S)
+        still = tuple(vm for vm in rig.vms if rig.workload.seen[vm] == seen[vm])
+        for each in _two_of(host):
+            if rig.trial % 2:
+                rig.hosts.start_member(each)
+            else:
+                rig.hosts.programs[each, MEMBER].signal(signal.SIGCONT)
+        await rig.store_leader()
+        began_ns = time.monotonic_ns()
+        ok = await rig.ticks(1, timeout=rig.plan.recovery_deadline_s)
+        rig.observe(
+            names.STORE_BACK, StoreBack(rig.trial, still, (time.monotonic_ns() - began_ns) / 1e6 if ok else None)
+        )
+        await asyncio.sleep(_AFTERMATH_S)
+        return ok and await all_tick(rig)
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """Do nothing: `is_over` has brought the members back."""
+
+
+def _two_of(host: str) -> tuple[str, ...]:
+    """Return this host and the next one."""
+    return host, names.HOSTS[(names.HOSTS.index(host) + 1) % len(names.HOSTS)]
+
+
+class VmStoreLost(VmHostDeath):
+    """Removes the store's quorum for much longer than the hosts' leases."""
+
+    name = "vm-store-lost"
+    must_hold = "the store has no quorum: all VMs keep running without a pause, and none restarts or runs twice"
+    default_trials = 3
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {"back_max_ms": 10_000, "gap_max_ms": 1000}
+    storages = names.STORAGES
+
+    def fault(self) -> HostFault:
+        return LoseStore()
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        """Return the plan. With ``--minutes``, the outages of all trials add up to that time."""
+        plan = super().plan(request)
+        outage_s = max(_SHORTEST_S, request.minutes * 60 / plan.trials if request.minutes else 0.0)
+        return msgspec.structs.replace(plan, options={**plan.options, _OUTAGE: f"{outage_s:g}"})
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        evidence = self.load(case, directory)
+        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
+        if _OUTAGE in case.plan.options:
+            gaps = check_longest("no-pause", _gaps_ms(case, evidence), [], case.plan.threshold("gap_max_ms"))
+            during = [check_kept_running(evidence), gaps]
+        else:  # Release 0.2.0 recorded this evidence, and it promised a pause.
+            during = [check_paused(evidence)]
+        return [
+            check_store_back(case, evidence),
+            *during,
+            check_one_writer(failovers(case, evidence), evidence),
+            check_runs_once(evidence),
+            *([undisturbed] if undisturbed is not None else []),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        return self.ticks_seen(case, directory)
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        evidence = self.load(case, directory)
+        if _OUTAGE in case.plan.options:
+            times = {"gap_ms": [gap_ms for _, gap_ms in _gaps_ms(case, evidence)]}
+        else:
+            times = {"back_ms": [back.took_ms for back in evidence.store_back if back.took_ms is not None]}
+        return {name: values for name, values in times.items() if values}
+
+    def headline(self, judgement: "ScenarioResult") -> str:
+        return ""
+
+
+def _gaps_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:
+    return tick_gaps_ms(case, evidence, everywhere=True)
+
+
+def check_kept_running(evidence: Evidence) -> Check:
+    """Check that every guest was still writing at the end of the store's outage."""
+    problems = [f"trial {back.trial}: {vm} did not run" for back in evidence.store_back for vm in back.stood_still]
+    verdict, findings = bad_if(problems)
+    measured = f"{len(problems)} stood still in {len(evidence.store_back)} outages"
+    return Check("kept-running", verdict if evidence.store_back else Verdict.INCONCLUSIVE, measured, "none", findings)
