@@ -7,6 +7,7 @@ from stories import Story
 
 from plasmacloud.operations.health.snapshot import Member, StoreHealth
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY, Suspension
 from plasmacloud.vmc.model.records import Copies, DiskServer
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 from plasmacloud.vmc.service.what_if import outlook
@@ -130,3 +131,14 @@ def test_a_full_pool_is_called_full():
     serve(story, "b", host="h3", full=True)
     store_disk(story, "v", "ab")
     assert story.sentence.startswith("! The pool default is full")
+
+
+def test_no_vm_is_protected_while_failover_is_suspended():
+    story = Story()
+    story.run(v=1)
+    story.cluster.put(SUSPENSION_KEY, Suspension())
+    assert story.sentence.startswith("! Failover is suspended")
+    assert not story.look().protections["v"].protected
+    story.cluster.lose(story.cluster.owner("v").host)
+    story.cluster.settle(after_s=60)
+    assert story.sentence == "✕ Failover is suspended: v will not restart elsewhere"

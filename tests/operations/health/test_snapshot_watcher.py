@@ -63,7 +63,10 @@ def test_without_a_majority_the_last_member_tells_and_who_watches_hears_of_it(st
         told(watching, "✕ 1 of 3 votes left")
         alone = CliRunner().invoke(cli, plasma)
         assert alone.exit_code == ExitCode.FAILED
-        assert alone.stdout.splitlines()[0] == "✕ 1 of 3 votes left: VMs are paused. Bring back one of m2 and m3"
+        assert (
+            alone.stdout.splitlines()[0]
+            == "✕ 1 of 3 votes left: no VM can start or fail over. Bring back one of m2 and m3"
+        )
         assert "0 of 2  VMs up" in alone.stdout
         store.members[1].start()
         told(watching, "! No other host may die: the store has 2 of 3 votes, and needs them all")

@@ -61,11 +61,13 @@ def _why_not(outlook: "Outlook") -> str:
         if risk.kind is Kind.HOST:
             count = len(risk.vms)
             reasons.append(f"{count} VM{'s' if count > 1 else ''} of {risk.machine} would not fit on another host")
+        elif risk.kind is Kind.SUSPENDED:
+            reasons.append(risk.why)
         elif risk.kind is not Kind.STORE or not outlook.store_waits_for:
             reasons.append(risk.why if len(outlook.hosts) == 1 else f"{risk.machine}: {risk.why}")
     if outlook.store_waits_for:
         reasons.append(f"the store cannot lose another member while {', '.join(outlook.store_waits_for)} is missing")
-    return safe("; ".join(reasons)) or "no host is alive"
+    return safe("; ".join(dict.fromkeys(reasons))) or "no host is alive"
 
 
 def choice_cells(choices: "Mapping[str, Choice]", *, nowhere: str) -> list[list[object]]:

@@ -52,6 +52,7 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
     hosts = list(_of_hosts(snapshot, incidents))
     return [
         *_to_begin(snapshot.inventory),
+        *_of_suspension(snapshot),
         *_of_vms(snapshot),
         *(each for each in hosts if each.down),
         *_of_store(snapshot),
@@ -61,6 +62,12 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
         *_of_services(snapshot),
         *(each for each in hosts if not each.down),
     ]
+
+
+def _of_suspension(snapshot: Snapshot) -> Iterator[Advice]:
+    if snapshot.failover_suspended:
+        says = "is suspended: resume it when the maintenance is over"
+        yield Advice(subject="failover", says=says, command="plasma cluster failover resume", cures=True)
 
 
 def _of_services(snapshot: Snapshot) -> Iterator[Advice]:

@@ -81,7 +81,9 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
             name, at_ns = min(others.items(), key=lambda each: each[1])
             age = f"{format_elapsed(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
             found["backup"] += f"; the oldest of {len(others)} more is {name}: {age}"
-    gaps = describe_gaps(snapshot.inventory, snapshot.metrics.tenants, snapshot.backups, snapshot.coverage, snapshot.now_ns)
+    gaps = describe_gaps(
+        snapshot.inventory, snapshot.metrics.tenants, snapshot.backups, snapshot.coverage, snapshot.now_ns
+    )
     if gaps and snapshot.backups:
         found["backup"] = f"{found.get('backup', 'never')}; {gaps}"
     return found
@@ -89,7 +91,7 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
 
 def _protections(snapshot: Snapshot) -> dict[str, Protection]:
     store, inventory = snapshot.store, snapshot.inventory
-    known = Protections(inventory, store, snapshot.disks)
+    known = Protections(inventory, store, snapshot.disks, suspended=snapshot.failover_suspended)
     found = {vm.name: known.of(vm) for vm in inventory.vms.values()}
     return {name: protection for name, protection in found.items() if protection is not None}
 

@@ -13,6 +13,8 @@ def find_risks(snapshot: Snapshot) -> list[Risk]:
     Newly requested VMs count as if they were placed. A store that has already lost its quorum is not a risk.
     """
     store = snapshot.store if snapshot.store is not None and snapshot.store.spare >= 0 else None
-    losses = MachineLosses(once_placed(snapshot.inventory), snapshot.disks, store)
+    losses = MachineLosses(
+        once_placed(snapshot.inventory), snapshot.disks, store, suspended=snapshot.failover_suspended
+    )
     found = [risk for machine in losses.machines for risk in losses.risks(machine)]
     return sorted(found, key=lambda it: (it.kind is not Kind.STORE, -len(it.vms), it.kind.value, it.machine))

@@ -16,6 +16,7 @@ from plasmacloud.lightningstor.records import CLUSTER as OBJECTS
 from plasmacloud.operations.backup.coverage import Coverage
 from plasmacloud.operations.backup.records import EXCLUDED, LOST, REPORTS, Report
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import FAILOVER, SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, Move
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
@@ -33,6 +34,7 @@ PREFIXES: Final = (
     records.COPIES,
     records.SERVERS,
     REBALANCES,
+    FAILOVER,
     REPORTS,
     EXCLUDED,
     LOST,
@@ -65,6 +67,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     store: StoreHealth | None
     now_ns: int
     lost_since_ns: Mapping[str, int] = {}
+    failover_suspended: bool = False
     backups: tuple[Report, ...] = ()
     coverage: Coverage = Coverage()
     drills: tuple[DrillRecord, ...] = ()
@@ -123,6 +126,7 @@ class SnapshotReader:
             objects=DiskLayout(of_data),
             metrics=RegionMap(of_data),
             networks=NetworkState(view),
+            failover_suspended=SUSPENSION_KEY in view,
             backups=tuple(backups),
             coverage=Coverage.of(view),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),

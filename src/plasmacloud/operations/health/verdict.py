@@ -43,7 +43,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """The overall health of the cluster.
 
     ``headline`` is the summary and ``why`` its reason. If ``since_ns`` is set, the headline is followed by how long ago
-    that was. ``up`` of ``wanted`` VMs are running. ``may_die`` means that losing any one machine would cause no outage.
+    that was. ``up`` of ``wanted`` VMs are known to run. ``may_die`` means that any one machine can be lost.
     """
 
     level: Level
@@ -70,8 +70,8 @@ def judge(
 ) -> Verdict:
     """Compute the verdict. Lost quorum takes precedence over outages, and outages over single points of failure."""
     wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm)]
-    stands = snapshot.store is not None and snapshot.store.spare < 0  # a host without a lease pauses its guests
-    up = 0 if stands else sum(_is_up(vm, snapshot) for vm in wanted)
+    without_quorum = snapshot.store is not None and snapshot.store.spare < 0  # No host can report on its guests.
+    up = 0 if without_quorum else sum(_is_up(vm, snapshot) for vm in wanted)
     level, headline, why, since_ns = _say(snapshot, dangers, incidents, wanted)
     return Verdict(
         level=level,
@@ -91,6 +91,10 @@ def _say(
     store, hosts = snapshot.store, snapshot.inventory.hosts.values()
     if store is not None and (store.spare < 0 or not store.leader):
         return Level.FAIL, *_without_majority(store), 0
+    if snapshot.failover_suspended:
+        lost_hosts = [host.name for host in hosts if host.lease is None]
+        if stuck := [vm.name for vm in wanted if vm.owner is not None and vm.owner.host in lost_hosts]:
+            return Level.FAIL, "Failover is suspended", f"{join_names(stuck)} will not restart elsewhere", 0
     if running := next((incident for incident in incidents if incident.under_way), None):
         return Level.FAIL, running.what, "", running.began_ns
     if not any(host.lease is not None for host in hosts):
@@ -102,6 +106,8 @@ def _say(
         level = Level.FAIL if any(vm.name in lost for vm in wanted) else Level.WARN
         which = f"disk of {lost[0]} is" if len(lost) == 1 else f"disks of {join_names(lost)} are"
         return level, f"The {which} unavailable", "no server with a complete copy is online", 0
+    if snapshot.failover_suspended:
+        return Level.WARN, "Failover is suspended", "no VM restarts elsewhere if its host dies", 0
     unsafe = unsafe_data(snapshot)
     if dangers and all(serving for serving, _ in unsafe):
         return Level.WARN, *_endangered(snapshot, dangers), 0
@@ -141,7 +147,7 @@ def _without_majority(store: StoreHealth) -> tuple[str, str]:
     which = "" if needed == len(store.silent) else "one of " if needed == 1 else f"{needed} of "
     return (
         f"{answering} of {len(store.members)} votes left",
-        f"VMs are paused. Bring back {which}{join_names(store.silent)}",
+        f"no VM can start or fail over. Bring back {which}{join_names(store.silent)}",
     )
 
 

@@ -23,6 +23,7 @@ from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
 
 _NAMED: Final = 3  # maximum number of names in a message
+_SUSPENDED: Final = "failover is suspended"
 
 
 class Kind(Enum):
@@ -32,6 +33,7 @@ class Kind(Enum):
     DISKS = "disks"
     IMAGES = "images"
     STORE = "store"
+    SUSPENDED = "suspended"  # It has VMs, and an operator has suspended failover.
 
 
 class Risk(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +48,10 @@ class Risk(msgspec.Struct, frozen=True, kw_only=True):
 class MachineLosses:
     """The effect of losing each machine. ``store`` is None for etcd, which does not report the health of members."""
 
-    def __init__(self, inventory: Inventory, disks: ReplicaStatus | None, store: StoreHealth | None) -> None:
+    def __init__(
+        self, inventory: Inventory, disks: ReplicaStatus | None, store: StoreHealth | None, *, suspended: bool = False
+    ) -> None:
+        self.suspended = suspended
         self.inventory = inventory
         self.disks = disks or ReplicaStatus({}, {})
         self.store = store
@@ -83,6 +88,8 @@ class MachineLosses:
             why = f"it has the only copy of the {'image' if len(images) == 1 else 'images'} {join_names(images)}"
             found.append(Risk(kind=Kind.IMAGES, machine=machine, why=why))
         plan = self.failover(machine)
+        if plan and self.suspended:
+            found.append(Risk(kind=Kind.SUSPENDED, machine=machine, vms=tuple(plan), why=_SUSPENDED))
         if stuck := [vm for vm, choice in plan.items() if choice.host and self._cannot_reach(vm, machine, choice.host)]:
             why = f"{join_names(stuck)} could not reach a complete replica from another host"
             found.append(Risk(kind=Kind.DISKS, machine=machine, vms=tuple(stuck), why=why))
@@ -99,6 +106,8 @@ class MachineLosses:
 
     def obstacle(self, vm: str, machine: str) -> str:
         """Return why a VM of this machine would not restart elsewhere, or an empty string."""
+        if self.suspended:
+            return _SUSPENDED
         choice = self.failover(machine).get(vm)
         if choice is None or not choice.host:
             return choice.why if choice is not None else "its records are inconsistent"
@@ -113,7 +122,7 @@ class MachineLosses:
         return f"the store would lose its quorum with {machine}"
 
     def store_problem(self, machine: str) -> str:
-        """Return why the store needs this machine. Without quorum no VM moves, and eventually all pause."""
+        """Return why the store needs this machine. Without quorum no VM can fail over."""
         store, votes = self.store, self._votes[machine]
         if store is None:
             return ""

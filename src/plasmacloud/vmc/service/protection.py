@@ -14,6 +14,7 @@ from plasmacloud.vmc.controller.capacity import demands, host_capacities
 from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.controller.next_step import HostState, NeedHost, Rules, next_step
 from plasmacloud.vmc.controller.placement import place
+from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
@@ -37,10 +38,15 @@ class Protections:
     """The protection of the VMs in one inventory. Each host's failover is simulated once, on demand."""
 
     def __init__(
-        self, inventory: Inventory, store: StoreHealth | None = None, disks: ReplicaStatus | None = None
+        self,
+        inventory: Inventory,
+        store: StoreHealth | None = None,
+        disks: ReplicaStatus | None = None,
+        *,
+        suspended: bool = False,
     ) -> None:
         self.inventory = inventory
-        self.losses = MachineLosses(inventory, disks, store or None)
+        self.losses = MachineLosses(inventory, disks, store or None, suspended=suspended)
 
     def of(self, vm: Vm) -> Protection | None:
         """Return a VM's protection, or None if it is not meant to be running."""
@@ -57,9 +63,10 @@ class Protections:
 
 async def read_protections(client: "Client") -> Protections:
     """Read the inventory, the store's health and the disk replicas, and return the protection of all VMs."""
-    return Protections(
-        *await asyncio.gather(read_inventory(client), store_health_if_known(client), read_replica_status(client))
+    inventory, store, disks, suspension = await asyncio.gather(
+        read_inventory(client), store_health_if_known(client), read_replica_status(client), client.get(SUSPENSION_KEY)
     )
+    return Protections(inventory, store, disks, suspended=suspension.first is not None)
 
 
 def vms_without_failover(inventory: Inventory) -> dict[str, list[str]]:

@@ -53,7 +53,7 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
 async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlook:
     """Simulate the loss of the machine ``host``, or by default of each host in turn. Raises `NoSuchHost`."""
     now = (await read_protections(client)).losses
-    losses = MachineLosses(once_placed(now.inventory), now.disks, now.store)
+    losses = MachineLosses(once_placed(now.inventory), now.disks, now.store, suspended=now.suspended)
     hosts = losses.inventory.hosts
     if host is None:
         others = [risk for machine in losses.machines if machine not in hosts for risk in losses.risks(machine)]
