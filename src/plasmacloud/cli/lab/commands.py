@@ -86,7 +86,7 @@ def lab() -> None:
     "--trials", type=click.IntRange(1, 10_000), help="Repetitions of each fault. [default: 20, or the scenario's]"
 )
 @click.option("--budget", metavar="DURATION", help="Run only the scenarios and trials that fit, such as 5m.")
-@click.option("--minutes", type=click.FloatRange(0.1, 24 * 60), help="Storms and soak: approximate duration.")
+@click.option("--minutes", type=click.FloatRange(0.1, 24 * 60), help="Duration of storms, soak and vm-store-lost.")
 @click.option("--seed", type=int, help="Seed for all random choices. [default: random]")
 @click.option(
     "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
@@ -191,7 +191,7 @@ def run(
         raise click.UsageError("--quick and --preset are mutually exclusive")
     if _given(ctx, "nodes") and any(name.endswith(".toml") for name in targets):
         raise click.UsageError("--nodes applies only to built-in targets; set the node count in the target file")
-    if minutes is not None and not {"storm", "soak", "vm-disk-storm"} & {*scenarios}:
+    if minutes is not None and not {"storm", "soak", "vm-disk-storm", "vm-store-lost"} & {*scenarios}:
         raise click.UsageError("--minutes applies only to storm and soak: plasma lab run storm --minutes 5")
     chosen = "quick" if quick else preset
     request = RunRequest(

@@ -39,8 +39,8 @@ from plasmacloud.lab.targets.vmc.scenarios import (
     VmKeeperKill,
     VmQemuKill,
     VmSecondCopy,
-    VmStoreLost,
 )
+from plasmacloud.lab.targets.vmc.store_outage import VmStoreLost
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult

@@ -75,10 +75,11 @@ def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[Bala
         for target in reversed(there):
             if fullness(source) - fullness(target) <= TOLERANCE:
                 break
-            if target.closed or incompatibility(inventory.hosts[source.host], inventory.hosts[target.host]):
+            if target.closed:
                 continue
             for demand in sorted(movable[source.host], key=lambda each: (-each.memory_mib, -each.cpus, each.vm)):
-                if _makes_equal(demand, source, target):
+                hosts = inventory.hosts[source.host], inventory.hosts[target.host]
+                if not incompatibility(*hosts, demand.cpu_model) and _makes_equal(demand, source, target):
                     yield BalanceMove(
                         vm=demand.vm,
                         source=source.host,

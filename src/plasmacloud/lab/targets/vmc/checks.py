@@ -207,14 +207,14 @@ def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = F
     )
 
 
-def tick_gaps_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:
-    """Return (trial, longest gap between ticks) for each VM on the faulted host, from just before the fault."""
+def tick_gaps_ms(case: Case, evidence: Evidence, *, everywhere: bool = False) -> list[tuple[int, float]]:
+    """Return (trial, longest gap between ticks) for each VM on the faulted host, or ``everywhere``."""
     gaps = []
     ends = {trial.number: trial.closed_ns for trial in case.trials}
     for now in evidence.situations:
         end_ns = ends.get(now.trial)
         for vm, before in now.vms.items():
-            if before.host == now.host and end_ns is not None:
+            if (everywhere or before.host == now.host) and end_ns is not None:
                 seen = [op.return_ns for op in evidence.ticks.get(vm, []) if now.at_ns < op.return_ns <= end_ns]
                 moments = [now.at_ns, *seen, end_ns]
                 gaps.append((now.trial, max(later - earlier for earlier, later in pairwise(moments)) / 1e6))

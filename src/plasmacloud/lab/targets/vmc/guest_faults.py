@@ -1,6 +1,5 @@
-"""Faults that kill a host's guests, its agent or the store's quorum, while the host itself keeps running."""
+"""Faults that kill a host's guests or its agent, while the host itself keeps running."""
 
-import asyncio
 import os
 import signal
 import time
@@ -8,13 +7,12 @@ from collections.abc import Iterable, Sequence
 
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
-from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState, StoreBack
+from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _GONE_S = 10.0
 _BACK_S = 30.0
-_STILL_S = 2.0  # a guest with no tick for this long counts as paused
 
 
 class KillGuests(HostFault):
@@ -66,47 +64,6 @@ class KillAgent(HostFault):
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         """Do nothing: the keeper has restarted the agent."""
-
-
-class LoseStore(HostFault):
-    """Kills two of the three store members, and restarts them after every host has lost its lease."""
-
-    name = names.LOSE_STORE
-
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        lost = _two_of(host)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
-        pids = [rig.hosts.kill_member(each) for each in lost]
-        landed = not any(map(_runs, pids))
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"killed {', '.join(map(str, pids))}")
-        return at_ns
-
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
-        lease_s = rig.plan.traits.election_timeout_ms / 1000
-        await asyncio.sleep(lease_s + _STILL_S)
-        seen = dict(rig.workload.seen)
-        await asyncio.sleep(_STILL_S)
-        still = tuple(vm for vm in rig.vms if rig.workload.seen[vm] == seen[vm])
-        seen = dict(rig.workload.seen)
-        for each in _two_of(host):
-            rig.hosts.start_member(each)
-        await rig.store_leader()
-        began_ns = time.monotonic_ns()
-        ok = await rig.workload.wait(
-            lambda: all(rig.workload.seen[vm] > seen[vm] for vm in rig.vms), timeout=rig.plan.recovery_deadline_s
-        )
-        took_ms = (time.monotonic_ns() - began_ns) / 1e6 if ok else None
-        rig.observe(names.STORE_BACK, StoreBack(rig.trial, still, took_ms))
-        return ok
-
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """Do nothing: `is_over` has restarted the members."""
-
-
-def _two_of(host: str) -> tuple[str, ...]:
-    """Return this host and the next one."""
-    return host, names.HOSTS[(names.HOSTS.index(host) + 1) % len(names.HOSTS)]
 
 
 async def kill_processes(rig: VmRig, pids: Iterable[int]) -> tuple[bool, str]:

@@ -26,11 +26,9 @@ from plasmacloud.lab.targets.vmc.checks import (
     check_leader_too,
     check_old_copies,
     check_one_writer,
-    check_paused,
     check_rpo,
     check_rto,
     check_runs_once,
-    check_store_back,
     check_ticking_on,
     check_unaffected_vms,
     lost_ticks,
@@ -38,7 +36,7 @@ from plasmacloud.lab.targets.vmc.checks import (
 )
 from plasmacloud.lab.targets.vmc.deployment import Hosts
 from plasmacloud.lab.targets.vmc.failovers import PARTS, Evidence, acknowledged_ticks, failovers, load
-from plasmacloud.lab.targets.vmc.guest_faults import KillAgent, KillGuests, LoseStore
+from plasmacloud.lab.targets.vmc.guest_faults import KillAgent, KillGuests
 from plasmacloud.lab.targets.vmc.headline import headline
 from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, HostFault, Isolate, PowerCut
 from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
@@ -328,43 +326,6 @@ class VmAgentKill(VmHostDeath):
         back = [agent.took_ms for agent in evidence.agents if agent.took_ms is not None]
         times = {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, evidence)], "agent_ms": back}
         return {name: values for name, values in times.items() if values}
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return ""
-
-
-class VmStoreLost(VmHostDeath):
-    """Removes the store's quorum for longer than the hosts' leases."""
-
-    name = "vm-store-lost"
-    must_hold = "the store has no quorum: VMs are paused, and resume automatically with the quorum; none restarts"
-    default_trials = 3
-    goes_first = False
-    thresholds: ClassVar[dict[str, float]] = {"back_max_ms": 10_000}
-
-    def fault(self) -> HostFault:
-        return LoseStore()
-
-    def judge(self, case: Case, directory: Path) -> list[Check]:
-        evidence = load(case, directory)
-        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
-        return [
-            check_store_back(case, evidence),
-            check_paused(evidence),
-            check_one_writer(failovers(case, evidence), evidence),
-            check_runs_once(evidence),
-            *([undisturbed] if undisturbed is not None else []),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
-        ]
-
-    def counts(self, case: Case, directory: Path) -> WriteCounts:
-        return self.ticks_seen(case, directory)
-
-    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        times = [back.took_ms for back in load(case, directory).store_back if back.took_ms is not None]
-        return {"back_ms": times} if times else {}
 
     def headline(self, judgement: "ScenarioResult") -> str:
         return ""
