@@ -37,7 +37,7 @@ def test_the_whole_of_it() -> None:
     assert found["-name"] == ["guest=web.g3"]
     assert found["-uuid"] == [UUID]
     assert (found["-smp"], found["-m"]) == (["2"], ["size=64M"])
-    assert found["-device"] == ["virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop,ioeventfd=off"]
+    assert found["-device"] == ["virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop"]
     assert found["-S"] == [], "the keeper lets it run"
     assert len(found["-mon"]) == 2
     way, disk = map(json.loads, found["-blockdev"])

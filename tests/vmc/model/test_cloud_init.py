@@ -46,7 +46,7 @@ def test_what_cannot_be_stored_is_refused_at_once(tmp_path: Path) -> None:
     (tmp_path / "network-config").write_bytes(b"#" * MAX_BYTES)
     with pytest.raises(ConfigError, match="limited to 64 KiB, but the total of its files is larger"):
         read_seed(tmp_path)
-    file.write_bytes(b"\xff\xfe")
+    file.write_bytes(b"\xfe\xfe")
     with pytest.raises(ConfigError, match="is not valid UTF-8 text"):
         read_seed(file)
 
@@ -74,9 +74,7 @@ def test_a_file_of_vms_names_it_from_where_it_lies(plane: RunningPlane, plasma: 
     (tmp_path / "web.yaml").write_text(USER_DATA + "# more\n")
     refused = plasma("vm", "apply", str(file))
     assert refused.exit_code == ExitCode.NOT_EXECUTED
-    assert (
-        "web1: cloud-init data cannot be changed, because the guest reads it only at its first boot" in refused.stderr
-    )
+    assert "web1: these settings need a newer release on the hosts h1, h2, h3" in refused.stderr
     (tmp_path / "web.yaml").unlink()
     missing = plasma("vm", "apply", str(file))
     assert missing.exit_code == ExitCode.CONFIG

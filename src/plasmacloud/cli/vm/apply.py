@@ -4,6 +4,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -11,6 +13,7 @@ from plasmacloud.cli.vm.progress import safe, warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+    from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
     from plasmacloud.vmc.service.apply import Step
 
 
@@ -47,8 +50,15 @@ def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
         screen = true           # false
         hardware = 2            # the newest that all hosts support; an existing VM keeps its version
         cloud-init = "web.yaml" # none; relative to this file
+        ssh-keys = ["me.pub"]   # none; keys, or files of them
+        replicas = 3            # the pool's setting
+        firmware = "uefi"       # bios; also uefi-secure
+        tags = ["prod"]         # none
+        disks.data = { size = "100GiB" }
+        nics.nic1 = { network = "bridge:br0", vlan = 20 }
 
-    Each comment begins with the default value.
+    Each comment begins with the default value. The manual's page "VM settings" has all keys. Nothing is changed
+    unless the whole file is acceptable.
     """
     from plasmacloud.base.files.text_file import decode_text
     from plasmacloud.vmc.service.spec_file import read_descriptions
@@ -56,10 +66,11 @@ def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
     described = read_descriptions(decode_text(file.read()), "stdin" if file.name == "<stdin>" else str(file.name))
 
     async def work(client: "Client") -> "list[Step]":
-        from plasmacloud.vmc.service.apply import Action, carry_out, plan
+        from plasmacloud.vmc.service.apply import Action, carry_out, check, plan
         from plasmacloud.vmc.service.vms import read_inventory
 
         steps = list(plan(described, await read_inventory(client)))
+        await check(client, steps, errors.say)
         for step in steps:
             if not dry_run:
                 await carry_out(client, step)
@@ -88,15 +99,31 @@ def _in_words(step: "Step", *, dry_run: bool) -> str:
 
 
 def _value(value: object) -> str:
+    if isinstance(value, dict):
+        return safe("+".join(f"{name}({_settings(each)})" for name, each in value.items())) or "none"
     if isinstance(value, tuple):
         return safe("+".join(value)) or "none"
     return safe(str(value).lower() if isinstance(value, bool) else str(value)) or "none"
 
 
+def _settings(device: "WantedDisk | WantedNic") -> str:
+    from plasmacloud.vmc.model.configuration import WantedDisk
+
+    if isinstance(device, WantedDisk):
+        size = format_size(device.size_bytes) if device.size_bytes else device.image
+        return f"{size} {device.bus if device.attached else 'detached'}"
+    return " ".join(
+        filter(None, [device.network, device.mac, (device.vlan and f"VLAN {device.vlan}") or "", device.model])
+    )
+
+
 def _plain(step: "Step") -> dict[str, Any]:
+    import msgspec
+
+    changes = msgspec.json.decode(msgspec.json.encode(step.changes))
     return {
         "name": step.vm,
         "action": step.action.name.lower(),
-        "changes": {field: {"from": before, "to": after} for field, (before, after) in step.changes.items()},
+        "changes": {field: {"from": before, "to": after} for field, (before, after) in changes.items()},
         "restart_needed": step.restart,
     }

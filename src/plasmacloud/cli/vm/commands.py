@@ -12,13 +12,32 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
-from plasmacloud.cli.vm.network_option import NETWORK_HELP, NetworkName
-from plasmacloud.cli.vm.options import AFTER_HELP, HARDWARE_HELP, PRIORITY, PRIORITY_HELP, SCREEN_HELP, SPREAD_HELP
+from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.vm.device_options import (
+    SSH_KEY_HELP,
+    DiskOption,
+    GivenNic,
+    NicOption,
+    configuration_from,
+    shared_options,
+    with_disks,
+    with_nics,
+)
+from plasmacloud.cli.vm.options import (
+    AFTER_HELP,
+    HARDWARE_HELP,
+    NETWORK_HELP,
+    PRIORITY,
+    PRIORITY_HELP,
+    SCREEN_HELP,
+    SPREAD_HELP,
+    wait_options,
+)
 from plasmacloud.cli.vm.progress import follow, warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+    from plasmacloud.vmc.model.configuration import WantedDisk
     from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
 
@@ -31,7 +50,7 @@ class _VmGroup(LazyGroup):
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List the commands, except `destroy` and the aliases of `stop` and `pause`."""
         order = ["launch", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
-        order += ["restart", "pause", "resume", "migrate", "set", "delete", "serve"]
+        order += ["restart", "pause", "resume", "migrate", "set", "disk", "nic", "cdrom", "delete", "serve"]
         return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
 
 
@@ -43,7 +62,10 @@ class _VmGroup(LazyGroup):
         "console": Lazy("plasmacloud.cli.vm.console:console", "Connect to a VM's serial console."),
         "screen": Lazy("plasmacloud.cli.vm.screen:screen", "View a VM's screen with any VNC viewer."),
         "forward": Lazy("plasmacloud.cli.vm.forward:forward", "Forward local TCP ports to a VM."),
-        "set": Lazy("plasmacloud.cli.vm.update:set_vm", "Change a VM's size, priority or start order."),
+        "set": Lazy("plasmacloud.cli.vm.update:set_vm", "Change a VM's size, firmware, tags and other settings."),
+        "disk": Lazy("plasmacloud.cli.vm.devices:disk", "Add, grow and remove a VM's disks."),
+        "nic": Lazy("plasmacloud.cli.vm.devices:nic", "Add and remove a VM's NICs."),
+        "cdrom": Lazy("plasmacloud.cli.vm.devices:cdrom", "Change the CD in a VM's drive."),
         "serve": Lazy("plasmacloud.cli.vm.serve:serve", "Serve the HTTP API."),
         "apply": Lazy("plasmacloud.cli.vm.apply:apply", "Create and update VMs from a file."),
         "export": Lazy("plasmacloud.cli.vm.export:export", "Print VMs as a file for `apply`."),
@@ -62,20 +84,13 @@ def vm() -> None:
     """
 
 
-def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the --wait and --within options to a command whose request is carried out asynchronously."""
-    within = click.option(
-        "--within", type=Duration(), default="60s", show_default=True, metavar="TIME", help="How long to wait."
-    )
-    wait = click.option("--wait/--no-wait", default=True, help="Wait for completion, or return after the request.")
-    return wait(within(command))
-
-
 @vm.command(
     epilog=examples(
         "plasma vm launch ticker web1",
         "plasma vm launch linux db1",
-        "plasma vm launch debian db2 --cpus 2 --memory 4GiB --disk 20GiB",
+        "plasma vm launch debian db2 --cpus 2 --memory 4GiB --disk 20GiB --disk 100GiB,name=data",
+        "plasma vm launch debian web3 --network bridge:br0,vlan=20 --ssh-key ~/.ssh/id_ed25519.pub",
+        "plasma vm launch blank new1 --disk 20GiB --cdrom debian-netinst --firmware uefi --screen",
         "plasma vm launch ticker later --stopped",
         "plasma vm launch debian web2 --memory 1GiB --network lan --cloud-init web.yaml",
         "plasma vm launch ticker shop1 --after db1 --spread shop --priority 10",
@@ -90,15 +105,28 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
     default="64MiB",
     show_default=True,
     metavar="SIZE",
-    help="Memory. The default is 1GiB for an image file above 64MiB, and 128MiB for the built-in image linux.",
+    help="Memory. The default is 1GiB with a CD, UEFI or an image above 64MiB, and 128MiB for the image linux.",
 )
-@click.option("--disk", type=Size(), default="0", metavar="SIZE", help="Disk size. Default: the size of the image.")
+@click.option(
+    "--disk",
+    type=DiskOption(),
+    multiple=True,
+    metavar="SIZE",
+    help="Size of the root disk. Default, or 0: the size of the image. Repeat it for further disks, and append "
+    ",name=NAME or ,bus=sata or ,image=IMAGE as needed.",
+)
 @click.option("--pool", default="default", show_default=True, help="Storage pool for the disk.")
 @click.option("--stopped", is_flag=True, help="Create the VM without starting it.")
 @click.option("--priority", type=PRIORITY, default=0, show_default=True, help=PRIORITY_HELP)
 @click.option("--after", multiple=True, metavar="NAME", shell_complete=completion.vms, help=AFTER_HELP)
 @click.option("--spread", default="", metavar="WORD", help=SPREAD_HELP)
-@click.option("--network", type=NetworkName(), default="none", show_default=True, metavar="NAME", help=NETWORK_HELP)
+@click.option(
+    "--network",
+    type=NicOption(),
+    multiple=True,
+    metavar="NAME",
+    help=f"A NIC. Repeatable. Default: none. {NETWORK_HELP}",
+)
 @click.option("--screen", is_flag=True, help=SCREEN_HELP)
 @click.option(
     "--hardware", type=int, metavar="VERSION", help=f"{HARDWARE_HELP} Default: the newest that all hosts have."
@@ -109,7 +137,9 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
     metavar="FILE",
     help="User-data for the guest's first boot; or a directory with user-data, meta-data and network-config.",
 )
-@_waits
+@click.option("--ssh-key", multiple=True, metavar="KEY", help=SSH_KEY_HELP)
+@shared_options
+@wait_options
 @cluster_command
 def launch(
     settings: Settings,
@@ -117,33 +147,38 @@ def launch(
     name: str,
     cpus: int,
     memory: int,
-    disk: int,
+    disk: "tuple[tuple[str, WantedDisk], ...]",
     pool: str,
     stopped: bool,
     priority: int,
     after: tuple[str, ...],
     spread: str,
-    network: str,
+    network: tuple[GivenNic, ...],
     screen: bool,
     hardware: int | None,
     cloud_init: Path | None,
+    ssh_key: tuple[str, ...],
+    cpu_model: str | None,
     within: float,
     wait: bool,
+    **shared: Any,
 ) -> None:
-    """Create a VM called NAME from IMAGE, and start it.
+    """Create a VM called NAME from IMAGE, and start it. The image `blank` gives an empty disk, for an installer.
 
     Prints progress, and returns when the VM is running. If the VM cannot start yet, the cluster keeps trying, even
     after --within has passed.
     """
     if memory < _MIB:
         raise click.UsageError("--memory must be at least 1MiB")
-    from plasmacloud.vmc.model.cloud_init import read_seed
+    from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys, with_ssh_keys
 
     memory_given = click.get_current_context().get_parameter_source("memory") is not ParameterSource.DEFAULT
     seed = None if cloud_init is None else read_seed(cloud_init)
+    seed = with_ssh_keys(seed, read_ssh_keys(ssh_key)) if ssh_key else seed
+    configuration = with_nics(with_disks(configuration_from(**shared), disk), network)
 
     async def order(client: "Client") -> "VmSpec":
-        from plasmacloud.vmc.model.hardware import NEWEST
+        from plasmacloud.vmc.model.hardware import NEWEST, VERSIONS
         from plasmacloud.vmc.service import vms
 
         spec = await vms.launch(
@@ -152,21 +187,28 @@ def launch(
             name,
             cpus=cpus,
             memory_mib=-(-memory // _MIB) if memory_given else None,
-            disk_bytes=disk,
+            disk_bytes=disk[0][1].size_bytes if disk else 0,
             pool=pool,
             running=not stopped,
             priority=priority,
             after=after,
             spread=spread,
-            network=network,
+            network=network[0].network if network else "none",
             screen=screen,
             hardware=hardware,
+            cpu_model=cpu_model,
             cloud_init=seed,
+            configuration=configuration,
+            warn=errors.say,
         )
         if hardware is None and spec.hardware < NEWEST:
             errors.say(
-                f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}; "
-                "an image that needs a display adapter needs --screen"
+                f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}"
+                + (
+                    ""
+                    if VERSIONS[spec.hardware].display_adapter
+                    else "; an image that needs a display adapter needs --screen"
+                )
             )
         return spec
 
@@ -175,7 +217,7 @@ def launch(
 
 @vm.command(epilog=examples("plasma vm start web1"))
 @click.argument("name", shell_complete=completion.vms)
-@_waits
+@wait_options
 @cluster_command
 def start(settings: Settings, name: str, within: float, wait: bool) -> None:
     """Start a VM that is stopped, or that has failed too often."""
@@ -187,7 +229,7 @@ def start(settings: Settings, name: str, within: float, wait: bool) -> None:
 @vm.command(epilog=examples("plasma vm stop web1", "plasma vm stop web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power off without a guest shutdown.")
-@_waits
+@wait_options
 @cluster_command
 def stop(settings: Settings, name: str, force: bool, within: float, wait: bool) -> None:
     """Ask a VM's guest to shut down, and wait until it has."""
@@ -201,7 +243,7 @@ vm.add_command(stop, "shutdown")
 
 @vm.command(epilog=examples("plasma vm restart web1"))
 @click.argument("name", shell_complete=completion.vms)
-@_waits
+@wait_options
 @cluster_command
 def restart(settings: Settings, name: str, within: float, wait: bool) -> None:
     """Shut a VM's guest down and start it again.
@@ -216,7 +258,7 @@ def restart(settings: Settings, name: str, within: float, wait: bool) -> None:
 
 @vm.command(epilog=examples("plasma vm pause web1", "plasma vm resume web1"))
 @click.argument("name", shell_complete=completion.vms)
-@_waits
+@wait_options
 @cluster_command
 def pause(settings: Settings, name: str, within: float, wait: bool) -> None:
     """Pause a VM's CPUs until `plasma vm resume`. The VM keeps its memory and its host.
@@ -233,7 +275,7 @@ vm.add_command(pause, "suspend")
 
 @vm.command(epilog=examples("plasma vm resume web1"))
 @click.argument("name", shell_complete=completion.vms)
-@_waits
+@wait_options
 @cluster_command
 def resume(settings: Settings, name: str, within: float, wait: bool) -> None:
     """Resume a paused VM."""
@@ -245,7 +287,7 @@ def resume(settings: Settings, name: str, within: float, wait: bool) -> None:
 @vm.command(epilog=examples("plasma vm delete web1", "plasma vm delete web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power the VM off first if it is running.")
-@_waits
+@wait_options
 @cluster_command
 def delete(settings: Settings, name: str, force: bool, within: float, wait: bool) -> None:
     """Permanently delete a stopped VM and its disk."""
@@ -265,7 +307,7 @@ def delete(settings: Settings, name: str, force: bool, within: float, wait: bool
 @click.option("--to", default="", metavar="HOST", shell_complete=completion.hosts, help="The host to move to.")
 @click.option("--with-disk", is_flag=True, help="From now on, move the disk along if hosts serve disks.")
 @click.option("--cancel", is_flag=True, help="Cancel the migration in progress.")
-@_waits
+@wait_options
 @cluster_command
 def migrate(settings: Settings, name: str, to: str, with_disk: bool, cancel: bool, within: float, wait: bool) -> None:
     """Live-migrate a VM to another host.

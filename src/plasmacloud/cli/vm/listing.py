@@ -19,52 +19,59 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.protection import Protections
 
 MIB = 1 << 20
+_OPTIONAL = ("HEALTH", "TAGS")
+"""These columns appear only if some VM has a value."""
 
 
 @click.command(
     epilog=examples(
         "plasma vm list",
-        "plasma vm list --host h1",
+        "plasma vm list --host h1 --tag prod",
         "plasma vm list --watch                                     # see a failover happen",
         "plasma vm list -o json | jq -r '.[] | select(.state != \"running\") | .name'",
     )
 )
 @click.option("--host", help="List only the VMs on this host.")
+@click.option("--tag", "tags", multiple=True, metavar="TAG", help="List only the VMs that have this tag. Repeatable.")
 @click.option("--watch", is_flag=True, help="After the list, print host and VM events until Ctrl-C.")
 @cluster_command
-def list_vms(settings: Settings, host: str | None, watch: bool) -> None:
+def list_vms(settings: Settings, host: str | None, tags: tuple[str, ...], watch: bool) -> None:
     """List the VMs.
 
     \b
     STATE      stopped, waiting, fencing, starting, running, stopping, failed, new,
                deleting, paused, io-error, or unreachable (its host has no lease)
+    HEALTH     starting, healthy or unhealthy, by the guest agent or the VM's health check
     GEN        generation: incremented on every start and every change of host
     PROTECTED  whether the VM would restart elsewhere if its host died; `show` says why not
     """
     from plasmacloud.vmc.service.protection import read_protections
 
     if watch:
-        settings.run(lambda client: _watch(client, settings.output, host))
+        settings.run(lambda client: _watch(client, settings.output, host, tags))
         return
-    _show(settings.run(read_protections), settings.output, host)
+    _show(settings.run(read_protections), settings.output, host, tags)
 
 
-def _show(protections: "Protections", output: str, host: str | None) -> None:
+def _show(protections: "Protections", output: str, host: str | None, tags: tuple[str, ...]) -> None:
     from plasmacloud.vmc.service.vms import no_such_host
 
     inventory = protections.inventory
     vms = [vm for vm in inventory.vms.values() if host is None or (vm.owner is not None and vm.owner.host == host)]
     if host is not None and not vms and host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
+    vms = [vm for vm in vms if vm.has_tags(tags)]
     if output != "table":
         emit([vm_plain(vm, protections) for vm in vms], output)
         return
-    header = ["NAME", "STATE", "HOST", "GEN", "PROTECTED", "CPUS", "MEMORY", "IMAGE", "WHY"]
-    table(header, [_cells(vm, protections) for vm in vms])
+    header = ["NAME", "STATE", "HOST", "GEN", "PROTECTED", "CPUS", "MEMORY", "IMAGE", "HEALTH", "TAGS", "WHY"]
+    rows = [_cells(vm, protections) for vm in vms]
+    shown = [at for at, name in enumerate(header) if name not in _OPTIONAL or any(row[at] != "-" for row in rows)]
+    table([header[at] for at in shown], [[row[at] for at in shown] for row in rows])
 
 
 def _cells(vm: "Vm", protections: "Protections") -> list[object]:
-    from plasmacloud.vmc.service.vm_state import reason_of, state_of
+    from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)
     spec, owner = vm.spec, vm.owner
@@ -77,6 +84,8 @@ def _cells(vm: "Vm", protections: "Protections") -> list[object]:
         spec.cpus if spec else "-",
         format_size(spec.memory_mib * MIB) if spec else "-",
         safe(spec.image) if spec else "-",
+        health_of(vm, inventory) or "-",
+        safe(",".join(spec.tags if spec else ())) or "-",
         safe(reason_of(vm, inventory)) or "-",
     ]
 
@@ -84,7 +93,7 @@ def _cells(vm: "Vm", protections: "Protections") -> list[object]:
 def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
     """Return a VM as plain data for JSON and YAML output."""
     from plasmacloud.vmc.model.network_names import ip_address, requested_network
-    from plasmacloud.vmc.service.vm_state import reason_of, state_of
+    from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)
     spec, owner = vm.spec, vm.owner
@@ -114,6 +123,12 @@ def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
         "hardware": spec.hardware if spec else None,
         "running_hardware": vm.running_hardware,
         "cloud_init": bool(spec.cloud_init) if spec else None,
+        "cpu_model": spec.cpu_model or "host" if spec else None,
+        "firmware": spec.devices.firmware if spec else None,
+        "tags": list(spec.tags) if spec else None,
+        "health": health_of(vm, inventory) or None,
+        "guest_agent": vm.guest.agent,
+        "guest_addresses": list(vm.guest.addresses),
     }
 
 
@@ -123,7 +138,7 @@ def _wanted(spec: "VmSpec") -> str:
     return "stopped" if not spec.running else "paused" if spec.paused else "running"
 
 
-async def _watch(client: "Client", output: str, host: str | None) -> None:
+async def _watch(client: "Client", output: str, host: str | None, tags: tuple[str, ...]) -> None:
     """Print the list, then one line per event."""
     from plasmacloud.vmc.model.inventory import InventoryReader
     from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -137,12 +152,14 @@ async def _watch(client: "Client", output: str, host: str | None) -> None:
         before = reader.read(mirror.view)
         if output == "table":
             store = await store_health_if_known(client)
-            _show(Protections(before, store, await read_replica_status(client)), output, host)
+            _show(Protections(before, store, await read_replica_status(client)), output, host, tags)
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)
             for each in events_between(before, now):
-                _tell(each, output)
+                vm = now.vms.get(each.name) or before.vms.get(each.name)
+                if each.kind != "vm" or vm is None or vm.has_tags(tags):
+                    _tell(each, output)
             before = now
             await mirror.changed(revision)
 

@@ -40,10 +40,11 @@ async def follow(
     order: "Callable[[Client], Awaitable[VmSpec]]",
     within_s: float,
     arrived: "Callable[[Vm | None, VmSpec], bool] | None",
+    unfinished: str = "",
 ) -> "tuple[Inventory, float]":
     """Submit a request and wait for it to complete. Return the inventory and the elapsed seconds.
 
-    Raises `WaitTimeout` on timeout, or if the request can no longer complete.
+    Raises `WaitTimeout` on timeout, or if the request can no longer complete. ``unfinished`` then describes the VM.
     """
     from plasmacloud.vmc.service.convergence import NotConverging, has_converged
     from plasmacloud.vmc.service.vms import PREFIXES
@@ -60,7 +61,8 @@ async def follow(
                 if has_ended(now.vms.get(name), ordered):
                     return now, progress.passed_s
                 if progress.passed_s >= within_s:
-                    raise WaitTimeout(f"{_how_far(now, name)} after {format_duration(within_s)}", hint=_see(name))
+                    state = f"{name} {unfinished}" if unfinished else _how_far(now, name)
+                    raise WaitTimeout(f"{state} after {format_duration(within_s)}", hint=_see(name))
                 await mirror.changed(revision, within_s - progress.passed_s)
         except NotConverging as error:
             raise WaitTimeout(safe(str(error)), hint=_see(name)) from error
@@ -71,6 +73,34 @@ async def follow(
         finally:
             telling.cancel()
             await asyncio.wait([telling])
+
+
+async def change_devices(
+    client: "Client", name: str, order: "Callable[[Client], Awaitable[VmSpec]]", within_s: float | None
+) -> "tuple[VmSpec, list[str]]":
+    """Submit a change, and wait until a running guest has it, unless ``within_s`` is None.
+
+    Return the spec that was written, and the settings that wait for a restart. Raises `WaitTimeout`.
+    """
+    from plasmacloud.vmc.service.convergence import has_devices
+    from plasmacloud.vmc.service.vm_state import needs_restart
+    from plasmacloud.vmc.service.vms import read_inventory
+
+    written = []
+
+    async def remembered(client: "Client") -> "VmSpec":
+        written.append(await order(client))
+        return written[0]
+
+    if within_s is None:
+        await remembered(client)
+        inventory = await read_inventory(client)
+    else:
+        try:
+            inventory, _ = await follow(client, name, remembered, within_s, has_devices, "is still being changed")
+        except WaitTimeout as error:
+            raise WaitTimeout(str(error), hint=f"the change is stored and is being retried; {_see(name)}") from error
+    return written[0], needs_restart(inventory.vms[name]) if name in inventory.vms else []
 
 
 class _Progress:

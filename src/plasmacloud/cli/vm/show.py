@@ -102,6 +102,7 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
     facts = [("name", safe(vm.name)), ("state", state_of(vm, inventory))]
     if reason := reason_of(vm, inventory):
         facts.append(("reason", safe(reason)))
+    facts += _guest_facts(vm, inventory)
     if owner is not None:
         facts += [("host", safe(owner.host) or "-"), ("generation", str(owner.generation))]
     if protection is not None:
@@ -113,6 +114,7 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
     if spec is not None:
         size = format_size(spec.disk_bytes) if spec.disk_bytes else "as large as its image"
         facts.append(("size", f"{spec.cpus} CPU, {format_size(spec.memory_mib * MIB)} memory"))
+        facts.append(("cpu model", safe(spec.cpu_model or "host")))
         hardware = describe_version(spec.hardware)
         if vm.running_hardware not in (None, spec.hardware):
             hardware += f" after the next start; now running version {vm.running_hardware}"
@@ -121,6 +123,7 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
         facts.append(("disk", f"{size}, in pool {safe(spec.pool)}"))
         if network := _network(spec, inventory):
             facts.append(("network", safe(network)))
+        facts += _device_facts(vm, spec)
         if spec.cloud_init:
             facts.append(("cloud-init", "yes"))
         if order := _order(spec):
@@ -130,13 +133,55 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
     return facts
 
 
+def _guest_facts(vm: "Vm", inventory: "Inventory") -> list[tuple[str, str]]:
+    """Return the rows about the guest's operating system."""
+    from plasmacloud.vmc.service.vm_state import health_of
+
+    guest, check = vm.guest, vm.spec.health_check if vm.spec is not None else ""
+    how = f"check {check}" if check else "by its guest agent; no check resets it"
+    rows = {
+        "health": f"{health or 'unknown'} ({how})" if (health := health_of(vm, inventory)) or check else "",
+        "resets": f"{guest.resets}, the last because {guest.last_reset}" if guest.resets else "",
+        "addresses": ", ".join(guest.addresses),
+    }
+    return [(label, safe(value)) for label, value in rows.items() if value]
+
+
+def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
+    """Return the rows for the devices and settings that differ from the defaults."""
+    from plasmacloud.vmc.model.configuration import configuration_of
+    from plasmacloud.vmc.model.devices import DEFAULT_BOOT
+    from plasmacloud.vmc.service.vm_devices import list_nics
+    from plasmacloud.vmc.service.vm_state import needs_restart
+
+    devices, settings = spec.devices, configuration_of(spec)
+    rows = [
+        (it.name, f"{it.network}{f' VLAN {it.vlan}' if it.vlan else ''}, {it.model}, as {it.mac}, {it.state}")
+        for it in list_nics(vm)
+        if it.name != "nic0" or it.vlan or it.model != "virtio"
+    ]
+    for name, disk in (settings.disks or {}).items():
+        size = format_size(disk.size_bytes) if disk.size_bytes else "as large as its image"
+        rows.append(("disk", f"{name}: {size}, {disk.bus if disk.attached else 'detached'}"))
+    extras = {"SATA root disk": devices.disk_bus == "sata", "TPM 2.0": devices.tpm, "watchdog": devices.watchdog}
+    rows += [
+        ("cdrom", settings.cdrom or ""),
+        ("boot order", ", ".join(devices.boot) if devices.boot != DEFAULT_BOOT else ""),
+        ("firmware", devices.firmware if devices.firmware != "bios" else ""),
+        ("devices", ", ".join(name for name, present in extras.items() if present)),
+        ("on restart", ", ".join(needs_restart(vm))),
+        ("tags", ", ".join(spec.tags)),
+    ]
+    return [(label, safe(value)) for label, value in rows if value]
+
+
 def _network(spec: "VmSpec", inventory: "Inventory") -> str:
     """Describe the VM's network, addresses and peers. Return "" if it has no NIC."""
     from plasmacloud.vmc.model.network_names import ip_address, mac_address, requested_network
 
     if requested_network(spec) == "none":
         return ""
-    said = f"{requested_network(spec)}, as {mac_address(spec.uuid)}"
+    said = f"{requested_network(spec)}, as {spec.devices.mac or mac_address(spec.uuid)}"
     if not (address := ip_address(spec)):
         return said
     others = [
@@ -203,9 +248,18 @@ def _cells(move: "Move") -> list[object]:
 
 
 def _plain(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> dict[str, Any]:
+    import msgspec
+
+    from plasmacloud.vmc.model.configuration import configuration_of
+    from plasmacloud.vmc.service.vm_state import needs_restart
+
     export, report = vm.current_export, vm.current_report
     return {
         **vm_plain(vm, protections),
+        **(msgspec.json.decode(msgspec.json.encode(configuration_of(vm.spec))) if vm.spec is not None else {}),
+        "needs_restart": needs_restart(vm),
+        "resets": vm.guest.resets,
+        "last_reset": vm.guest.last_reset or None,
         "why": _why(vm, protections.inventory, moves),
         "pool_says": vm.pool_says,
         "export": None

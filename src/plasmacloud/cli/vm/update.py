@@ -1,70 +1,121 @@
 """`plasma vm set`: change the configuration of a VM."""
 
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.cli.common import completion
+from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.vm.device_options import SSH_KEY_HELP, GivenNic, NicOption, configuration_from, shared_options
 from plasmacloud.cli.vm.listing import MIB
-from plasmacloud.cli.vm.network_option import NETWORK_HELP, NetworkName
-from plasmacloud.cli.vm.options import AFTER_HELP, HARDWARE_HELP, PRIORITY, PRIORITY_HELP, SCREEN_HELP, SPREAD_HELP
-from plasmacloud.cli.vm.progress import warn_of_risk
+from plasmacloud.cli.vm.options import (
+    AFTER_HELP,
+    HARDWARE_HELP,
+    NETWORK_HELP,
+    PRIORITY,
+    PRIORITY_HELP,
+    SCREEN_HELP,
+    SPREAD_HELP,
+    wait_options,
+)
+from plasmacloud.cli.vm.progress import change_devices, warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-    from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.model.records import CloudInit, VmSpec
 
 
 @click.command(
     epilog=examples(
         "plasma vm set web1 --memory 4GiB --cpus 4 && plasma vm restart web1",
-        "plasma vm set db1 --priority 50",
+        "plasma vm set db1 --priority 50 --replicas 3 --disk 40GiB",
         "plasma vm set web1 --after db1 --after cache1",
         "plasma vm set web1 --no-after --spread ''",
+        "plasma vm set web1 --tag prod --untag staging --health-check tcp:80",
     )
 )
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--cpus", type=click.IntRange(1, 1024), help="Number of vCPUs.")
 @click.option("--memory", type=Size(), metavar="SIZE", help="Memory.")
+@click.option("--disk", type=Size(), metavar="SIZE", help="Grow the root disk to this size.")
 @click.option("--priority", type=PRIORITY, help=PRIORITY_HELP)
 @click.option("--after", multiple=True, metavar="NAME", shell_complete=completion.vms, help=AFTER_HELP)
 @click.option("--no-after", is_flag=True, help="Remove all start dependencies.")
 @click.option("--spread", metavar="WORD", help=SPREAD_HELP)
-@click.option("--network", type=NetworkName(), metavar="NAME", help=NETWORK_HELP)
+@click.option(
+    "--network",
+    type=NicOption(),
+    metavar="NAME",
+    help=f"The first NIC. {NETWORK_HELP} Those that are omitted are unchanged.",
+)
 @click.option("--screen/--no-screen", default=None, help=SCREEN_HELP)
 @click.option("--hardware", type=int, metavar="VERSION", help=HARDWARE_HELP)
+@shared_options
+@click.option("--untag", multiple=True, metavar="TAG", help="Remove a tag. Repeatable.")
+@click.option(
+    "--cloud-init", type=click.Path(exists=True, path_type=Path), metavar="FILE", help="Replace the cloud-init files."
+)
+@click.option("--ssh-key", multiple=True, metavar="KEY", help=f"{SSH_KEY_HELP} Replaces the stored keys.")
+@wait_options
 @cluster_command
 def set_vm(
     settings: Settings,
     name: str,
     cpus: int | None,
     memory: int | None,
+    disk: int | None,
     priority: int | None,
     after: tuple[str, ...],
     no_after: bool,
     spread: str | None,
-    network: str | None,
+    network: "GivenNic | None",
     screen: bool | None,
     hardware: int | None,
+    cpu_model: str | None,
+    untag: tuple[str, ...],
+    cloud_init: Path | None,
+    ssh_key: tuple[str, ...],
+    wait: bool,
+    within: float,
+    **shared: Any,
 ) -> None:
     """Change a VM's configuration. Omitted options are unchanged.
 
-    For a running VM, a new size, network, screen or hardware version takes effect at the next start, for example after
-    `plasma vm restart`.
+    A running VM gets a larger disk, a CD, replicas and a health check at once. Other hardware takes effect at the next
+    start, for example after `plasma vm restart`. So does new cloud-init data, for which the guest repeats its
+    first-boot steps; by default these include new SSH host keys.
     """
+    from msgspec.structs import replace
+
+    from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys, with_ssh_keys
+    from plasmacloud.vmc.model.configuration import Configuration
     from plasmacloud.vmc.service import vms
 
     if memory is not None and memory < MIB:
         raise click.UsageError("--memory must be at least 1MiB")
     if after and no_after:
         raise click.UsageError("--after and --no-after cannot be used together")
-    at_start = cpus or memory or network or screen is not None or hardware is not None
-    if not any((at_start, priority is not None, after, no_after, spread is not None)):
+    given = replace(configuration_from(**shared), **(network.settings if network else {}))
+    files, keys = None if cloud_init is None else read_seed(cloud_init), read_ssh_keys(ssh_key)
+    at_start = {"size": cpus or memory, "network": network, "screen": screen, "hardware": hardware}
+    later = [
+        word
+        for word, value in (at_start | {"cpu-model": cpu_model, "cloud-init": files or keys or None}).items()
+        if value is not None
+    ]
+    if not any(
+        (later, disk, priority is not None, after, no_after, spread is not None, untag, given != Configuration())
+    ):
         raise click.UsageError("nothing to change; pass an option such as --memory 4GiB")
-    wanted_after = after if after or no_after else None
+
+    def configuration(spec: "VmSpec") -> Configuration:
+        return replace(given, tags=tuple({*spec.tags, *(given.tags or ())} - {*untag}))
+
+    def seed(before: "CloudInit | None") -> "CloudInit":
+        return with_ssh_keys(files or before, keys or (before and before.ssh_keys) or ())
 
     async def change(client: "Client") -> "VmSpec":
         changed = await vms.change(
@@ -73,34 +124,31 @@ def set_vm(
             cpus=cpus,
             memory_mib=None if memory is None else -(-memory // MIB),
             priority=priority,
-            after=wanted_after,
+            after=after if after or no_after else None,
             spread=spread,
-            network=network,
+            network=network.network if network else None,
             screen=screen,
             hardware=hardware,
+            cpu_model=cpu_model,
+            disk_bytes=disk,
+            cloud_init=seed if files or keys else None,
+            configuration=configuration,
+            warn=errors.say,
         )
         if changed.running and (cpus or memory):
             warn_of_risk(await vms.read_inventory(client))
         return changed
 
-    spec = settings.run(change)
-    if settings.output != "table":
-        from plasmacloud.vmc.model.network_names import requested_network
-
-        emit(
-            {
-                "name": name,
-                "cpus": spec.cpus,
-                "memory_mib": spec.memory_mib,
-                "priority": spec.priority,
-                "after": list(spec.after),
-                "spread": spec.spread,
-                "network": requested_network(spec),
-                "screen": spec.screen,
-                "hardware": spec.hardware,
-            },
-            settings.output,
-        )
+    waits = wait and (disk or given.cdrom is not None)
+    spec, devices = settings.run(lambda client: change_devices(client, name, change, within if waits else None))
+    later = [*later, *devices] if spec.running else []
+    if settings.output == "table":
+        click.echo(f"{name}: changed" + (f" (at the next start: {', '.join(later)})" if later else ""))
         return
-    later = " (size, network, screen and hardware take effect at the next start)" if spec.running and at_start else ""
-    click.echo(f"{name}: changed{later}")
+    import msgspec
+
+    from plasmacloud.vmc.model.spec import WantedVm
+
+    now = msgspec.json.decode(msgspec.json.encode(WantedVm.of(spec)))
+    del now["cloud_init"]
+    emit({"name": name, **now, "needs_restart": later}, settings.output)

@@ -1,6 +1,7 @@
 """IP address allocation."""
 
 import asyncio
+import ipaddress
 import random
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
@@ -64,8 +65,11 @@ async def back_off(attempt: int) -> None:
     await asyncio.sleep(random.uniform(0, 0.02 * attempt))
 
 
-async def allocate(client: Client, vm: str, name: str) -> Allocation:
-    """Allocate a VM's address on a network, which need not be in the topology. Raises `NetworkError`."""
+async def allocate(client: Client, vm: str, name: str, preferred: str = "") -> Allocation:
+    """Allocate a VM's address on a network, which need not be in the topology. Raises `NetworkError`.
+
+    The VM gets the address ``preferred`` if that is free.
+    """
     state = await read_state(client)
     network = state.topology.network.get(name)
     if network != state.confirmed.network.get(name):
@@ -80,5 +84,7 @@ async def allocate(client: Client, vm: str, name: str) -> Allocation:
     card = next((card for card in own if card and card.network == name), None)
     if card is None:
         taken = dict(holders(state, state.topology)) | dict(holders(state, state.confirmed))
-        card = Nic(network.backend, name, free_address(name, network, taken), network.addresses.prefixlen)
+        usable = preferred and preferred not in taken and ipaddress.IPv4Address(preferred) in network.addresses
+        address = preferred if usable else free_address(name, network, taken)
+        card = Nic(network.backend, name, address, network.addresses.prefixlen)
     return Allocation(str(card), unchanged(state).then(mark))

@@ -19,6 +19,7 @@ from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.api.auth import Callers
+from plasmacloud.vmc.api.device_routes import DeviceRoutes
 from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
@@ -81,7 +82,18 @@ def make_app(
     app = make_application(
         title="PlasmaVMC",
         description="Virtual machines, hosts, networks and storage pools.",
-        routes=[VmRoutes, HostRoutes, *NETWORK_ROUTES, list_pools, list_tasks, list_events, livez, readyz, get_metrics],
+        routes=[
+            VmRoutes,
+            DeviceRoutes,
+            HostRoutes,
+            *NETWORK_ROUTES,
+            list_pools,
+            list_tasks,
+            list_events,
+            livez,
+            readyz,
+            get_metrics,
+        ],
         values={"client": client, "waits": waits, "metrics": metrics, "orders": VmActions(client, waits)},
         max_body_bytes=MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],

@@ -10,7 +10,7 @@ from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import HAS_GUEST
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service.protection import Protections
-from plasmacloud.vmc.service.vm_state import reason_of, state_of
+from plasmacloud.vmc.service.vm_state import health_of, needs_restart, reason_of, state_of
 
 Operator = Annotated[str, Meta(description="Who confirms it. Default: the client certificate's name.")]
 
@@ -23,6 +23,9 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     ``protected``: whether the VM would restart elsewhere if its host died now; null if it is not meant to run.
     ``unprotected_why``: why it would not. ``stayed``: why its last migration did not happen.
+
+    ``health``: starting, healthy or unhealthy; null without a health check or a guest agent. ``guest_addresses``: as
+    the guest agent reports them. ``needs_restart``: the device settings that the guest gets only at its next start.
     """
 
     state: str
@@ -36,6 +39,10 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
     screen: str | None
     address: str | None
     stayed: str | None
+    health: str | None
+    guest_agent: bool
+    guest_addresses: tuple[str, ...]
+    needs_restart: list[str]
 
 
 class VmAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,6 +57,12 @@ class VmAnswer(msgspec.Struct, frozen=True, kw_only=True):
     spec: WantedVm | None
     has_cloud_init: bool
     status: VmStatus
+
+
+class CdRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A request to put an ISO image of the VM's pool into its CD drive."""
+
+    image: Annotated[str, Meta(min_length=1)]
 
 
 class DrainRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -96,5 +109,9 @@ def vm_answer(vm: Vm, protections: Protections) -> VmAnswer:
             screen=f"{scheme}://{console}/v1/vms/{vm.name}/screen" if console and has_it and vm.has_screen else None,
             address=ip_address(spec) or None if spec is not None else None,
             stayed=owner.stayed or None if owner is not None else None,
+            health=health_of(vm, inventory) or None,
+            guest_agent=vm.guest.agent,
+            guest_addresses=vm.guest.addresses,
+            needs_restart=needs_restart(vm),
         ),
     )

@@ -27,7 +27,7 @@ from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.convergence import has_moved
+from plasmacloud.vmc.service.convergence import has_applied, has_moved
 from plasmacloud.vmc.service.protection import Protections, read_protections
 
 IdempotencyKey = Annotated[
@@ -35,6 +35,7 @@ IdempotencyKey = Annotated[
 ]
 Force = Annotated[bool, QueryParameter(name="force", description="Power off without a guest shutdown.")]
 WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Also move the disk, in the background.")]
+Tags = Annotated[list[str] | None, QueryParameter(name="tag", description="A tag that the VM must have.")]
 Target = Annotated[str, QueryParameter(name="to", description="Target host. Default: the least loaded one.")]
 
 _REFUSALS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, KEY_REUSED, OUTCOME_UNKNOWN, STORE)
@@ -48,10 +49,10 @@ class VmRoutes(Controller):
     tags = ["vms"]  # noqa: RUF012 - Litestar's convention
 
     @get("/", summary="List VMs", responses=refusals(STORE), opt=needs("vm.read"))
-    async def list_vms(self, client: Client) -> list[VmAnswer]:
-        """Return all VMs, sorted by name."""
+    async def list_vms(self, client: Client, tag: Tags = None) -> list[VmAnswer]:
+        """Return all VMs, or those that have every ``tag``, sorted by name."""
         protections = await read_protections(client)
-        return [vm_answer(vm, protections) for vm in protections.inventory.vms.values()]
+        return [vm_answer(vm, protections) for vm in protections.inventory.vms.values() if vm.has_tags(tag or ())]
 
     @get("/{name:str}", summary="Get a VM", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
     async def get_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> VmAnswer:
@@ -91,9 +92,10 @@ class VmRoutes(Controller):
     async def put_vm(
         self, name: str, data: WantedVm, client: Client, orders: VmActions, wait: Wait = ""
     ) -> Response[VmAnswer]:
-        """Set the VM's complete specification. Omitted fields get their defaults.
+        """Set the VM's complete specification. Omitted fields get their defaults, unless they may be null.
 
-        The image, pool and disk size cannot be changed. A new size for a running VM takes effect at its next start.
+        The image and the pool cannot be changed, and disks can only grow. A running VM gets new disk sizes and
+        hot-pluggable devices at once, and other hardware at its next start.
         """
 
         async def order() -> VmSpec:
@@ -104,7 +106,7 @@ class VmRoutes(Controller):
             assert there is not None, "a no-op step implies that the VM exists"
             return there
 
-        return await orders.carry_out(name, order, wait)
+        return await orders.carry_out(name, order, wait, has_applied)
 
     @delete(
         "/{name:str}",

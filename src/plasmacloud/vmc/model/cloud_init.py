@@ -6,13 +6,19 @@ every host reads the spec, while only the host that starts the VM needs the file
 https://cloudinit.readthedocs.io/en/latest/reference/datasources/nocloud.html
 """
 
+import base64
+import binascii
+import contextlib
 import hashlib
+import re
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, VmSpec, decode_record
 
 if TYPE_CHECKING:
@@ -20,6 +26,7 @@ if TYPE_CHECKING:
 
 MAX_BYTES: Final = 64 << 10
 """The size limit for all of a VM's files together."""
+_KEY: Final = re.compile(r"((?:ssh|ecdsa|sk)-[\w@.-]+) +([A-Za-z0-9+/=]+)( .*)?")
 _FILES: Final = {"user-data": "user_data", "meta-data": "meta_data", "network-config": "network_config"}
 
 
@@ -29,11 +36,48 @@ def digest(seed: CloudInit) -> str:
 
 
 def check_size(seed: CloudInit) -> CloudInit:
-    """Return ``seed``, or raise `ConfigError` if it exceeds `MAX_BYTES`."""
-    size = sum(len(text.encode()) for text in (seed.user_data, seed.meta_data, seed.network_config))
+    """Return ``seed``, or raise `ConfigError` if it exceeds `MAX_BYTES` or has an invalid SSH key."""
+    size = sum(
+        len(text.encode()) for text in (seed.user_data, seed.meta_data, seed.network_config, *(seed.ssh_keys or ()))
+    )
     if size > MAX_BYTES:
         raise _too_large("the total of its files")
+    for key in seed.ssh_keys or ():
+        _check_key(key)
+    if seed.ssh_keys and (seed.meta_data.lstrip().startswith("{") or re.search("(?m)^public-keys", seed.meta_data)):
+        raise ConfigError("SSH keys cannot be added to this meta-data", hint="list them under public-keys there")
     return seed
+
+
+def read_ssh_keys(sources: Iterable[str], directory: Path = Path()) -> tuple[str, ...]:
+    """Return public keys. Each source is a key, or a file of keys below ``directory``. Raises `ConfigError`."""
+    keys: list[str] = []
+    for source in sources:
+        is_key = _KEY.fullmatch(source.strip()) or source.startswith("-----")
+        text = source if is_key else read_text_file(directory / Path(source).expanduser(), "the SSH key")
+        found = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")]
+        if not found:
+            raise ConfigError(f"{source} contains no SSH key")
+        keys += map(_check_key, found)
+    return tuple(dict.fromkeys(keys))
+
+
+def _check_key(line: str) -> str:
+    """Return a line of ``authorized_keys``. The error never quotes it, because it may be a secret."""
+    if "PRIVATE KEY" in line or line.startswith("PuTTY-User-Key"):
+        raise ConfigError("the SSH key is a private key", hint="use the public key, whose file name ends in .pub")
+    found = _KEY.fullmatch(line)
+    with contextlib.suppress(binascii.Error):
+        if found and base64.b64decode(found[2], validate=True)[4:].startswith(found[1].encode()):
+            return line
+    raise ConfigError(
+        "the SSH key is not a public key in OpenSSH's format", hint="it looks like: ssh-ed25519 AAAAC3..."
+    )
+
+
+def with_ssh_keys(seed: CloudInit | None, keys: Iterable[str]) -> CloudInit:
+    """Return the data with exactly these keys."""
+    return msgspec.structs.replace(seed or CloudInit(user_data=""), ssh_keys=tuple(keys) or msgspec.UNSET)
 
 
 def _too_large(what: object) -> ConfigError:
@@ -45,7 +89,7 @@ def read_seed(path: Path) -> CloudInit:
     """Read a user-data file, or a directory of NoCloud files. Raises `ConfigError`."""
     if not path.is_dir():
         return check_size(CloudInit(user_data=_read(path)))
-    there = {field: _read(path / name) for name, field in _FILES.items() if (path / name).exists()}
+    there: dict[str, Any] = {field: _read(path / name) for name, field in _FILES.items() if (path / name).exists()}
     if "user_data" not in there:
         raise ConfigError(f"{path} has no user-data file", hint="only meta-data and network-config are optional")
     return check_size(CloudInit(**there))
@@ -57,7 +101,9 @@ def _read(path: Path) -> str:
             data = file.read(MAX_BYTES + 1)
         if len(data) > MAX_BYTES:
             raise _too_large(path)
-        return data.decode()
+        if "\0" in (text := decode_text(data, errors="strict")):
+            raise UnicodeDecodeError("utf-8", data, 0, 1, "binary data")
+        return text
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     except UnicodeDecodeError as error:
@@ -74,8 +120,10 @@ async def stored_seed(client: "Client", spec: VmSpec) -> CloudInit | None:
     return seed if seed is not None and digest(seed) == spec.cloud_init else None
 
 
-def files_of(seed: CloudInit, name: str, uuid: str) -> dict[str, bytes]:
+def files_of(seed: CloudInit, name: str, instance_id: str) -> dict[str, bytes]:
     """Return the files for the guest. The default meta-data gives it its host name and a unique instance ID."""
-    meta_data = seed.meta_data or f"instance-id: {uuid}\nlocal-hostname: {name}\n"
+    meta_data = seed.meta_data or f"instance-id: {instance_id}\nlocal-hostname: {name}\n"
+    if seed.ssh_keys:
+        meta_data = f"{meta_data.rstrip()}\npublic-keys: {msgspec.json.encode(seed.ssh_keys).decode()}\n"
     files = {"user-data": seed.user_data.encode(), "meta-data": meta_data.encode()}
     return files | ({"network-config": seed.network_config.encode()} if seed.network_config else {})

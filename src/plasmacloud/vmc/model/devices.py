@@ -5,6 +5,7 @@ detached. Each device keeps its slot for life, because a live migration needs eq
 """
 
 import hashlib
+import re
 from collections.abc import Collection
 from typing import Final, Literal
 
@@ -26,6 +27,12 @@ DEFAULT_BOOT: Final = (ROOT_DISK, CDROM)
 DISK_SLOTS: Final[dict[Bus, range]] = {"virtio": range(1, 17), "sata": range(1, 5)}
 """The SATA controller has six ports, of which the first is for the root disk and the last for the CD drive."""
 NIC_SLOTS: Final = range(1, 8)
+
+VOLUME_NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,18}[a-z0-9])?")
+"""A disk's name is also its serial number, which has at most 20 characters."""
+MAC_ADDRESS: Final = re.compile(r"(?!00:00:00:00:00:00)[0-9a-f][02468ace](:[0-9a-f]{2}){5}")
+"""A unicast address."""
+MAX_VLAN: Final = 4094
 
 CD_PREFIX: Final = "cd-"
 VARIABLES_VOLUMES: Final[dict[Firmware, str]] = {"uefi": "uefi-vars", "uefi-secure": "uefi-secure-vars"}

@@ -22,18 +22,23 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
     """The VM has a VGA adapter even without a screen. Debian 13's GRUB hangs without one."""
     disk_serials: bool = False
     """Each disk has a serial number, from which Linux makes its name in ``/dev/disk/by-id``."""
+    hot_plug: bool = False
+    """The VM has a bridge for further disks and NICs, a CD drive and a guest agent channel. See `devices`."""
 
     def __str__(self) -> str:
         devices = {"display adapter": self.display_adapter, "disk serial numbers": self.disk_serials}
+        devices["hot-plug, CD drive, guest agent channel"] = self.hot_plug
         return ", ".join([self.machine, *(name for name, present in devices.items() if present)])
 
 
 VERSIONS: Final = {
     1: Hardware(machine="pc-q35-7.2"),
     2: Hardware(machine="pc-q35-7.2", display_adapter=True, disk_serials=True),
+    3: Hardware(machine="pc-q35-7.2", display_adapter=True, disk_serials=True, hot_plug=True),
 }
 OLDEST: Final = min(VERSIONS)
 NEWEST: Final = max(VERSIONS)
+FIRST_WITH_HOT_PLUG: Final = min(version for version, hardware in VERSIONS.items() if hardware.hot_plug)
 
 HardwareVersion = Annotated[int, msgspec.Meta(ge=OLDEST, le=NEWEST)]
 """A version that a user may ask for. Stored records may have higher ones, written by a later release."""
@@ -42,6 +47,11 @@ HardwareVersion = Annotated[int, msgspec.Meta(ge=OLDEST, le=NEWEST)]
 def default_version(supported: Iterable[int]) -> int:
     """Return the version for a new VM: the newest one that all hosts support, so that it can fail over to any."""
     return min([NEWEST, *supported])
+
+
+def has_hot_plug(version: int) -> bool:
+    """Return whether a version has configurable `Devices`."""
+    return version >= FIRST_WITH_HOT_PLUG
 
 
 def describe_version(version: int) -> str:

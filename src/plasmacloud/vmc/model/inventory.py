@@ -3,13 +3,14 @@
 An undecodable record affects only its own host or VM, which lists the key in ``illegible``.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.records import (
     ConfirmedDeath,
     Departure,
@@ -89,6 +90,21 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         """The hardware version that its guest runs with, or None if no host reports a guest."""
         report = self.current_report
         return None if report is None or report.state is RunState.ENDED else report.hardware
+
+    @property
+    def running_devices(self) -> Devices | None:
+        """The devices that its guest has, or None if no host reports a guest."""
+        report = self.current_report
+        return None if report is None or report.state is RunState.ENDED else (report.plugged or Plugged()).devices
+
+    @property
+    def guest(self) -> GuestStatus:
+        """What its host knows about the guest's operating system."""
+        report = self.current_report
+        return report.guest if report is not None and report.state is not RunState.ENDED else GuestStatus()
+
+    def has_tags(self, tags: Iterable[str]) -> bool:
+        return set(tags) <= set(self.spec.tags if self.spec is not None else ())
 
     @property
     def pool_says(self) -> str:

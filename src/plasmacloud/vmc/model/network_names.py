@@ -15,6 +15,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic, vm_interface
 from plasmacloud.common.network_model.nics import mac_address as mac_address
+from plasmacloud.vmc.model.devices import Devices, Nic
 from plasmacloud.vmc.model.guest_addresses import address_of
 from plasmacloud.vmc.model.records import VmSpec
 
@@ -77,13 +78,23 @@ def is_switched(segment: str) -> bool:
     return bool(segment) and not bridge_of(segment) and not is_on_ovn(segment)
 
 
-def ip_address(spec: Attached) -> str:
-    """Return the address that the guest gets by DHCP, or "" if it is not on a VM network."""
+def uses_switch(nic: Nic) -> bool:
+    """Return whether a NIC is on a VM network."""
+    return nic.network != "user" and is_switched(nic.network)
+
+
+def ip_address(spec: Attached, mac: str = "") -> str:
+    """Return the address that the first NIC gets by DHCP, or "" if there is none. ``mac`` is its fixed address."""
     if card := parse_nic(spec.segment):
         return card.address
     if not is_switched(spec.segment):
         return ""
-    return str(address_of(bytes.fromhex(mac_address(spec.uuid).replace(":", ""))) or "")
+    return derived_address(mac or (spec.devices.mac if isinstance(spec, VmSpec) else "") or mac_address(spec.uuid))
+
+
+def derived_address(mac: str) -> str:
+    """Return the DHCP address of a NIC on a VM network without a subnet, or "" if it gets none."""
+    return str(address_of(bytes.fromhex(mac.replace(":", ""))) or "")
 
 
 def new_uuid(taken: Collection[str]) -> str:
@@ -96,8 +107,29 @@ def new_uuid(taken: Collection[str]) -> str:
             return found
 
 
-def tap_name(vm_uuid: str, segment: str = "") -> str:
-    """Return the name of the TAP interface that attaches a VM to a bridge or to OVN."""
+def nics_of(spec: VmSpec) -> tuple[Nic, ...]:
+    """Return all NICs of a VM. The network of the first may be a segment with an address."""
+    network = spec.segment or spec.network
+    return (*([spec.devices.first_nic(network)] if network != "none" else []), *spec.devices.nics)
+
+
+def lacking_for(devices: Devices, features: Collection[str], bridges: Collection[str], *, tunnels: bool) -> str:
+    """Return what a host lacks for a VM's firmware, TPM and further NICs, or "" if it has everything."""
+    for feature in devices.features:
+        if feature not in features:
+            return f"does not provide {feature}"
+    for nic in devices.nics:
+        if (bridge := bridge_of(nic.network)) and bridge not in bridges:
+            return f"has no bridge {bridge}"
+        if uses_switch(nic) and not tunnels:
+            return f"has no tunnels to other hosts for the network {nic.network}"
+    return ""
+
+
+def tap_name(vm_uuid: str, segment: str = "", slot: int = 0) -> str:
+    """Return the name of the TAP interface that attaches a VM's NIC to a bridge or to OVN."""
+    if slot:
+        return f"plasm{slot}-{vm_uuid[:8]}"  # Linux allows 15 characters.
     return vm_interface(vm_uuid) if is_on_ovn(segment) else f"plasma-{vm_uuid[:8]}"
 
 

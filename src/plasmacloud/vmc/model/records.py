@@ -305,7 +305,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     status: str = ""  # after it exits: "powered off", "exit 1: MESSAGE" or "signal 9"
     clean: bool = False  # it exited because the guest powered off or the host was told to stop it
     hardware: int = 1  # the hardware version that the guest runs with, which may differ from `VmSpec.hardware`
-    plugged: Plugged | None = None  # None if its hardware version has no configurable devices
+    plugged: Plugged | None = None  # None in release 0.2.0
     guest: GuestStatus = GuestStatus()
 
 

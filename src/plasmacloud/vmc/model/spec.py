@@ -1,26 +1,26 @@
 """The user-facing specification of a VM, shared by VM files and by the HTTP API's requests and responses."""
 
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Final, Self
 
 import msgspec
 
 from plasmacloud.vmc.model.cloud_init import digest
+from plasmacloud.vmc.model.configuration import Configuration, configuration_of, configure
 from plasmacloud.vmc.model.hardware import HardwareVersion
-from plasmacloud.vmc.model.network_names import NetworkName, requested_network
+from plasmacloud.vmc.model.network_names import NetworkName, requested_network, stored
 from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
 
 
-class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class WantedVm(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings of a VM that a user can choose.
 
-    Each field corresponds to the `VmSpec` field of the same name, except that `VmSpec` stores only a digest of
-    ``cloud_init`` and splits ``network`` into two fields.
+    A setting that may be null gets its default in a new VM if it is omitted, and keeps its value in an existing VM.
     """
 
     image: str
     cpus: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
     memory_mib: Annotated[int, msgspec.Meta(ge=1)] = 64
-    disk_bytes: Annotated[int, msgspec.Meta(ge=0, description="0: as large as the image.")] = 0
+    disk_bytes: Annotated[int, msgspec.Meta(ge=0, description="0: unchanged, or as large as the image.")] = 0
     pool: str = "default"
     running: bool = True
     priority: Annotated[int, msgspec.Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
@@ -29,27 +29,38 @@ class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     network: NetworkName = "none"
     screen: bool = False
     hardware: HardwareVersion | None = None
-    """If omitted, a new VM gets the newest version that all hosts support, and an existing VM keeps its version."""
+    """By default, a new VM gets the newest version that all hosts support."""
+    cpu_model: str | None = None
+    """By default, a new VM gets the best model that all hosts provide."""
     cloud_init: CloudInit | None = None
-    """Applies to a new VM. If omitted, an existing VM keeps its data."""
 
     @classmethod
     def of(cls, spec: VmSpec) -> Self:
         """Return the settings of an existing VM, without its cloud-init data."""
-        return cls(**{field: _said(spec, field) for field in cls.__struct_fields__ if field != "cloud_init"})
+        own = {field: _said(spec, field) for field in OWN_FIELDS if field != "cloud_init"}
+        return cls(**own, **msgspec.structs.asdict(configuration_of(spec)))
 
     def differences(self, spec: VmSpec) -> dict[str, tuple[Any, Any]]:
-        """Return the (stored, desired) values of each field that differs from ``spec``."""
+        """Return the (stored, desired) values of each field that would change. Raises `ConfigError`."""
         found = {}
-        for field in self.__struct_fields__:
+        for field in OWN_FIELDS:
             before, wanted = _said(spec, field), getattr(self, field)
-            if field == "cloud_init":
-                wanted = before if self.cloud_init is None else digest(self.cloud_init)
-            elif field == "hardware" and wanted is None:
+            if wanted is None or (field == "disk_bytes" and (not wanted or 0 <= before - wanted < _SECTOR)):
                 continue
-            if before != wanted:
+            if field == "cpu_model" and wanted.lower() in (before.lower(), before.lower().rpartition("-v")[0]):
+                continue
+            if before != (wanted := digest(wanted) if isinstance(wanted, CloudInit) else wanted):
                 found[field] = before, wanted
-        return found
+        moved = msgspec.structs.replace(spec, **msgspec.structs.asdict(stored(self.network)))
+        now = configuration_of(spec)
+        then = configuration_of(configure(moved if "network" in found else spec, self.configuration))
+        pairs = {field: (getattr(now, field), getattr(then, field)) for field in Configuration.__struct_fields__}
+        return found | {field: pair for field, pair in pairs.items() if pair[0] != pair[1]}
+
+
+OWN_FIELDS: Final = tuple(name for name in WantedVm.__struct_fields__ if name not in Configuration.__struct_fields__)
+"""The settings that are arguments of their own in `vmc.service.vms`."""
+_SECTOR: Final = 512
 
 
 def _said(spec: VmSpec, field: str) -> Any:

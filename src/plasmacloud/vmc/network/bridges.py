@@ -1,15 +1,18 @@
 """The host's Linux bridges, and the TAP interfaces that attach VMs to them.
 
-A TAP interface must exist and be on its bridge before QEMU opens it. Creating one needs CAP_NET_ADMIN. Everything is
-done with the ioctls of netdevice(7) and the Linux tun driver.
+A TAP interface must exist and be on its bridge before QEMU opens it. Creating one needs CAP_NET_ADMIN. Everything but
+VLANs is done with the ioctls of netdevice(7) and the Linux tun driver.
 """
 
 import ctypes
 import fcntl
 import functools
+import json
 import os
+import shutil
 import socket
 import struct
+import subprocess
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
@@ -24,6 +27,7 @@ _SIOCGIFMTU, _SIOCSIFMTU = 0x8921, 0x8922
 _SIOCBRADDIF: Final = 0x89A2
 _SIOCETHTOOL, _ETHTOOL_GDRVINFO = 0x8946, 3
 _DRIVER_INFO_BYTES: Final = 256  # larger than struct ethtool_drvinfo
+_IPROUTE_S: Final = 10.0
 
 _FLAGS = struct.Struct("16sH22x")  # struct ifreq with what the calls use of it
 _NUMBER = struct.Struct("16si20x")
@@ -98,6 +102,32 @@ def add_tap(name: str, bridge: str) -> None:
         raise ConfigError(
             f"cannot attach the VM's NIC to bridge {bridge or INTEGRATION_BRIDGE}: {error.strerror}"
         ) from error
+
+
+def set_vlan(tap: str, bridge: str, vlan: int) -> None:
+    """Make a TAP interface an access port of one VLAN on its bridge. Raises `ConfigError`."""
+    (link,) = json.loads(_iproute("ip", "-json", "-details", "link", "show", "dev", bridge))
+    settings = link["linkinfo"]["info_data"]
+    if not settings.get("vlan_filtering"):  # The bridge would accept the settings below, and ignore them.
+        raise ConfigError(
+            f"VLAN {vlan} needs a VLAN-aware bridge; enable it with `ip link set {bridge} type bridge vlan_filtering 1`"
+        )
+    if default := settings.get("vlan_default_pvid"):
+        _iproute("bridge", "vlan", "del", "dev", tap, "vid", str(default))
+    _iproute("bridge", "vlan", "add", "dev", tap, "vid", str(vlan), "pvid", "untagged")
+
+
+def _iproute(program: str, *arguments: str) -> str:
+    path = shutil.which(program) or shutil.which(program, path="/usr/sbin:/sbin")
+    if path is None:
+        raise ConfigError(f"VLANs need the program {program}; install the package iproute2")
+    try:
+        done = subprocess.run([path, *arguments], capture_output=True, text=True, timeout=_IPROUTE_S, check=False)
+    except (OSError, subprocess.SubprocessError) as error:
+        raise ConfigError(f"cannot run {program}: {error}") from error
+    if done.returncode:
+        raise ConfigError(f"`{program} {' '.join(arguments)}` failed: {done.stderr.strip()}")
+    return done.stdout
 
 
 def remove_tap(name: str) -> None:

@@ -1,22 +1,27 @@
 """Plan and apply the changes that make VMs match their descriptions. Other VMs are left alone."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.model.spec import OWN_FIELDS, WantedVm
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms import VmError
+from plasmacloud.vmc.service.pool_capacity import check_capacity
+from plasmacloud.vmc.service.vms import VmError, Warn
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_IMMUTABLE: Final = ("image", "pool", "disk_bytes")
-_FROM_NEXT_START: Final = ("cpus", "memory_mib", "network", "screen", "hardware")
+_IMMUTABLE: Final = ("image", "pool")
+_FROM_NEXT_START: Final = (
+    *("cpus", "memory_mib", "network", "screen", "hardware", "cpu_model", "cloud_init", "disk_bus", "boot"),
+    *("mac", "vlan", "nic_model", "firmware", "tpm", "watchdog"),
+)
 
 
 class Action(Enum):
@@ -56,33 +61,58 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
         return Step(vm=name, wanted=wanted, action=Action.LAUNCH)
     if spec.deleted:
         raise VmError(f"{name} is being deleted", hint="try again in a moment")
-    changes = wanted.differences(spec)
-    if "cloud_init" in changes:
-        raise VmError(
-            f"{name}: cloud-init data cannot be changed, because the guest reads it only at its first boot",
-            hint=f"delete {name} with its disk, and recreate it; or omit cloud-init",
-        )
+    try:
+        changes = wanted.differences(spec)
+    except ConfigError as error:
+        raise ConfigError(f"{name}: {error}", hint=error.hint) from error
     for field in _IMMUTABLE:
         if field in changes:
             before, after = changes[field]
             raise VmError(
-                f"{name}: {field.removesuffix('_bytes')} cannot be changed from {before!r} to {after!r}",
+                f"{name}: {field} cannot be changed from {before!r} to {after!r}",
                 hint=f"delete {name} with its disk, and recreate it; or give the new VM another name",
             )
     resized = spec.running and any(field in changes for field in _FROM_NEXT_START)
+    if spec.running and "disks" in changes:  # SATA has no hot-plug.
+        before, after = (
+            {name for name, it in disks.items() if it.attached and it.bus == "sata"} for disks in changes["disks"]
+        )
+        resized |= before != after
     action = Action.CHANGE if changes else Action.NOTHING
     return Step(vm=name, wanted=wanted, action=action, changes=changes, restart=resized)
 
 
+async def check(client: "Client", steps: Iterable[Step], warn: Warn = None) -> None:
+    """Refuse all steps if the cluster would refuse one of them, or lacks capacity for all. Raises `PlasmaError`."""
+    specs = []
+    for step in steps:
+        try:
+            specs.append(await _write(client, step, dry_run=True))
+        except (VmError, ConfigError) as error:
+            named = str(error) if step.vm in str(error).split() else f"{step.vm}: {error}"
+            raise type(error)(named, hint=error.hint) from error
+    for warning in await check_capacity(client, *filter(None, specs)):
+        if warn is not None:
+            warn(warning)
+
+
 async def carry_out(client: "Client", step: Step) -> VmSpec | None:
     """Execute a step. Return the last spec written, or None if nothing changed. Raises `VmError`."""
-    wanted = step.wanted
-    if step.action is Action.LAUNCH:
-        return await vms.launch(client, name=step.vm, **msgspec.structs.asdict(wanted))
-    written = None
-    fields = {field: after for field, (_, after) in step.changes.items() if field != "running"}
-    if fields:
-        written = await vms.change(client, step.vm, **fields)
+    written = await _write(client, step, dry_run=False)
     if "running" in step.changes:
-        written = await (vms.start if wanted.running else vms.stop)(client, step.vm)
+        written = await (vms.start if step.wanted.running else vms.stop)(client, step.vm)
     return written
+
+
+async def _write(client: "Client", step: Step, *, dry_run: bool) -> VmSpec | None:
+    wanted, launches = step.wanted, step.action is Action.LAUNCH
+    fields = {
+        name: getattr(wanted, name) for name in OWN_FIELDS if launches or name in step.changes.keys() - {"running"}
+    }
+    if dry_run:
+        fields.pop("after", None)  # `plan` has checked it, and may name VMs that do not exist yet.
+    if launches:
+        return await vms.launch(client, name=step.vm, **fields, configuration=wanted.configuration, dry_run=dry_run)
+    if step.changes.keys() - {"running"}:
+        return await vms.change(client, step.vm, **fields, configuration=wanted.configuration, dry_run=dry_run)
+    return None

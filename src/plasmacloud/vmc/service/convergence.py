@@ -1,8 +1,11 @@
 """Predicates for whether a request for a VM has taken effect, used by everything that waits for one."""
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.vmc.model.devices import hot_plugged
+from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import Phase, RunState, VmSpec
+from plasmacloud.vmc.model.storage_records import ROOT
 
 
 class NotConverging(PlasmaError):
@@ -19,6 +22,38 @@ def has_converged(vm: Vm | None, ordered: VmSpec) -> bool:
     if not ordered.running:
         return not vm.spec.running and (vm.owner is None or vm.owner.phase is Phase.STOPPED)
     return _runs(vm, ordered)
+
+
+def has_devices(vm: Vm | None, ordered: VmSpec) -> bool:
+    """Return whether a running guest has the requested disk sizes and hot-pluggable devices. Raises `NotConverging`."""
+    spec, owner = (vm.spec, vm.owner) if vm is not None else (None, None)
+    if vm is None or spec is None or spec.uuid != ordered.uuid:
+        return False
+    if (spec.devices, spec.volumes, spec.disk_bytes) != (ordered.devices, ordered.volumes, ordered.disk_bytes):
+        return False
+    if owner is None or owner.phase in (Phase.STOPPED, Phase.STOPPING, Phase.WAITING, Phase.FAILED):
+        return True
+    report, export = vm.current_report, vm.current_export
+    if report is None or export is None or owner.phase is not Phase.RUNNING:
+        return False
+    if report.plugged is None or not export.volumes:  # Release 0.2.0 reports neither, and changes neither.
+        return True
+    sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if not it.deleted}
+    if any(export.volumes.get(name, -1) < size_bytes for name, size_bytes in sizes.items()):
+        if export.volume_problem:
+            raise NotConverging(f"{spec.name}: {export.volume_problem}")
+        return False
+    running, told = report.plugged.devices, report.plugged.sizes
+    if has_hot_plug(report.hardware) and running != hot_plugged(running, spec.devices, export.volumes):
+        if report.plugged.problem:
+            raise NotConverging(f"{spec.name}: {report.plugged.problem}")
+        return False
+    return all(size_bytes >= export.volumes.get(name, 0) for name, size_bytes in told.items())
+
+
+def has_applied(vm: Vm | None, ordered: VmSpec) -> bool:
+    """Return whether the VM has both the requested state and the requested devices. Raises `NotConverging`."""
+    return has_converged(vm, ordered) and has_devices(vm, ordered)
 
 
 def has_moved(vm: Vm | None, ordered: VmSpec) -> bool:

@@ -3,6 +3,8 @@
 from typing import Final
 
 from plasmacloud.vmc.controller.migration import transfer
+from plasmacloud.vmc.model.devices import hot_plugged
+from plasmacloud.vmc.model.hardware import OLDEST, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase, RunState
 
@@ -65,7 +67,30 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"migrating to {vm.owner.next_host}{_how_far(vm)}"
     if not vm.owner.reason and vm.owner.phase in (Phase.FENCING, Phase.STARTING) and (failure := last_failure(vm)):
         return f"retrying after a failure: {failure}"
-    return vm.owner.reason
+    return vm.owner.reason or device_problem(vm)
+
+
+def health_of(vm: Vm, inventory: Inventory) -> str:
+    """Return starting, healthy or unhealthy, or "" if nothing is known about the guest's operating system."""
+    return vm.guest.health if state_of(vm, inventory) in (Phase.RUNNING.value, Phase.MIGRATING.value) else ""
+
+
+def needs_restart(vm: Vm) -> list[str]:
+    """Return the device settings that the running guest gets only at its next start."""
+    running, spec = vm.running_devices, vm.spec
+    if running is None or spec is None:
+        return []
+    if has_hot_plug(vm.running_hardware or OLDEST):
+        running = hot_plugged(running, spec.devices, spec.devices.drive_volumes)
+    differing = (name for name in running.__struct_fields__ if getattr(running, name) != getattr(spec.devices, name))
+    return [name.replace("_", "-") for name in differing]
+
+
+def device_problem(vm: Vm) -> str:
+    """Return why a change to the VM's disks or NICs has not taken effect, or ""."""
+    export, report = vm.current_export, vm.current_report
+    on_host = report.plugged.problem if report and report.plugged and report.state is not RunState.ENDED else ""
+    return (export.volume_problem if export is not None else "") or on_host
 
 
 def last_failure(vm: Vm) -> str:

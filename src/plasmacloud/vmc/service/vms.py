@@ -8,7 +8,7 @@ that a call either succeeds or fails with an error that states what is known.
 import difflib
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -17,12 +17,22 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import OutcomeUnknown, RangeResult, Txn, get, missing, mod_revision, put, still_unknown
 from plasmacloud.common.network_model.addresses import ATTEMPTS, Allocation, allocate, back_off
 from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.cloud_init import check_size, digest
+from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, refusals
+from plasmacloud.vmc.model.cloud_init import check_size, digest, stored_seed
+from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
+from plasmacloud.vmc.model.cpu_models import check_model, default_model
+from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS, default_version
+from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.model.network_names import is_switched, new_uuid, stored
-from plasmacloud.vmc.model.records import CloudInit, Move, Owner, Phase, PoolRecord, VmSpec
+from plasmacloud.vmc.model.network_names import is_switched, network_of, new_uuid, stored, uses_switch
+from plasmacloud.vmc.model.records import CloudInit, Move, Owner, Phase, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
+from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.placement_rebalance import read_placement
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue
@@ -42,8 +52,18 @@ PREFIXES: Final = (
 )
 """The key prefixes from which an `Inventory` is built."""
 DEFAULT_MEMORY_MIB: Final = 64
+_INSTALLER_MEMORY_MIB: Final = 1024
 _ATTEMPTS: Final = 5
+_UNCHANGED: Final = Configuration()
+_NOT_COPIED: Final = (
+    *("name", "image", "running", "deleted", "force", "paused", "starts", "restarts", "migrations", "migrate_to"),
+    *("instance_id", "rollback", "created_ns"),
+)
+"""The fields of `VmSpec` that describe one VM's history, and which a clone does not inherit."""
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+
+Warn = Callable[[str], None] | None
+"""Receives warnings about a request that is accepted."""
 
 
 class VmError(PlasmaError):
@@ -60,6 +80,12 @@ class BadName(VmError):
 
 class NoSuchVm(VmError):
     """There is no VM of this name."""
+
+    exit_code = ExitCode.FAILED
+
+
+class NoSuchDevice(VmError):
+    """The VM has no disk or NIC of this name."""
 
     exit_code = ExitCode.FAILED
 
@@ -140,26 +166,34 @@ async def launch(
     network: str = "none",
     screen: bool = False,
     hardware: int | None = None,
+    cpu_model: str | None = None,
     cloud_init: CloudInit | None = None,
+    configuration: Configuration = _UNCHANGED,
+    warn: Warn = None,
+    dry_run: bool = False,
 ) -> VmSpec:
-    """Create a VM. The arguments are those of `WantedVm`. Raises `VmError`.
+    """Create a VM. The arguments are those of `WantedVm`. Raises `VmError` or `ConfigError`.
 
-    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if the pool says so for its image. Without
-    ``hardware`` it gets the newest hardware version that all hosts support.
+    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image or firmware needs more. Without
+    ``hardware`` and ``cpu_model`` it gets the best that all hosts support. ``dry_run`` only checks the request.
     """
     card = stored(network)
     check_name(name)
-    min_memory_mib, default_memory_mib = await _check_image(client, image, pool)
-    if memory_mib is None:
-        memory_mib = max(DEFAULT_MEMORY_MIB, min_memory_mib, default_memory_mib)
-    elif memory_mib < min_memory_mib:
-        raise VmError(
-            f"the image {image!r} does not boot with {memory_mib}MiB of memory",
-            hint=f"give {name} at least {min_memory_mib}MiB",
+    inventory = await read_inventory(client)
+    hosts, record = hosts_that_count(inventory), _check_image(inventory, image, pool, disk_bytes)
+    if image in record.uefi_only and configuration.firmware == "bios":
+        raise UnbootableImage(
+            f"the image {image!r} boots only with UEFI", hint="leave the firmware out, or choose uefi"
         )
+    if image in record.uefi_only and configuration.firmware is None:
+        configuration = msgspec.structs.replace(configuration, firmware="uefi")
+    if memory_mib is None:
+        large = _INSTALLER_MEMORY_MIB if configuration.cdrom or configuration.firmware not in (None, "bios") else 0
+        of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
+        memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
     wanted = VmSpec(
         name=name,
-        uuid=new_uuid([spec.uuid for spec in await _read_specs(client)]),
+        uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
         image=image,
         cpus=cpus,
         memory_mib=memory_mib,
@@ -172,15 +206,63 @@ async def launch(
         network=card.network,
         segment=card.segment,
         screen=screen,
-        hardware=await _default_hardware(client) if hardware is None else _check_hardware(hardware),
-        cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "",
+        hardware=default_version(host.hardware for host in hosts) if hardware is None else _check_hardware(hardware),
+        cpu_model=default_model(hosts) if cpu_model is None else check_model(cpu_model, hosts),
         created_ns=time.time_ns(),
     )
-    key, owner = records.VMS + name, records.OWNERS + name
+    return await create(client, configure(wanted, configuration), cloud_init, warn=warn, dry_run=dry_run)
+
+
+async def create_like(
+    client: "Client",
+    template: VmSpec,
+    name: str,
+    *,
+    image: str,
+    volumes: Iterable[Volume],
+    running: bool,
+    cloud_init: CloudInit | None,
+    warn: Warn = None,
+) -> VmSpec:
+    """Create a VM with the settings of another, but with an identity and addresses of its own. Raises `VmError`."""
+    inventory = await read_inventory(client)
+    fresh = VmSpec(name=check_name(name), uuid="", image=image, running=running, created_ns=time.time_ns())
+    spec = msgspec.structs.replace(
+        template,
+        **{field: getattr(fresh, field) for field in _NOT_COPIED},
+        uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
+        volumes=tuple(volumes),
+        devices=for_clone(template.devices),
+        segment=network_of(template.segment),
+        after=tuple(first for first in template.after if first != name),
+        health_check=""
+        if template.health_check and parse_check(template.health_check).address
+        else template.health_check,
+    )
+    return await create(client, spec, cloud_init, warn=warn)
+
+
+async def create(
+    client: "Client", spec: VmSpec, cloud_init: CloudInit | None = None, *, warn: Warn = None, dry_run: bool = False
+) -> VmSpec:
+    """Store a complete spec as a new VM, and return it. Raises `VmError`.
+
+    The root disk's image is not checked. If the spec has an address on a network, the VM keeps it if it is free.
+    """
+    name, card = check_name(spec.name), parse_nic(spec.segment)
+    joins, key, owner = network_of(spec.segment), records.VMS + name, records.OWNERS + name
+    wanted = msgspec.structs.replace(spec, cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "")
+    now = await read_placement(client)
+    if name in now.inventory.vms:
+        raise _taken(name, now.inventory.vms[name].spec)
     for attempt in range(ATTEMPTS):
         await back_off(attempt)
-        segment, txn = await _allocate(client, name, card.segment)
+        segment, txn = await _allocate(client, name, joins, card.address if card else "")
         wanted = msgspec.structs.replace(wanted, segment=segment)
+        if not attempt:
+            await _admit(client, now, None, wanted, warn, new_seed=bool(cloud_init and cloud_init.ssh_keys))
+        if dry_run:
+            return wanted
         txn = txn.when(missing(key), missing(owner)).then(put(key, records.encode_record(wanted)))
         if cloud_init is not None:
             txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))
@@ -193,16 +275,31 @@ async def launch(
         there = _legible(view.get(key), VmSpec)
         if succeeded or (there is not None and there.uuid == wanted.uuid):
             return wanted
-        if view or not is_switched(card.segment):
+        if view or not is_switched(joins):
             raise _taken(name, there)
-    raise Busy(f"address allocation on {network} kept conflicting with other requests", hint="try again")
+    raise Busy(f"address allocation on {joins} kept conflicting with other requests", hint="try again")
 
 
-async def _default_hardware(client: "Client") -> int:
-    """Return the default hardware version. Hosts that are down may never return, so they count only if all are."""
-    hosts = InventoryReader().read(await _read(client, records.HOSTS, records.ALIVE)).hosts.values()
-    alive = [host for host in hosts if host.lease is not None]
-    return default_version(host.record.hardware for host in alive or hosts if host.record is not None)
+async def _admit(
+    client: "Client", now: Placement, before: VmSpec | None, spec: VmSpec, warn: Warn, *, new_seed: bool
+) -> None:
+    """Refuse a spec that the cluster cannot provide. Raises `VmError` or `ConfigError`."""
+    configure(spec, _UNCHANGED)  # Some checks depend on the kind of network, which is known only now.
+    for refusal in refusals(before, spec, now.inventory, now.places.servers.values(), new_seed=new_seed):
+        raise VmError(refusal.problem, hint=refusal.hint)
+    try:
+        joined = [
+            nic for nic in spec.devices.nics if uses_switch(nic) and (not before or nic not in before.devices.nics)
+        ]
+        managed = (await read_state(client)).topology.network if joined else {}
+        for nic in (nic for nic in joined if nic.network in managed):
+            hint = "use it as the VM's first network"
+            raise VmError(f"{nic.name}: only the first NIC can join {nic.network}, which has a subnet", hint=hint)
+        for warning in judge_capacity(now, [spec]):
+            if warn is not None:
+                warn(warning)
+    except (NetworkError, PoolFull) as error:
+        raise VmError(str(error), hint=error.hint) from error
 
 
 def _check_hardware(version: int) -> int:
@@ -211,10 +308,10 @@ def _check_hardware(version: int) -> int:
     return version
 
 
-async def _allocate(client: "Client", vm: str, segment: str) -> Allocation:
+async def _allocate(client: "Client", vm: str, segment: str, preferred: str = "") -> Allocation:
     """Allocate an address if ``segment`` names a network with a subnet."""
     try:
-        return await allocate(client, vm, segment) if is_switched(segment) else Allocation(segment, Txn())
+        return await allocate(client, vm, segment, preferred) if is_switched(segment) else Allocation(segment, Txn())
     except NetworkError as error:
         raise VmError(str(error), hint=error.hint) from error
 
@@ -225,7 +322,7 @@ async def start(client: "Client", name: str) -> VmSpec:
     def started(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         return msgspec.structs.replace(spec, running=True, force=False, paused=False, starts=spec.starts + 1)
 
-    return await _change(client, name, started)
+    return await update_spec(client, name, started)
 
 
 async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
@@ -236,7 +333,7 @@ async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
             raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
         return msgspec.structs.replace(spec, paused=paused)
 
-    return await _change(client, name, stands)
+    return await update_spec(client, name, stands)
 
 
 async def restart(client: "Client", name: str) -> VmSpec:
@@ -247,7 +344,7 @@ async def restart(client: "Client", name: str) -> VmSpec:
             raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
         return msgspec.structs.replace(spec, restarts=spec.restarts + 1, force=False, paused=False)
 
-    return await _change(client, name, restarted)
+    return await update_spec(client, name, restarted)
 
 
 async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool = False) -> VmSpec:
@@ -264,7 +361,7 @@ async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool 
             raise VmStopped(f"{name} is {state}; only a running VM can migrate", hint=f"see `plasma vm show {name}`")
         return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=to, local_disk=with_disk)
 
-    return await _change(client, name, migrated)
+    return await update_spec(client, name, migrated)
 
 
 async def stay(client: "Client", name: str) -> VmSpec:
@@ -275,7 +372,7 @@ async def stay(client: "Client", name: str) -> VmSpec:
             raise VmError(f"{name} is not migrating", hint=f"see `plasma vm show {name}`")
         return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=owner.host)
 
-    return await _change(client, name, stays)
+    return await update_spec(client, name, stays)
 
 
 async def change(
@@ -290,10 +387,17 @@ async def change(
     network: str | None = None,
     screen: bool | None = None,
     hardware: int | None = None,
+    cpu_model: str | None = None,
+    disk_bytes: int | None = None,
+    cloud_init: CloudInit | Callable[[CloudInit | None], CloudInit] | None = None,
+    configuration: Configuration | Callable[[VmSpec], Configuration] = _UNCHANGED,
+    warn: Warn = None,
+    dry_run: bool = False,
 ) -> VmSpec:
-    """Change the given settings. A running VM gets a new size, network, screen or hardware version at its next start.
+    """Change the given settings. Raises `VmError` or `ConfigError`.
 
-    Raises `VmError`.
+    ``cloud_init`` and ``configuration`` may be functions of the stored state, which are called again after a conflict.
+    A running guest gets new disk sizes and hot-pluggable devices at once, and other hardware at its next start.
     """
     card = None if network is None else stored(network)
     wanted = {
@@ -308,10 +412,29 @@ async def change(
         "hardware": None if hardware is None else _check_hardware(hardware),
     }
 
-    def changed(spec: VmSpec, _owner: Owner | None) -> VmSpec:
-        return msgspec.structs.replace(spec, **{field: value for field, value in wanted.items() if value is not None})
+    async def changed(before: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
+        now = await read_placement(client)  # It is read after the spec, so it has every volume that the spec expects.
+        copies = now.places.copies.get(records.disk_name(name, before.uuid))
+        spec = msgspec.structs.replace(before, **{field: value for field, value in wanted.items() if value is not None})
+        segment, txn = await _allocate(client, name, card.segment if card is not None else "")
+        spec = msgspec.structs.replace(spec, segment=segment or spec.segment)
+        if cpu_model is not None:
+            spec = msgspec.structs.replace(spec, cpu_model=check_model(cpu_model, hosts_that_count(now.inventory)))
+        if disk_bytes and disk_bytes != before.disk_bytes:
+            before_bytes = (copies.size_bytes if copies else 0) or before.disk_bytes
+            spec = msgspec.structs.replace(spec, disk_bytes=grown_size("the root disk", disk_bytes, before_bytes))
+        settings = configuration(before) if callable(configuration) else configuration
+        spec = configure(spec, settings, copies.volumes if copies else {})
+        seed = cloud_init(await stored_seed(client, before)) if callable(cloud_init) else cloud_init
+        if seed is not None and digest(check_size(seed)) != before.cloud_init:
+            if not before.cloud_init and owner is not None and _may_run(owner):
+                raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
+            spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=f"{spec.uuid}-{digest(seed)}")
+            txn = txn.then(put(records.SEEDS + name, records.encode_record(seed)))
+        await _admit(client, now, before, spec, warn, new_seed=spec.cloud_init != before.cloud_init)
+        return spec, txn
 
-    return await _change(client, name, changed, joins=card.segment if card is not None else "")
+    return await _write(client, name, changed, dry_run=dry_run)
 
 
 async def stop(client: "Client", name: str, *, force: bool = False) -> VmSpec:
@@ -320,7 +443,7 @@ async def stop(client: "Client", name: str, *, force: bool = False) -> VmSpec:
     def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         return msgspec.structs.replace(spec, running=False, force=force)
 
-    return await _change(client, name, stopped)
+    return await update_spec(client, name, stopped)
 
 
 def _may_run(owner: Owner) -> bool:
@@ -339,16 +462,26 @@ async def delete(client: "Client", name: str, *, force: bool = False) -> VmSpec:
             )
         return msgspec.structs.replace(spec, running=False, force=True, deleted=True)
 
-    return await _change(client, name, deleted)
+    return await update_spec(client, name, deleted)
 
 
-async def _change(
-    client: "Client", name: str, change: Callable[[VmSpec, Owner | None], VmSpec], *, joins: str = ""
+async def update_spec(client: "Client", name: str, change: Callable[[VmSpec, Owner | None], VmSpec]) -> VmSpec:
+    """Update a VM's spec by compare-and-swap, retrying on conflicts, and return the spec that was written."""
+
+    async def changed(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
+        return change(spec, owner), Txn()
+
+    return await _write(client, name, changed)
+
+
+async def _write(
+    client: "Client",
+    name: str,
+    change: Callable[[VmSpec, Owner | None], Awaitable[tuple[VmSpec, Txn]]],
+    *,
+    dry_run: bool = False,
 ) -> VmSpec:
-    """Update a VM's spec by compare-and-swap, retrying on conflicts, and return the spec that was written.
-
-    ``joins`` names a network on which to allocate an address.
-    """
+    """Do the work of `update_spec`. ``change`` also returns the rest of the transaction."""
     key, owner_key = records.VMS + check_name(name), records.OWNERS + name
     sent: VmSpec | None = None
     unknown: OutcomeUnknown | None = None
@@ -364,10 +497,10 @@ async def _change(
             raise no_such_vm(name, (await read_inventory(client)).vms)
         if spec.deleted:
             raise NoSuchVm(f"{name} is being deleted")
-        sent = change(spec, _legible(view.get(owner_key), Owner))
         with still_unknown(unknown):
-            segment, txn = await _allocate(client, name, joins)
-        sent = msgspec.structs.replace(sent, segment=segment or sent.segment)
+            sent, txn = await change(spec, _legible(view.get(owner_key), Owner))
+        if dry_run:
+            return sent
         txn = txn.when(mod_revision(key) == view[key].mod_revision).then(put(key, records.encode_record(sent)))
         try:
             with still_unknown(unknown):
@@ -405,27 +538,22 @@ async def _check_after(client: "Client", name: str, after: Iterable[str]) -> tup
     return names
 
 
-async def _read_specs(client: "Client") -> list[VmSpec]:
-    """Read the specs of all VMs, skipping any that cannot be decoded."""
-    found = [_legible(kv, VmSpec) for kv in (await _read(client, records.VMS)).values()]
-    return [spec for spec in found if spec is not None]
-
-
-async def _check_image(client: "Client", image: str, pool: str) -> tuple[int, int]:
-    """Refuse a missing or unbootable image. Return its minimum and default MiB of memory, each 0 if unknown."""
-    pools = {key.removeprefix(records.POOLS): kv for key, kv in (await _read(client, records.POOLS)).items()}
+def _check_image(inventory: Inventory, image: str, pool: str, disk_bytes: int) -> PoolRecord:
+    """Refuse a missing or unbootable image, and return the record of its pool."""
+    pools = inventory.pools
     if pool not in pools:
-        hint = f"online pools: {', '.join(sorted(pools))}" if pools else "start one with `plasma pool serve`"
+        hint = f"online pools: {', '.join(pools)}" if pools else "start one with `plasma pool serve`"
         raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint=hint)
-    record = _legible(pools[pool], PoolRecord)
-    if record is not None and record.images and image not in record.images:
+    record = pools[pool]
+    if image == BLANK and image not in record.images:
+        if not disk_bytes:
+            raise NoSuchImage("a blank disk needs a size", hint="give one, such as 20GiB")
+    elif record.images and image not in record.images:
         raise NoSuchImage(f"the pool {pool!r} has no image {image!r}", hint=f"available: {', '.join(record.images)}")
-    if record is not None and image in record.unbootable:
+    if image in record.unbootable:
         problem, _, hint = record.unbootable[image].partition("; ")
         raise UnbootableImage(problem, hint=hint or None)
-    if record is None:
-        return 0, 0
-    return record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0)
+    return record
 
 
 def _taken(name: str, there: VmSpec | None) -> NameTaken:

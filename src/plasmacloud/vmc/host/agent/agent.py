@@ -21,6 +21,7 @@ from plasmacloud.vmc.host.agent.guest_loop import GuestLoop
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.keeper_watch import KeeperWatch
 from plasmacloud.vmc.host.agent.networks import Networks
+from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import host_tls
@@ -47,13 +48,16 @@ async def run_agent(config: AgentConfig) -> None:
         listener = socket.socket(fileno=config.console_fd)
         files = config.host.store.tls_files
         tls = ServerTls(files, require_client=True, protocols=("http/1.1",)) if config.host.tls else None
-        gateways = Gateways(data_dir, lambda: keeper.guests)
+        plugged = PluggedDevices(data_dir, lambda: gateways.changed.set())  # A NIC may need the switch.
+        gateways: Gateways = Gateways(data_dir, lambda: keeper.guests, plugged)
         consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls)
-        guests = GuestLoop(config, qemu, client, keeper, data_dir, changed, listener.getsockname()[0])
+        guests = GuestLoop(
+            config, qemu, client, keeper, data_dir, changed, listener.getsockname()[0], plugged, gateways.probe
+        )
 
         reach = DiskReach(client, PoolTls(host_tls(config.host, data_dir.path / "tls").credentials))
         registration = Registration(config, qemu, client, listener.getsockname()[0], reach)
-        networks = Networks(config, client, keeper, gateways, data_dir, listener.getsockname()[0])
+        networks = Networks(config, client, keeper, gateways, plugged, data_dir, listener.getsockname()[0])
 
         async def look_after_guests() -> None:
             await registration.done.wait()

@@ -1,27 +1,51 @@
-"""TAP interfaces for guests on bridges or OVN: created before QEMU starts, and removed some time after it exits.
+"""TAP interfaces for NICs on bridges or OVN: created before QEMU opens them, and removed some time after it exits.
 
 A marker file per interface records that it belongs to this host, because one machine may run several hosts.
 """
 
 import contextlib
+import re
 from collections.abc import Collection
 from pathlib import Path
 
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.host.data_dir import file_stem
-from plasmacloud.vmc.model.network_names import bridge_of, tap_name
+from plasmacloud.vmc.model.devices import Nic
+from plasmacloud.vmc.model.network_names import bridge_of, nics_of, tap_name
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.network.bridges import add_tap, remove_tap
+from plasmacloud.vmc.network.bridges import add_tap, remove_tap, set_vlan
+
+_SLOT = re.compile(r"\.nic\d$")
 
 
 def create_tap(vms: Path, spec: VmSpec) -> None:
-    """Create the VM's TAP interface if it is on a bridge or OVN. ``vms`` holds the markers. Raises `ConfigError`."""
-    if bridge_of(spec.segment) or is_on_ovn(spec.segment):
-        file, tap = vms / f"{file_stem(spec.name, spec.uuid)}.tap", tap_name(spec.uuid, spec.segment)
+    """Create the TAP interfaces of all the VM's NICs. ``vms`` holds the markers. Raises `ConfigError`."""
+    for nic in nics_of(spec):
+        create_nic_tap(vms, spec.name, spec.uuid, nic)
+
+
+def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic) -> None:
+    """Create a NIC's TAP interface if it is on a bridge or OVN. Raises `ConfigError`."""
+    if bridge_of(nic.network) or is_on_ovn(nic.network):
+        tap = tap_name(uuid, nic.network, nic.slot)
         with contextlib.suppress(OSError):
-            remove_tap(file.read_text())  # left from its previous network
-        file.write_text(tap)
-        add_tap(tap, bridge_of(spec.segment))
+            remove_nic_tap(vms, vm, uuid, nic.slot)  # left from its previous network
+        _marker(vms, vm, uuid, nic.slot).write_text(tap)
+        add_tap(tap, bridge_of(nic.network))
+        if nic.vlan:
+            set_vlan(tap, bridge_of(nic.network), nic.vlan)
+
+
+def remove_nic_tap(vms: Path, vm: str, uuid: str, slot: int) -> None:
+    """Remove a NIC's TAP interface if it has one. Raises `OSError` while QEMU has it open."""
+    marker = _marker(vms, vm, uuid, slot)
+    if marker.exists():
+        remove_tap(marker.read_text())
+        marker.unlink()
+
+
+def _marker(vms: Path, vm: str, uuid: str, slot: int) -> Path:
+    return vms / f"{file_stem(vm, uuid)}{f'.nic{slot}' if slot else ''}.tap"
 
 
 def remove_unused_taps(vms: Path, here: Collection[str], starting: tuple[str, ...]) -> None:
@@ -30,6 +54,6 @@ def remove_unused_taps(vms: Path, here: Collection[str], starting: tuple[str, ..
     Raises `OSError`.
     """
     for file in vms.glob("*.tap"):
-        if file.stem not in here and not file.name.startswith(starting):
+        if _SLOT.sub("", file.stem) not in here and not file.name.startswith(starting):
             remove_tap(file.read_text())
             file.unlink()

@@ -1,10 +1,10 @@
-"""Reconnects running guests to their disks when another storage server of the pool takes over.
+"""Reconnects running guests to their volumes when another storage server takes over, or a volume has grown.
 
-The export keeps its name and generation; only the address changes. Requests to the old server fail within
-`vmc.host.qemu.nbd_connection.RECONNECT_S`; the guest then pauses, gets a new NBD connection, and retries them.
+After a takeover, the export keeps its name and generation; only the address changes. Requests to the old server fail
+within `vmc.host.qemu.nbd_connection.RECONNECT_S`; the guest then pauses, gets new NBD connections, and retries them.
 
 A QEMU that was told to stop its guest waits for outstanding I/O and meanwhile answers only the keeper's monitor. So the
-first step is to have the keeper break the old connection.
+first step is to have the keeper break the old connections.
 """
 
 import os
@@ -12,37 +12,50 @@ from collections.abc import Callable
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
+from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.agent.tls import HostTls
+from plasmacloud.vmc.host.firmware.launcher import StateProcesses
 from plasmacloud.vmc.host.protocol import DisconnectDisk, GuestState, GuestView
 from plasmacloud.vmc.host.qemu import nbd_connection
-from plasmacloud.vmc.host.qemu.monitor import connect
+from plasmacloud.vmc.host.qemu.device_options import drives
+from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, connect
 from plasmacloud.vmc.model.records import Export
 
 log = get_logger("agent")
 
 
 class DiskFollower:
-    """Keeps guests connected to their disks' current servers. ``monitor_path`` locates a guest's agent monitor."""
+    """Keeps guests connected to their volumes' current servers. ``monitor_path`` locates a guest's agent monitor."""
 
-    def __init__(self, keeper: KeeperClient, monitor_path: Callable[[GuestView], str], tls: HostTls) -> None:
+    def __init__(
+        self,
+        keeper: KeeperClient,
+        monitor_path: Callable[[GuestView], str],
+        tls: HostTls,
+        plugged: PluggedDevices,
+        firmware: StateProcesses,
+    ) -> None:
         self._keeper = keeper
         self._tls = tls
         self._monitor_path = monitor_path
-        self._known: dict[str, tuple[int, str, str]] = {}  # by VM: see `_connection_key`
+        self._plugged = plugged
+        self._firmware = firmware
+        self._known: dict[str, object] = {}  # by VM: see `_connection_key`
 
     def is_behind(self, guest: GuestView | None, export: Export | None) -> bool:
-        """Return whether the guest may be using an outdated storage server or certificate."""
+        """Return whether the guest may be using an outdated storage server, size or certificate."""
         if guest is None or export is None or not export.name:
             return False
         if (guest.uuid, guest.generation) != (export.uuid, export.generation):
             return False
         return self._known.get(guest.vm) != self._connection_key(export)
 
-    def _connection_key(self, export: Export) -> tuple[int, str, str]:
-        return export.generation, export.address, self._tls.stamp(needed=export.tls)
+    def _connection_key(self, export: Export) -> object:
+        return export.name, export.address, export.opened_ns, export.volumes, self._tls.stamp(needed=export.tls)
 
     async def disconnect_disk(self, guest: GuestView, export: Export) -> None:
         """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.request`."""
+        self._firmware.locate(stem_of(guest), self._plugged.of(guest).devices, export)
         keep = nbd_connection.node_prefix(export)
         await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
 
@@ -56,18 +69,42 @@ class DiskFollower:
         path = self._monitor_path(guest)
         if _exists(path):  # guests started by an older release keep their connection
             async with connect(path) as monitor:
-                node = nbd_connection.nbd_node(export, await self._tls.for_connecting(monitor, needed=export.tls))
-                if await nbd_connection.has_other_connections(monitor, node):
-                    log.info(
-                        "reconnecting guest to its disk",
-                        vm=guest.vm,
-                        generation=guest.generation,
-                        to=export.address,
-                    )
-                    if guest.state is GuestState.RUNNING:  # QEMU would block until its requests have failed
-                        await self._keeper.wait_for_change(guest, nbd_connection.RECONNECT_S)
-                    await nbd_connection.attach(monitor, node)
+                await self.connect(monitor, guest, export)
         self._known[guest.vm] = connection_key
+
+    async def connect(self, monitor: GuestMonitor, guest: GuestView, export: Export) -> None:
+        """Connect each drive, and tell the guest of new sizes. Raises `MonitorError` or `NoCertificate`."""
+        plugged = self._plugged.of(guest)
+        self._firmware.locate(stem_of(guest), plugged.devices, export)
+        credentials = await self._tls.for_connecting(monitor, needed=export.tls)
+        nodes = await nbd_connection.node_sizes(monitor)
+        # A CD that has left the export is about to be ejected, and a disk without nodes has just been unplugged.
+        wanted = {
+            drive: nbd_connection.nbd_node(export, drive, credentials)
+            for drive in drives(plugged.devices)
+            if (drive.volume in export.volumes or not drive.read_only)
+            and nbd_connection.connections_of(drive.volume, nodes)
+        }
+        stale = {
+            drive: names
+            for drive, node in wanted.items()
+            if (names := nbd_connection.connections_of(drive.volume, nodes) - {node["node-name"]})
+        }
+        if stale and guest.state is not GuestState.STARTING:
+            log.info("reconnecting guest to its disk", vm=guest.vm, generation=guest.generation, to=export.address)
+        prefix = nbd_connection.node_prefix(export)
+        if guest.state is GuestState.RUNNING and any(not name.startswith(prefix) for s in stale.values() for name in s):
+            # QEMU would block until its requests to the previous server have failed.
+            await self._keeper.wait_for_change(guest, nbd_connection.RECONNECT_S)
+        for drive in stale:
+            await nbd_connection.attach(monitor, drive, wanted[drive])
+        now = await nbd_connection.node_sizes(monitor) if stale else nodes
+        sizes = {drive.volume: now[drive.node] for drive in wanted}
+        for drive in wanted:
+            if not drive.read_only and plugged.sizes.get(drive.volume, nodes.get(drive.node)) != sizes[drive.volume]:
+                # The node has this size already, but only this command notifies the guest.
+                await monitor.execute("block_resize", {"node-name": drive.node, "size": sizes[drive.volume]})
+        self._plugged.update(guest, sizes=sizes)
 
 
 def _exists(path: str) -> bool:

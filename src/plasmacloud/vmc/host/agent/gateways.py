@@ -4,6 +4,7 @@ A gateway starts on demand and exits when this host has no guest left on its net
 """
 
 import asyncio
+import errno
 import os
 import sys
 from collections.abc import Callable, Collection, Mapping
@@ -15,6 +16,7 @@ from websockets.asyncio.server import ServerConnection
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.common.network_model.nics import interface_address
+from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.websocket_relay import relay
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.protocol import GuestView
@@ -25,6 +27,7 @@ from plasmacloud.vmc.network.gateway import GatewayConfig
 _ALONE: Final = ("unshare", "--user", "--map-root-user", "--net", "--")
 _STARTED_WITHIN_S: Final = 10.0
 _ANSWER_S: Final = 10.0
+_PROBE_S: Final = 3.0
 _POLL_S: Final = 0.02
 _FAILED: Final = 1011  # of RFC 6455, 7.4.1: an unexpected condition
 
@@ -34,7 +37,10 @@ log = get_logger("agent")
 class Gateways:
     """The gateway processes of this host. ``guests`` returns the keeper's guests by VM name."""
 
-    def __init__(self, data_dir: DataDir, guests: Callable[[], Mapping[str, GuestView]]) -> None:
+    def __init__(
+        self, data_dir: DataDir, guests: Callable[[], Mapping[str, GuestView]], plugged: PluggedDevices | None = None
+    ) -> None:
+        self._plugged = plugged
         self._data_dir = data_dir
         self._guests = guests
         self._running: dict[str, ManagedProcess] = {}  # by network
@@ -59,10 +65,7 @@ class Gateways:
         if guest is None:
             return
         try:
-            async with asyncio.timeout(_STARTED_WITHIN_S + _ANSWER_S):
-                reader, writer = await self._reach(guest.segment)
-                writer.write(f"{ip_address(guest)} {port}\n".encode())
-                problem = (await reader.readline()).decode().strip()
+            reader, writer, problem = await self._open(guest, "", port)
         except (OSError, ProcessError) as error:  # TimeoutError is an OSError
             log.warning(
                 "cannot reach the VM network's gateway", network=guest.segment, problem=str(error) or "no answer"
@@ -74,6 +77,37 @@ class Gateways:
             await viewer.close(_FAILED, problem)
             return
         await relay(viewer, reader, writer)
+
+    async def probe(self, guest: GuestView, address: str, port: int) -> bool | None:
+        """Return whether the guest accepts a TCP connection, or None if this host is unable to try.
+
+        ``address`` defaults to the one that the guest gets on its VM network.
+        """
+        if is_switched(guest.segment):
+            try:
+                _, writer, problem = await self._open(guest, address, port)
+            except (OSError, ProcessError):
+                return None
+            writer.close()
+            return not problem
+        if not address:
+            return None
+        try:
+            async with asyncio.timeout(_PROBE_S):
+                (await asyncio.open_connection(address, port))[1].close()
+        except OSError as error:
+            return None if error.errno in (errno.ENETUNREACH, errno.ENETDOWN) else False
+        return True
+
+    async def _open(
+        self, guest: GuestView, address: str, port: int
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, str]:
+        """Connect through the gateway. Return the streams, and why the guest has not accepted the connection."""
+        mac = self._plugged.of(guest).devices.mac if self._plugged is not None else ""
+        async with asyncio.timeout(_STARTED_WITHIN_S + _ANSWER_S):
+            reader, writer = await self._reach(guest.segment)
+            writer.write(f"{address or ip_address(guest, mac)} {port}\n".encode())
+            return reader, writer, (await reader.readline()).decode().strip()
 
     async def _reach(self, segment: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the network's gateway, starting it if needed. Raises `ProcessError` if it cannot run."""

@@ -22,6 +22,8 @@ from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent import console_log
 from plasmacloud.vmc.host.agent.bridge_nics import create_tap, remove_unused_taps
 from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
+from plasmacloud.vmc.host.agent.guest_watch import GuestWatches, Situation, TcpProbe
+from plasmacloud.vmc.host.agent.hot_plug import HotPlug
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperGone, KeeperRefused, KeeperTimeout
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.migration_target import (
@@ -33,10 +35,21 @@ from plasmacloud.vmc.host.agent.migration_target import (
     own_address,
     take_over,
 )
-from plasmacloud.vmc.host.agent.reconcile import ReconcilePlan, Step, VmRecords, cannot_arrive, never_ran, plan
+from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
+from plasmacloud.vmc.host.agent.reconcile import (
+    ReconcilePlan,
+    Step,
+    VmRecords,
+    cannot_arrive,
+    never_ran,
+    plan,
+    startable_devices,
+)
 from plasmacloud.vmc.host.agent.tls import NoCertificate, host_tls
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
+from plasmacloud.vmc.host.firmware.launcher import StateProcesses
+from plasmacloud.vmc.host.guest_files import remove_leftovers
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, qemu_command
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
@@ -44,25 +57,34 @@ from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import MonitorError
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
+from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.records import (
     ARRIVALS,
+    COPIES,
     DEPARTURES,
     EXPORTS,
+    FREEZES,
     OWNERS,
     REPORTS,
     VMS,
+    Copies,
     Departure,
     Export,
+    Freeze,
     MigrationTarget,
     Owner,
+    Phase,
     Report,
     VmSpec,
 )
+from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import Qemu
 
 LOOK_EVERY_S = 1.0
 _FIRST_DISK_RETRY_S = 0.05
 """Most I/O errors last only until the storage server has dropped a lost secondary replica."""
+_VOLUME_RETRY_S = 0.2
 _SAID_BYTES = 2000
 _TIDY_EVERY_S = 5.0
 _WHILE_COPIED = (Step.NOTHING, Step.DEPART, Step.RESUME, Step.FOLLOW)
@@ -88,6 +110,8 @@ class GuestLoop:
         data_dir: DataDir,
         changed: asyncio.Event,
         listen_host: str,
+        plugged: PluggedDevices,
+        probe: TcpProbe,
     ) -> None:
         self._config = config
         self._host = config.host.name
@@ -103,7 +127,11 @@ class GuestLoop:
         self._departures = OutgoingMigrations(
             client, self._host, self._monitor_path, changed, accelerator=config.accelerator, tls=self._tls
         )
-        self._follower = DiskFollower(keeper, self._monitor_path, self._tls)
+        self._plugged = plugged
+        self._firmware = StateProcesses(data_dir, config.host.store, self._sandbox)
+        self._follower = DiskFollower(keeper, self._monitor_path, self._tls, plugged, self._firmware)
+        self._hot_plug = HotPlug(data_dir.vms, self._monitor_path, self._tls, plugged)
+        self._watches = GuestWatches(data_dir, changed, probe, self._device_deleted)
         self._busy: dict[str, asyncio.Task[None]] = {}
         self._not_before: dict[str, float] = {}  # by VM: earliest retry after a failure, in loop time
         self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
@@ -112,7 +140,7 @@ class GuestLoop:
     async def run(self) -> None:
         """Reconcile until the keeper exits. Raises `ClientError` if the initial read of the store fails."""
         async with (
-            self._client.mirror([OWNERS, EXPORTS, VMS, REPORTS, ARRIVALS, DEPARTURES]) as mirror,
+            self._client.mirror([OWNERS, EXPORTS, VMS, REPORTS, ARRIVALS, DEPARTURES, FREEZES]) as mirror,
             asyncio.TaskGroup() as tasks,
         ):
             log.info("managing VMs", host=self._host, guests=len(self._keeper.guests))
@@ -128,10 +156,15 @@ class GuestLoop:
                     async with asyncio.timeout(LOOK_EVERY_S):
                         await self._changed.wait()
             following.cancel()
+            self._watches.keep_only(())
 
     async def _follow(self, mirror: Mirror) -> None:
         while await mirror.changed(mirror.revision):
             self._changed.set()
+
+    def _device_deleted(self, vm: str) -> None:
+        self._hot_plug.check_again(vm)
+        self._changed.set()
 
     def _tidy(self, view: View) -> None:
         """Trim console logs and remove leftover files. Seed disks may hold secrets, so they go when the guest does."""
@@ -143,6 +176,9 @@ class GuestLoop:
             guests = {run_stem(guest.vm, guest.uuid, guest.generation) for guest in self._keeper.guests.values()}
             starting = tuple(f"{vm}-" for vm in self._busy)
             remove_unused_taps(self._data_dir.vms, here, starting)
+            remove_leftovers(self._data_dir, guests, starting)
+            self._plugged.keep_only(guests)
+            self._firmware.reap()
             for seed in self._data_dir.vms.glob("*.seed"):
                 if seed.stem not in guests and not seed.name.startswith(starting):
                     seed.unlink(missing_ok=True)
@@ -153,21 +189,22 @@ class GuestLoop:
         """Start the next step for each VM that has none in progress."""
         guests = self._keeper.guests
         owned = (key.removeprefix(OWNERS) for key in view if key.startswith(OWNERS))
+        self._watches.keep_only(guests)
         for vm in {*guests, *owned}:
-            if vm in self._busy or asyncio.get_running_loop().time() < self._not_before.get(vm, 0.0):
-                continue
             guest = guests.get(vm)
             try:
                 wanted = _wanted(view, vm)
             except msgspec.MsgspecError as error:  # perhaps written by a newer release: leave the guest alone
                 self._warn(vm, "cannot decode the VM's records; leaving it unchanged", error)
                 continue
+            self._watch(vm, guest, wanted, tasks)
+            if vm in self._busy or asyncio.get_running_loop().time() < self._not_before.get(vm, 0.0):
+                continue
             self._departures.check(vm, wanted.owner)
             behind = self._follower.is_behind(guest, wanted.export)
             planned = plan(self._host, self._config.incarnation, wanted, guest, self._last_line(guest), behind=behind)
-            if planned.report is not None and guest is not None and guest.state is not GuestState.ENDED:
-                report = msgspec.structs.replace(planned.report, hardware=running_hardware(guest))
-                planned = msgspec.structs.replace(planned, report=report)
+            if guest is not None and guest.state is not GuestState.ENDED:
+                planned = self._with_devices(planned, guest, wanted)
             if planned.step is Step.DEPART and guest is not None and wanted.arrival is not None:
                 self._departures.begin(guest, wanted.arrival, wanted.departure, tasks)
             if self._departures.has(vm) and planned.step in _WHILE_COPIED:
@@ -183,6 +220,41 @@ class GuestLoop:
             work = tasks.create_task(self._do(vm, planned, wanted, guest, view.get(OWNERS + vm)))
             self._busy[vm] = work
             work.add_done_callback(functools.partial(self._done, vm))
+
+    def _watch(self, vm: str, guest: GuestView | None, wanted: VmRecords, tasks: asyncio.TaskGroup) -> None:
+        """Keep the `GuestWatch` of a guest informed, once the guest has run."""
+        spec, owner, report, freeze = wanted.spec, wanted.owner, wanted.report, wanted.freeze
+        if guest is None or spec is None or owner is None or guest.state in (GuestState.STARTING, GuestState.ENDED):
+            self._watches.end(vm)
+        elif has_hot_plug(running_hardware(guest)):
+            situation = Situation(
+                guest=guest,
+                phase=owner.phase,
+                health_check=spec.health_check,
+                watchdog=self._plugged.of(guest).devices.watchdog,
+                freeze=freeze.id if freeze is not None and freeze.uuid == guest.uuid else "",
+            )
+            continues = report is not None and report.uuid == guest.uuid
+            continues = continues and report is not None and (guest.arrives or report.generation == guest.generation)
+            self._watches.update(vm, situation, report.guest if report and continues else GuestStatus(), tasks)
+
+    def _with_devices(self, planned: ReconcilePlan, guest: GuestView, wanted: VmRecords) -> ReconcilePlan:
+        """Complete a plan with what only this host knows: the guest's devices, and the state of its guest agent."""
+        step, report, arrival = planned.step, planned.report, wanted.arrival
+        plugged, watch, hardware = self._plugged.of(guest), self._watches.get(guest.vm), running_hardware(guest)
+        if report is not None:
+            status = watch.status if watch is not None else GuestStatus()
+            report = msgspec.structs.replace(report, hardware=hardware, plugged=plugged, guest=status)
+        match step, wanted:
+            case Step.NOTHING, VmRecords(
+                owner=Owner(phase=Phase.RUNNING), spec=VmSpec() as spec, export=Export() as to
+            ):
+                step = Step.PLUG if report is not None and self._hot_plug.is_due(guest, spec, to) else step
+            case Step.DEPART, _ if arrival and arrival.hardware == hardware and not self._departures.has(guest.vm):
+                step = step if plugged.devices == (arrival.plugged or Plugged()).devices else Step.REFUSE_TO_DEPART
+            case Step.POWER_DOWN, _ if watch is not None and guest.state is GuestState.RUNNING:
+                step = Step.NOTHING if watch.is_shutting_down(self._config.host.stop_within_s) else step
+        return msgspec.structs.replace(planned, step=step, report=report)
 
     def _done(self, vm: str, _work: asyncio.Task[None]) -> None:
         del self._busy[vm]
@@ -206,6 +278,14 @@ class GuestLoop:
                     log.info("pausing guest on request or for a disk move", vm=vm, generation=guest.generation)
                     await self._request(protocol.Pause, guest)
                     await self._keeper.wait_for_change(guest, LOOK_EVERY_S)
+                case Step.PLUG if guest is not None and wanted.export is not None:
+                    await self._hot_plug.apply(guest, wanted.export)
+                case Step.REFUSE_TO_DEPART if owner is not None and (arrival := wanted.arrival) is not None:
+                    problem = "its devices changed while the migration was being prepared; try again"
+                    refusal = Departure(
+                        uuid=arrival.uuid, generation=arrival.generation, host=self._host, problem=problem
+                    )
+                    await self._say(DEPARTURES + vm, refusal, owner)
                 case Step.PREPARE if owner is not None:
                     await self._prepare(vm, wanted, owner)
                 case Step.LISTEN if guest is not None and owner is not None:
@@ -220,7 +300,8 @@ class GuestLoop:
                 case Step.RESUME if guest is not None and owner is not None:
                     await self._resume(guest, owner)
                 case Step.POWER_DOWN if guest is not None:
-                    within_s = self._config.host.stop_within_s
+                    watch = self._watches.get(vm)
+                    within_s = max(1.0, self._config.host.stop_within_s - (watch.shutdown_age_s if watch else 0.0))
                     await self._request(protocol.PowerDown, guest, within_s=within_s)
                 case Step.KILL if guest is not None and await self._is_so(vm, owner):
                     log.info("killing a guest that must not run on this host", vm=vm, generation=guest.generation)
@@ -253,7 +334,7 @@ class GuestLoop:
         """Write the VM's report if its owner record is unchanged, so that a former owner cannot report on it."""
         await self._say(REPORTS + vm, report, owner)
 
-    async def _say(self, key: str, record: Report | MigrationTarget, owner: KeyValue) -> None:
+    async def _say(self, key: str, record: Report | MigrationTarget | Departure, owner: KeyValue) -> None:
         write = put(key, records.encode_record(record))
         await self._client.txn(Txn().when(mod_revision(owner.key) == owner.mod_revision).then(write))
 
@@ -271,16 +352,43 @@ class GuestLoop:
             return
         spec = as_started(wanted.spec, wanted.owner)
         try:
+            if (devices := await self._startable(spec, wanted.export)) is None:
+                self._wait(vm, _VOLUME_RETRY_S)
+                return
+            spec = msgspec.structs.replace(spec, devices=devices)
             credentials = self._tls.as_client() if wanted.export.tls else None
             argv = qemu_command(self._program, spec, wanted.export, credentials=credentials)
             create_tap(self._data_dir.vms, spec)
             await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
+            self._provide_devices(spec, wanted.owner.generation, wanted.export.volumes, wanted.export)
         except (UnusableSpecError, ConfigError) as error:
             log.error("cannot start VM", vm=vm, problem=str(error))
             await self._report(vm, never_ran(self._host, wanted.owner, str(error)), owner)
             return
         log.info("starting guest", vm=vm, generation=wanted.owner.generation, export=wanted.export.name)
         await self._launch(spec, wanted.owner.generation, epoch, argv)
+
+    async def _startable(self, spec: VmSpec, export: Export) -> Devices | None:
+        """Return the devices to start with, or None while the pool is creating a volume. Raises `UnusableSpecError`."""
+        created: dict[str, int] = {}
+        if export.volume_problem:
+            found = (await self._client.get(COPIES + records.disk_name(spec.name, spec.uuid))).first
+            created = records.decode_record(found.value, Copies).volumes if found is not None else {}
+        devices = startable_devices(spec.devices, export, created)
+        if devices is None and (export.volume_problem or not export.volumes):
+            why = export.volume_problem or "its storage server runs an older release"
+            raise UnusableSpecError(f"{spec.name} does not start without all its volumes: {why}")
+        return devices
+
+    def _provide_devices(self, spec: VmSpec, generation: int, sizes: Mapping[str, int], export: Export | None) -> None:
+        """Record the devices of a guest that is about to be started, and serve its firmware's state."""
+        stem = run_stem(spec.name, spec.uuid, generation)
+        used = {volume: sizes[volume] for volume in (ROOT, *spec.devices.drive_volumes) if volume in sizes}
+        try:
+            self._plugged.record(stem, Plugged(devices=spec.devices, sizes=used))
+        except OSError as error:
+            raise UnusableSpecError(f"cannot write to the host's data directory: {error.strerror}") from error
+        self._firmware.start(stem, spec.devices, export)
 
     async def _launch(
         self, spec: VmSpec, generation: int, epoch: int, argv: tuple[str, ...], *, arrives: bool = False
@@ -308,9 +416,11 @@ class GuestLoop:
             assert wanted.export is not None
             own_address(self._listen_host, parse_address(wanted.export.address))
             none = Export(uuid=now.uuid, generation=now.next_generation, name="")
-            argv = qemu_command(self._program, spec, none, arrives=True)
+            sizes = wanted.report.plugged.sizes if wanted.report and wanted.report.plugged else {}
+            argv = qemu_command(self._program, spec, none, arrives=True, sizes=sizes)
             create_tap(self._data_dir.vms, spec)
             await prepare_seed(self._client, self._data_dir.vms, spec, now.next_generation)
+            self._provide_devices(spec, now.next_generation, sizes, None)
         except (UnusableSpecError, ConfigError, MonitorError) as error:
             await self._say(ARRIVALS + vm, cannot_arrive(self._host, now, str(error)), owner)
             return
@@ -329,6 +439,7 @@ class GuestLoop:
             address=address,
             tls=self._tls.required,
             hardware=running_hardware(guest),
+            plugged=self._plugged.of(guest),
         )
         await self._say(ARRIVALS + guest.vm, arrival, owner)
 
@@ -342,14 +453,15 @@ class GuestLoop:
         if not await self._is_so(guest.vm, owner):
             return
         try:
-            await take_over(self._monitor_path(guest), wanted.export, self._tls)
+            connect_volumes = functools.partial(self._follower.connect, guest=guest, export=wanted.export)
+            await take_over(self._monitor_path(guest), connect_volumes)
         except MemoryLost as error:  # the guest cannot resume; its disk is intact
             log.error("cannot resume the migrated guest; killing it", vm=guest.vm, problem=str(error))
             await self._request(protocol.End, guest)
             return
         await self._request(protocol.Resume, guest, epoch=epoch)
         await self._keeper.wait_for_change(guest, LOOK_EVERY_S)
-        if guest.segment:
+        if guest.segment or self._plugged.of(guest).devices.nics:
             await announce(self._monitor_path(guest))
 
     def _monitor_path(self, guest: GuestView) -> str:
@@ -381,6 +493,8 @@ class GuestLoop:
         """Return the last log line of a QEMU process that has exited."""
         if guest is None or guest.state is not GuestState.ENDED:
             return ""
+        if not guest.running_ns and (problem := self._firmware.last_line(stem_of(guest))):
+            return problem
         log_file = self._data_dir.vms / f"{run_stem(guest.vm, guest.uuid, guest.generation)}.log"
         try:
             with log_file.open("rb") as file:
@@ -398,6 +512,7 @@ def _wanted(view: View, vm: str) -> VmRecords:
         report=_record(view, REPORTS + vm, Report),
         arrival=_record(view, ARRIVALS + vm, MigrationTarget),
         departure=_record(view, DEPARTURES + vm, Departure),
+        freeze=_record(view, FREEZES + vm, Freeze),
     )
 
 

@@ -9,16 +9,17 @@ import asyncio
 import ipaddress
 import socket
 import time
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
 
 from plasmacloud.base.address import Address, is_loopback
 from plasmacloud.vmc.host.agent.tls import HostTls
-from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
-from plasmacloud.vmc.model.records import Export, Owner, Report, VmSpec
+from plasmacloud.vmc.model.devices import Plugged
+from plasmacloud.vmc.model.records import Owner, Report, VmSpec
 
 _COMPLETE_S: Final = 5.0
 """How long to wait for completion after the source has reported that it sent everything."""
@@ -36,14 +37,16 @@ def as_started(spec: VmSpec, owner: Owner) -> VmSpec:
     size = {"cpus": owner.cpus or spec.cpus, "memory_mib": owner.memory_mib or spec.memory_mib}
     card = {} if owner.network is None else {"network": owner.network, "segment": owner.segment}
     screen = spec.screen if owner.screen is None else owner.screen
-    return msgspec.structs.replace(spec, **size, **card, screen=screen)
+    cpu_model = spec.cpu_model if owner.cpu_model is None else owner.cpu_model
+    return msgspec.structs.replace(spec, **size, **card, screen=screen, cpu_model=cpu_model)
 
 
 def as_running(spec: VmSpec, owner: Owner, report: Report | None) -> VmSpec:
-    """Return `as_started` with the hardware version that the guest's host reports. Raises `UnusableSpecError`."""
+    """Return `as_started` with the hardware that the guest's host reports. Raises `UnusableSpecError`."""
     if report is None or (report.uuid, report.generation) != (owner.uuid, owner.generation):
         raise UnusableSpecError(f"{owner.host} has not reported the hardware version of {spec.name}")
-    return msgspec.structs.replace(as_started(spec, owner), hardware=report.hardware)
+    devices = (report.plugged or Plugged()).devices
+    return msgspec.structs.replace(as_started(spec, owner), hardware=report.hardware, devices=devices)
 
 
 def own_address(listen: str, pool: Address) -> str:
@@ -77,15 +80,14 @@ async def listen(path: str, host: str, tls: HostTls) -> str:
     return str(Address(host, port))
 
 
-async def take_over(path: str, export: Export, tls: HostTls) -> None:
-    """Wait for the migration to complete, then connect the guest to its disk so that it can run.
+async def take_over(path: str, connect_volumes: Callable[[GuestMonitor], Awaitable[None]]) -> None:
+    """Wait for the migration to complete, then connect the guest to its volumes so that it can run.
 
     Raises `MemoryLost`, which is permanent. Other `MonitorError` and `NoCertificate` errors may be retried.
     """
     async with connect(path) as monitor:
         await _wait_until_complete(monitor)
-        credentials = await tls.for_connecting(monitor, needed=export.tls)
-        await nbd_connection.attach(monitor, nbd_connection.nbd_node(export, credentials))
+        await connect_volumes(monitor)
 
 
 async def announce(path: str) -> None:

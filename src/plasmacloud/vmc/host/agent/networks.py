@@ -18,13 +18,16 @@ from plasmacloud.common.network_model.nics import interface_address
 from plasmacloud.vmc.host.agent.gateways import Gateways
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.migration_target import own_address
+from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.agent.switch_client import SwitchClient, SwitchGone
 from plasmacloud.vmc.host.config import AgentConfig
-from plasmacloud.vmc.host.data_dir import DataDir, run_stem
+from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.protocol import GuestState
+from plasmacloud.vmc.host.qemu.device_options import link_path
 from plasmacloud.vmc.host.qemu.monitor import MonitorError
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.network_names import is_switched, network_of
+from plasmacloud.vmc.model.devices import Nic
+from plasmacloud.vmc.model.network_names import network_of, uses_switch
 from plasmacloud.vmc.model.records import ALIVE, SWITCHES, HostLease, Switch
 from plasmacloud.vmc.network.control_protocol import NicLink, PeerSwitch, SwitchConfig, SwitchSpec
 
@@ -74,6 +77,7 @@ class Networks:
         client: Client,
         keeper: KeeperClient,
         gateways: Gateways,
+        plugged: PluggedDevices,
         data_dir: DataDir,
         listen: str,
     ) -> None:
@@ -82,6 +86,7 @@ class Networks:
         self._client = client
         self._keeper = keeper
         self._gateways = gateways
+        self._plugged = plugged
         self._config = switch_config(config, tunnel_address(listen, client) or "127.0.0.1")
         self._switch = SwitchClient(self._config, data_dir)
         self._said: Switch | None = None  # last published in the store
@@ -115,12 +120,12 @@ class Networks:
         """Return the switch links of all guests on VM networks, including migration targets."""
         return tuple(
             NicLink(
-                f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}",
-                network_of(guest.segment),
-                address=interface_address(guest.segment),
+                link_path(f"vms/{stem_of(guest)}", nic), network_of(nic.network), address=interface_address(nic.network)
             )
             for guest in self._keeper.guests.values()
-            if is_switched(guest.segment) and guest.state is not GuestState.ENDED
+            if guest.state is not GuestState.ENDED
+            for nic in (Nic(slot=0, network=guest.segment), *self._plugged.of(guest).devices.nics)
+            if uses_switch(nic)
         )
 
     def _others(self, view: Mapping[str, KeyValue]) -> dict[str, PeerSwitch]:

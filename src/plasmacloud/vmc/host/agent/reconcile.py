@@ -22,12 +22,24 @@ For live migration, see `_arriving` and `_departing`.
 """
 
 import re
+from collections.abc import Collection
 from enum import Enum
 
 import msgspec
 
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.model.records import Departure, Export, MigrationTarget, Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.model.records import (
+    Departure,
+    Export,
+    Freeze,
+    MigrationTarget,
+    Owner,
+    Phase,
+    Report,
+    RunState,
+    VmSpec,
+)
 
 
 class Step(Enum):
@@ -39,6 +51,8 @@ class Step(Enum):
     RESUME = "resume"
     FOLLOW = "follow its disk to another server"
     DISCONNECT_DISK = "hang up on the server that had its disk"
+    PLUG = "add and remove devices"
+    REFUSE_TO_DEPART = "cancel its migration, because the target has other devices"
     PREPARE = "prepare for its memory"
     LISTEN = "listen for its memory"
     DEPART = "copy it to its next host"
@@ -57,6 +71,7 @@ class VmRecords(msgspec.Struct, frozen=True, kw_only=True):
     report: Report | None = None
     arrival: MigrationTarget | None = None
     departure: Departure | None = None
+    freeze: Freeze | None = None
 
 
 class ReconcilePlan(msgspec.Struct, frozen=True):
@@ -210,6 +225,20 @@ def _reachable(owner: Owner, wanted: VmRecords) -> bool:
     if export is None or not export.name:
         return False
     return (export.uuid, export.generation) == (owner.uuid, owner.generation)
+
+
+def startable_devices(devices: Devices, export: Export, created: Collection[str]) -> Devices | None:
+    """Return the devices to start a guest with, or None if a volume that it needs is not exported.
+
+    ``created`` names the volumes that exist. One that the pool has failed to create holds no data, so it must not keep
+    a VM from failing over. It is plugged in later.
+    """
+    missing = {*devices.drive_volumes, *devices.state_volumes} - export.volumes.keys()
+    pluggable = {devices.cdrom, *(disk.volume for disk in devices.disks if disk.bus == "virtio")}
+    if missing and not (export.volume_problem and missing <= pluggable - set(created)):
+        return None
+    disks = tuple(disk for disk in devices.disks if disk.volume not in missing)
+    return msgspec.structs.replace(devices, disks=disks, cdrom="" if devices.cdrom in missing else devices.cdrom)
 
 
 def never_ran(host: str, owner: Owner, status: str, *, clean: bool = False) -> Report:

@@ -10,6 +10,7 @@ from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.config import AgentConfig
+from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.host.qemu.accelerator import cpu_model
 from plasmacloud.vmc.host.qemu.cpu_probe import cpu_vendor, usable_models
 from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
@@ -70,6 +71,7 @@ class Registration:
             reaches=self._reach.answers(),
             ovn=has_ovn(),
             hardware=self._hardware,
+            features=host_features(),
             started_ns=self._started_ns,
         )
 

@@ -1,14 +1,15 @@
 """Builds QEMU's command line for one generation of a VM.
 
-User input (the VM's name, numbers) is validated first, and reaches QEMU only as plain values. The disk is the NBD
-export of this generation. An older instance of the VM uses another export, which is closed, so it can reconnect any
+User input (the VM's name, numbers) is validated first, and reaches QEMU only as plain values. Each volume is an
+NBD export of this generation. An older instance of the VM uses other exports, which are closed, so it can reconnect any
 number of times but never write.
 """
 
 import re
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from types import MappingProxyType
 from typing import Final
 
 import msgspec
@@ -16,12 +17,30 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
+from plasmacloud.vmc.host.firmware.ovmf import find_ovmf
 from plasmacloud.vmc.host.qemu import nbd_connection
-from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS, Hardware
-from plasmacloud.vmc.model.network_names import bridge_of, mac_address, network_of, stored, tap_name
+from plasmacloud.vmc.host.qemu.device_options import (
+    BRIDGE,
+    Drive,
+    as_option,
+    cd_device,
+    disk_device,
+    drives,
+    link_path,
+    netdev_id,
+    nic_device,
+    root_device,
+    user_subnet,
+)
+from plasmacloud.vmc.model.cpu_models import cpu_option
+from plasmacloud.vmc.model.devices import MAC_ADDRESS, VOLUME_NAME, Devices, Firmware, Nic
+from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, NEWEST, OLDEST, VERSIONS, Hardware
+from plasmacloud.vmc.model.network_names import bridge_of, network_of, nics_of, stored, tap_name, uses_switch
 from plasmacloud.vmc.model.records import Export, VmSpec
 
 MAX_CPUS: Final = 255
+GUEST_AGENT_PORT: Final = "qga"
+"""The ID of the guest agent's serial port and of its character device."""
 
 _VERSION_LABEL: Final = "type=11,value=plasmacloud.hardware="
 """An SMBIOS OEM string. Version 1 has none, because it must stay exactly as 0.2.0 made it."""
@@ -47,19 +66,18 @@ def qemu_command(
     *,
     credentials: Mapping[str, object] | None = None,
     arrives: bool = False,
+    sizes: Mapping[str, int] = MappingProxyType({}),
 ) -> tuple[str, ...]:
     """Return the command line for a QEMU started in the host's data directory. The guest waits for `cont`.
 
     ``credentials`` is the TLS object for the disk connection, if any. With ``arrives``, the guest is a migration target
-    that gets its disk later, and only the generation of ``export`` is used. Raises `UnusableSpecError`.
+    that gets its volumes later; only their ``sizes`` and the generation of ``export`` are used. Raises
+    `UnusableSpecError`.
     """
     _check(spec, export, arrives=arrives)
     hardware = VERSIONS[spec.hardware]
-    node = (
-        nbd_connection.placeholder_node()
-        if arrives
-        else nbd_connection.nbd_node(export, str(credentials["id"]) if credentials else "")
-    )
+    devices = spec.devices
+    tls_id = str(credentials["id"]) if credentials else ""
     run = f"vms/{run_stem(spec.name, spec.uuid, export.generation)}"
     kept = f"vms/{file_stem(spec.name, spec.uuid)}.console"
     return (
@@ -70,23 +88,17 @@ def qemu_command(
         *("-nodefaults", "-no-user-config", "-display", "none", "-vga", "none", "-S"),
         *("-machine", hardware.machine, "-accel", program.accelerator),
         *(("-smbios", f"{_VERSION_LABEL}{spec.hardware}") if spec.hardware > OLDEST else ()),
-        *("-cpu", "host" if program.accelerator == "kvm" else "max"),
+        *("-cpu", cpu_option(spec.cpu_model, program.accelerator)),
         *("-smp", str(spec.cpus), "-m", f"size={spec.memory_mib}M"),
         *(("-object", msgspec.json.encode(credentials).decode()) if credentials else ()),
-        *(
-            "-blockdev",
-            msgspec.json.encode(node).decode(),
-            "-blockdev",
-            msgspec.json.encode(nbd_connection.disk(node)).decode(),
-        ),
-        # With ioeventfd QEMU says STOP only when the disk has answered: the keeper would kill a guest that is paused.
-        "-device",
-        "virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop,ioeventfd=off" + _serial(hardware, "disk0"),
+        *(word for drive in drives(devices) for word in _nodes(drive, export, tls_id, sizes, arrives=arrives)),
+        *as_option(root_device(devices, serial=hardware.disk_serials, boot_order=hardware.hot_plug)),
         *_seed(spec, hardware, run),
-        *_network(spec, run),
+        *(word for nic in nics_of(spec) if not nic.slot for word in _nic(spec, nic, run)),
         # After the disks and the NIC, which thereby have the same PCI addresses and names in every version.
         *(("-device", "VGA,id=screen0") if hardware.display_adapter or spec.screen else ()),
         *_screen(spec, run),
+        *(_configurable(spec, run) if hardware.hot_plug else ()),
         *("-chardev", f"socket,id=serial,path={run}.tty,server=on,wait=off,logfile={kept},logappend=on"),
         *("-serial", "chardev:serial"),
         *("-chardev", f"socket,id=rescue,path={run}.qmp,server=on,wait=off"),
@@ -102,37 +114,76 @@ def hardware_of_command(argv: Iterable[str]) -> int:
     return next((int(word.removeprefix(_VERSION_LABEL)) for word in argv if word.startswith(_VERSION_LABEL)), OLDEST)
 
 
-def _serial(hardware: Hardware, serial: str) -> str:
-    """Return a disk's serial option. It is the same for all VMs, so a restored backup keeps its disk names."""
-    return f",serial={serial}" if hardware.disk_serials else ""
-
-
 def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
     """Return the options for the cloud-init disk of `seed_disk`."""
     if not spec.cloud_init:
         return ()
     node = {"driver": "file", "node-name": "seed", "filename": f"{run}.seed", "read-only": True}
-    device = "virtio-blk-pci,id=disk1,drive=seed" + _serial(hardware, "cloud-init")
-    return ("-blockdev", msgspec.json.encode(node).decode(), "-device", device)
+    device = "virtio-blk-pci,id=disk1,drive=seed" + (",serial=cloud-init" if hardware.disk_serials else "")
+    return (*_blockdev(node), "-device", device)
 
 
-def _network(spec: VmSpec, run: str) -> tuple[str, ...]:
-    """Return the NIC's options. The MAC address is the same on every host, and no boot ROM is needed.
-
-    The link to the switch uses datagrams, so it survives a restart of the switch.
-    """
-    if bridge_of(spec.segment):
-        link = f"tap,id=net0,ifname={tap_name(spec.uuid)},script=no,downscript=no"
-    elif is_on_ovn(spec.segment):  # without offloads: a switch in user space needs finished frames
-        link = f"tap,id=net0,ifname={tap_name(spec.uuid, spec.segment)},script=no,downscript=no,vnet_hdr=off"
-    elif spec.segment:
-        ends = f"local.type=unix,local.path={run}.nic,remote.type=unix,remote.path={run}.port"
-        link = f"dgram,id=net0,{ends}"
-    elif spec.network == "user":
-        link = "user,id=net0"
+def _nodes(drive: Drive, export: Export, tls_id: str, sizes: Mapping[str, int], *, arrives: bool) -> tuple[str, ...]:
+    if arrives:
+        below = nbd_connection.placeholder_node(drive, sizes.get(drive.volume, 0))
     else:
-        return ()
-    return ("-netdev", link, "-device", f"virtio-net-pci,id=nic0,netdev=net0,mac={mac_address(spec.uuid)},romfile=")
+        below = nbd_connection.nbd_node(export, drive, tls_id)
+    return (*_blockdev(below), *_blockdev(nbd_connection.drive_node(drive, below)))
+
+
+def _blockdev(node: Mapping[str, object]) -> tuple[str, str]:
+    return "-blockdev", msgspec.json.encode(node).decode()
+
+
+def _nic(spec: VmSpec, nic: Nic, run: str) -> tuple[str, ...]:
+    """Return a NIC's options. The link to the switch uses datagrams, so it survives a restart of the switch."""
+    name, tap = netdev_id(nic), tap_name(spec.uuid, nic.network, nic.slot)
+    if bridge_of(nic.network):
+        link = f"tap,id={name},ifname={tap},script=no,downscript=no"
+    elif is_on_ovn(nic.network):  # without offloads: a switch in user space needs finished frames
+        link = f"tap,id={name},ifname={tap},script=no,downscript=no,vnet_hdr=off"
+    elif uses_switch(nic):
+        path = link_path(run, nic)
+        link = f"dgram,id={name},local.type=unix,local.path={path}.nic,remote.type=unix,remote.path={path}.port"
+    else:
+        link = f"user,id={name}" + (f",net={user_subnet(nic)}" if nic.slot else "")
+    return ("-netdev", link, *as_option(nic_device(nic, spec.uuid)))
+
+
+def _configurable(spec: VmSpec, run: str) -> Iterator[str]:
+    """Yield the options for what `Hardware.hot_plug` adds. These devices have fixed addresses."""
+    devices = spec.devices
+    yield from ("-device", f"pci-bridge,id={BRIDGE},chassis_nr=1,shpc=off,addr=0x1c")
+    for disk in devices.disks:
+        yield from as_option(disk_device(devices, disk))
+    for nic in devices.nics:
+        yield from _nic(spec, nic, run)
+    yield from as_option(cd_device(devices))
+    yield from ("-device", "virtio-serial-pci,id=ports,max_ports=2,addr=0x1b")
+    yield from ("-chardev", f"socket,id={GUEST_AGENT_PORT},path={run}.qga,server=on,wait=off")
+    yield from (
+        "-device",
+        f"virtserialport,id={GUEST_AGENT_PORT},chardev={GUEST_AGENT_PORT},name=org.qemu.guest_agent.0",
+    )
+    yield from ("-chardev", f"socket,id=watch,path={run}.mon,server=on,wait=off", "-mon", "chardev=watch,mode=control")
+    if devices.watchdog:  # The agent decides whether the guest has really hung.
+        yield from ("-device", "i6300esb,id=watchdog0,addr=0x1d", "-action", "watchdog=pause")
+    if devices.tpm:
+        yield from ("-chardev", f"socket,id=tpm,path={run}.tpm", "-tpmdev", "emulator,id=tpm0,chardev=tpm")
+        yield from ("-device", "tpm-tis,tpmdev=tpm0")
+    if devices.firmware != "bios":
+        yield from _uefi(devices.firmware, run)
+
+
+def _uefi(firmware: Firmware, run: str) -> Iterator[str]:
+    """Yield the options for the flash memory. `firmware.variables` serves the variable store."""
+    if (ovmf := find_ovmf(firmware)) is None:
+        raise UnusableSpecError(f"this host has no {firmware} firmware; install the package ovmf")
+    yield from _blockdev({"driver": "file", "node-name": "uefi-code", "filename": str(ovmf.code), "read-only": True})
+    yield from _blockdev({"driver": "nbd", "node-name": "uefi-vars", "server": {"type": "unix", "path": f"{run}.vars"}})
+    yield from ("-machine", "pflash0=uefi-code,pflash1=uefi-vars")
+    if firmware == "uefi-secure":  # Only the firmware's system management mode may then write variables.
+        yield from ("-machine", "smm=on", "-global", "driver=cfi.pflash01,property=secure,value=on")
 
 
 def _screen(spec: VmSpec, run: str) -> tuple[str, ...]:
@@ -164,3 +215,23 @@ def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
         raise UnusableSpecError(f"{spec.name}: invalid memory size {spec.memory_mib} MiB")
     if (not export.name and not arrives) or export.uuid != spec.uuid:
         raise UnusableSpecError(f"{spec.name}: its disk has no NBD export")
+    try:
+        check_devices(spec.devices)
+    except UnusableSpecError as error:
+        raise UnusableSpecError(f"{spec.name}: {error}") from error
+    if spec.devices != Devices() and not VERSIONS[spec.hardware].hot_plug:
+        raise UnusableSpecError(f"{spec.name}: its devices need hardware version {FIRST_WITH_HOT_PLUG}")
+
+
+def check_devices(devices: Devices) -> None:
+    """Refuse values that must not reach QEMU. Raises `UnusableSpecError`."""
+    for volume in devices.drive_volumes:
+        if VOLUME_NAME.fullmatch(volume) is None:
+            raise UnusableSpecError(f"{volume!r} is not a valid volume name")
+    for nic in (devices.first_nic("user"), *devices.nics):
+        if nic.mac and MAC_ADDRESS.fullmatch(nic.mac) is None:
+            raise UnusableSpecError(f"{nic.mac!r} is not a valid MAC address")
+        try:
+            stored(nic.network)
+        except ConfigError as error:
+            raise UnusableSpecError(str(error)) from error

@@ -50,6 +50,14 @@ class GuestMonitor:
         """Pass an open file to QEMU, for the `getfd` command that follows."""
         self._client.send_fd_scm(descriptor)
 
+    async def next_event(self) -> tuple[str, dict[str, Any]]:
+        """Wait for the next event since connecting, and return its name and data."""
+        events = self._client.events
+        message: Any = await events.get()
+        if events.empty():
+            events.clear()  # The library keeps every event otherwise.
+        return message["event"], message.get("data", {})
+
     async def migration_status(self, *, within_s: float) -> dict[str, Any]:
         """Return `query-migrate`'s result once the migration ends, changes status, or ``within_s`` has passed."""
         with self._client.listener("MIGRATION") as events:

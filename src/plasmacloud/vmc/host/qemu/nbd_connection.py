@@ -1,7 +1,7 @@
-"""A guest's NBD connection to its disk, as QEMU block nodes.
+"""A guest's NBD connections to its volumes, as QEMU block nodes.
 
-The guest's device is attached to the pass-through node `disk`. The NBD node below it can be replaced while the guest is
-paused or running; a migration target starts without one.
+Each drive is attached to a pass-through node. The NBD node below it can be replaced while the guest is paused or
+running; a migration target starts without one.
 """
 
 import zlib
@@ -9,13 +9,13 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from plasmacloud.base.address import parse_address
+from plasmacloud.vmc.host.qemu.device_options import Drive, volume_suffix
 from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import volume_export_name
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
 
-DISK: Final = "disk"
-DEVICE: Final = "disk0"
 RECONNECT_S: Final = 3
 """How long I/O waits for the storage server to come back.
 
@@ -34,39 +34,51 @@ def node_prefix(export: Export) -> str:
     return f"{_NODE_PREFIX}{zlib.crc32(f'{export.address}/{export.name}'.encode()):08x}"
 
 
-def nbd_node(export: Export, credentials: str = "") -> Node:
-    """Return the NBD block node for an export. ``credentials`` is the ID of QEMU's TLS object, if any.
+def nbd_node(export: Export, drive: Drive, credentials: str = "") -> Node:
+    """Return the NBD block node for a drive. ``credentials`` is the ID of QEMU's TLS object, if any.
 
-    The node name depends on both the export and the credentials.
+    The node's name changes with everything that needs a new connection. NBD tells the size only when connecting, and
+    QEMU's own attempts to reach an export that was reopened come up to 16 seconds apart.
     """
     server = parse_address(export.address, what="address of the pool")
+    version = zlib.crc32(repr((credentials, export.opened_ns, export.volumes.get(drive.volume))).encode())
     return {
         "driver": "nbd",
-        "node-name": ".".join(filter(None, [node_prefix(export), credentials.rpartition("-")[2]])),
+        "node-name": f"{node_prefix(export)}.{version:08x}{volume_suffix(drive.volume)}",
         "server": {"type": "inet", "host": server.host, "port": str(server.port), "keep-alive": True},
-        "export": export.name,
+        "export": volume_export_name(export.name, drive.volume),
         "reconnect-delay": RECONNECT_S,
         "open-timeout": CONNECT_S,
-        "discard": "unmap",
+        **_access(drive),
         **({"tls-creds": credentials} if credentials else {}),
     }
 
 
-def placeholder_node() -> Node:
-    """Return a placeholder node for a paused guest that must not reach its disk yet."""
-    return {"driver": "null-co", "node-name": f"{_NODE_PREFIX}none", "size": 512}
+def placeholder_node(drive: Drive, size_bytes: int) -> Node:
+    """Return a placeholder for a paused guest that must not reach its volumes yet. SATA drives remember its size."""
+    name = f"{_NODE_PREFIX}none{volume_suffix(drive.volume)}"
+    return {"driver": "null-co", "node-name": name, "size": size_bytes or 512, "read-zeroes": True, **_access(drive)}
 
 
-def disk(below: Node) -> Node:
-    """Return the guest's disk node on top of the node ``below``."""
-    return {"driver": "raw", "node-name": DISK, "file": below["node-name"], "discard": "unmap"}
+def drive_node(drive: Drive, below: Node) -> Node:
+    """Return the node that the drive is attached to, on top of the node ``below``."""
+    return {"driver": "raw", "node-name": drive.node, "file": below["node-name"], **_access(drive)}
 
 
-async def has_other_connections(monitor: "GuestMonitor", wanted: Node) -> bool:
-    """Return whether the guest has disk connections other than ``wanted``. Raises `MonitorError`."""
+def _access(drive: Drive) -> Node:
+    return {"read-only": True} if drive.read_only else {"discard": "unmap"}
+
+
+async def node_sizes(monitor: "GuestMonitor") -> dict[str, int]:
+    """Return the size of each block node by name. Raises `MonitorError`."""
     nodes = await monitor.execute("query-named-block-nodes", {"flat": True})
-    disk_nodes = {str(node["node-name"]) for node in nodes if str(node["node-name"]).startswith(_NODE_PREFIX)}
-    return not disk_nodes <= {wanted["node-name"]}
+    return {node["node-name"]: node["image"]["virtual-size"] for node in nodes}
+
+
+def connections_of(volume: str, nodes: Iterable[str]) -> set[str]:
+    """Select the names of a volume's NBD nodes and placeholders."""
+    names = {name for name in nodes if name.startswith(_NODE_PREFIX)}
+    return {name for name in names if name.removeprefix(_NODE_PREFIX).partition("-")[2] == volume_suffix(volume)[1:]}
 
 
 def stale_connections(connections: Iterable[Node], keep: str) -> list[Node]:
@@ -78,26 +90,38 @@ def stale_connections(connections: Iterable[Node], keep: str) -> list[Node]:
     return [each for each in disk_nodes if not each["node-name"].startswith(keep)]
 
 
-async def attach(monitor: "GuestMonitor", wanted: Node) -> None:
-    """Make ``wanted`` the guest's only disk connection. Raises `MonitorError`.
+async def attach(monitor: "GuestMonitor", drive: Drive, wanted: Node) -> None:
+    """Make ``wanted`` the drive's only connection. Raises `MonitorError`.
 
     This is safe to interrupt and repeat. It waits for I/O in flight on the old connection.
     """
     name = wanted["node-name"]
-    nodes = {node["node-name"] for node in await monitor.execute("query-named-block-nodes", {"flat": True})}
+    nodes = await node_sizes(monitor)
     if name not in nodes:
         await monitor.execute("blockdev-add", wanted)
     # `blockdev-reopen` would flush the old connection and fail if its server is gone, so switch the device's node.
-    await _use(monitor, name)
-    if DISK in nodes:
-        await monitor.execute("blockdev-del", {"node-name": DISK})
-    await monitor.execute("blockdev-add", disk(wanted))
-    await _use(monitor, DISK)
-    for old in nodes - {name}:
-        if old.startswith(_NODE_PREFIX):
-            await monitor.execute("blockdev-del", {"node-name": old})
+    await _use(monitor, drive, name)
+    if drive.node in nodes:
+        await monitor.execute("blockdev-del", {"node-name": drive.node})
+    await monitor.execute("blockdev-add", drive_node(drive, wanted))
+    await _use(monitor, drive, drive.node)
+    for old in connections_of(drive.volume, nodes) - {name}:
+        await monitor.execute("blockdev-del", {"node-name": old})
 
 
-async def _use(monitor: "GuestMonitor", node: str) -> None:
-    path = f"/machine/peripheral/{DEVICE}/virtio-backend"
-    await monitor.execute("qom-set", {"path": path, "property": "drive", "value": node})
+async def open_drive(monitor: "GuestMonitor", drive: Drive, wanted: Node) -> None:
+    """Create the nodes for a drive that is about to be plugged in. Raises `MonitorError`."""
+    await close_drive(monitor, drive)
+    await monitor.execute("blockdev-add", wanted)
+    await monitor.execute("blockdev-add", drive_node(drive, wanted))
+
+
+async def close_drive(monitor: "GuestMonitor", drive: Drive) -> None:
+    """Remove whatever nodes an unplugged drive has left. Raises `MonitorError`."""
+    nodes = await node_sizes(monitor)
+    for name in (*({drive.node} & nodes.keys()), *connections_of(drive.volume, nodes)):
+        await monitor.execute("blockdev-del", {"node-name": name})
+
+
+async def _use(monitor: "GuestMonitor", drive: Drive, node: str) -> None:
+    await monitor.execute("qom-set", {"path": drive.qom_path, "property": "drive", "value": node})

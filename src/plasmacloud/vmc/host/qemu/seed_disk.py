@@ -25,7 +25,7 @@ async def prepare_seed(client: Client, directory: Path, spec: VmSpec, generation
     seed = await stored_seed(client, spec)
     if seed is None:
         raise UnusableSpecError(f"{spec.name}: its cloud-init data in the store is missing or has changed")
-    image = await asyncio.to_thread(seed_image, files_of(seed, spec.name, spec.uuid))
+    image = await asyncio.to_thread(seed_image, files_of(seed, spec.name, spec.instance_id or spec.uuid))
     file = directory / f"{run_stem(spec.name, spec.uuid, generation)}.seed"
     try:
         file.touch(mode=0o600)

@@ -1,0 +1,273 @@
+"""`plasma vm disk`, `plasma vm nic` and `plasma vm cdrom`: change the devices of a VM, also while it runs."""
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC_MODEL, VLAN, GivenNic, NicOption
+from plasmacloud.cli.vm.options import wait_options
+from plasmacloud.cli.vm.progress import change_devices, safe
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.model.records import VmSpec
+
+_vm_argument = click.argument("vm", shell_complete=completion.vms)
+
+
+@click.group(
+    epilog=examples(
+        "plasma vm disk add db1 100GiB --name data",
+        "plasma vm disk grow db1 root +10GiB",
+        "plasma vm disk detach db1 data && plasma vm disk delete db1 data",
+    )
+)
+def disk() -> None:
+    """Add, grow and remove a VM's disks.
+
+    All disks of a VM are replicated together and fail over as one crash-consistent group. A Linux guest finds a virtio
+    disk at /dev/disk/by-id/virtio-NAME.
+    """
+
+
+@disk.command("list", epilog=examples("plasma vm disk list db1"))
+@_vm_argument
+@cluster_command
+def list_disks(settings: Settings, vm: str) -> None:
+    """List a VM's disks."""
+    import msgspec
+
+    from plasmacloud.vmc.service.vm_devices import read_disks
+
+    disks = settings.run(lambda client: read_disks(client, vm))
+    if settings.output != "table":
+        emit(msgspec.to_builtins(disks), settings.output)
+        return
+    table(
+        ["NAME", "SIZE", "BUS", "STATE", "IMAGE"],
+        [
+            [
+                safe(it.name),
+                format_size(it.size_bytes) if it.size_bytes else "-",
+                it.bus or "-",
+                it.state,
+                safe(it.image or "-"),
+            ]
+            for it in disks
+        ],
+    )
+
+
+@disk.command("add", epilog=examples("plasma vm disk add db1 100GiB --name data", "plasma vm disk add db1 --image old"))
+@_vm_argument
+@click.argument("size", type=Size(), required=False)
+@click.option("--name", default="", help="Its name and serial number. Default: disk1, disk2 and so on.")
+@click.option("--image", default="", help="Fill it from this image. SIZE then defaults to the image's.")
+@click.option("--bus", type=BUS, default="virtio", show_default=True, help=BUS_HELP)
+@wait_options
+@cluster_command
+def add_disk(settings: Settings, vm: str, size: int | None, name: str, image: str, bus: Any, **waiting: Any) -> None:
+    """Add a blank disk of SIZE to a VM."""
+    from plasmacloud.vmc.model.configuration import WantedDisk
+    from plasmacloud.vmc.service import vm_devices
+
+    if size is None and not image:
+        raise click.UsageError("give the disk's SIZE, such as 20GiB, or an --image")
+    wanted = WantedDisk(size_bytes=size or 0, image=image, bus=bus)
+    _run(
+        settings,
+        vm,
+        lambda client: vm_devices.add_disk(client, vm, name, wanted, errors.say),
+        lambda spec: f"added the disk {spec.volumes[-1].name}",
+        **waiting,
+    )
+
+
+@disk.command("grow", epilog=examples("plasma vm disk grow db1 root 40GiB", "plasma vm disk grow db1 data +10GiB"))
+@_vm_argument
+@click.argument("name")
+@click.argument("size")
+@wait_options
+@cluster_command
+def grow_disk(settings: Settings, vm: str, name: str, size: str, **waiting: Any) -> None:
+    """Grow the disk NAME to SIZE, or by +SIZE. The first disk is called root.
+
+    A running guest sees the new size at once. Its partitions and file systems are for you to grow.
+    """
+    from plasmacloud.vmc.service import vm_devices
+
+    size_bytes = Size().convert(size.removeprefix("+"), None, click.get_current_context())
+    if not size_bytes:
+        raise click.UsageError("SIZE must be more than 0")
+
+    def result(spec: "VmSpec") -> str:
+        now_bytes = next((volume.size_bytes for volume in spec.volumes if volume.name == name), spec.disk_bytes)
+        return f"the disk {name} has {format_size(now_bytes)}"
+
+    async def order(client: "Client") -> "VmSpec":
+        return await vm_devices.grow_disk(client, vm, name, size_bytes, by=size.startswith("+"), warn=errors.say)
+
+    _run(settings, vm, order, result, **waiting)
+
+
+@disk.command("attach", epilog=examples("plasma vm disk attach db1 data"))
+@_vm_argument
+@click.argument("name")
+@click.option("--bus", type=BUS, help=f"Default: virtio. {BUS_HELP}")
+@wait_options
+@cluster_command
+def attach_disk(settings: Settings, vm: str, name: str, bus: Any, **waiting: Any) -> None:
+    """Give a detached disk back to the guest."""
+    from plasmacloud.vmc.service import vm_devices
+
+    _run(settings, vm, lambda it: vm_devices.attach_disk(it, vm, name, bus), lambda _: f"attached {name}", **waiting)
+
+
+@disk.command("detach", epilog=examples("plasma vm disk detach db1 data"))
+@_vm_argument
+@click.argument("name")
+@wait_options
+@cluster_command
+def detach_disk(settings: Settings, vm: str, name: str, **waiting: Any) -> None:
+    """Take a disk from the guest, and keep its data. Unmount it in the guest first."""
+    from plasmacloud.vmc.service import vm_devices
+
+    _run(settings, vm, lambda it: vm_devices.detach_disk(it, vm, name), lambda _: f"detached {name}", **waiting)
+
+
+@disk.command("delete", epilog=examples("plasma vm disk delete db1 data"))
+@_vm_argument
+@click.argument("name")
+@cluster_command
+def delete_disk(settings: Settings, vm: str, name: str) -> None:
+    """Permanently delete a detached disk."""
+    from plasmacloud.vmc.service import vm_devices
+
+    settings.run(lambda client: vm_devices.delete_disk(client, vm, name))
+    _print(settings, vm, f"deleted the disk {name}", [])
+
+
+@click.group(epilog=examples("plasma vm nic add web1 bridge:br0 --vlan 20", "plasma vm nic remove web1 nic1"))
+def nic() -> None:
+    """Add and remove a VM's NICs.
+
+    The first NIC, nic0, is set with `plasma vm set --network`. These commands manage up to seven more.
+    """
+
+
+@nic.command("list", epilog=examples("plasma vm nic list web1"))
+@_vm_argument
+@cluster_command
+def list_nics(settings: Settings, vm: str) -> None:
+    """List a VM's NICs."""
+    import msgspec
+
+    from plasmacloud.vmc.service import vm_devices
+
+    nics = vm_devices.list_nics(settings.run(lambda client: vm_devices.find_vm(client, vm)))
+    if settings.output != "table":
+        emit(msgspec.to_builtins(nics), settings.output)
+        return
+    table(
+        ["NAME", "NETWORK", "MAC", "VLAN", "MODEL", "ADDRESS", "STATE"],
+        [
+            [it.name, safe(it.network), safe(it.mac), it.vlan or "-", it.model, it.address or "-", it.state]
+            for it in nics
+        ],
+    )
+
+
+@nic.command("add", epilog=examples("plasma vm nic add web1 backend", "plasma vm nic add web1 bridge:br0 --vlan 20"))
+@_vm_argument
+@click.argument("network", type=NicOption())
+@click.option("--mac", help="A fixed MAC address. Default: one that is derived from the VM's UUID.")
+@click.option("--vlan", type=VLAN, help="Put the NIC into this VLAN of a VLAN-aware bridge.")
+@click.option("--model", type=NIC_MODEL, help="Default: virtio. e1000 is for guests without virtio drivers.")
+@wait_options
+@cluster_command
+def add_nic(
+    settings: Settings, vm: str, network: GivenNic, mac: str | None, vlan: int | None, model: Any, **waiting: Any
+) -> None:
+    """Add a NIC on NETWORK: a VM network, bridge:NAME or user."""
+    from plasmacloud.vmc.service import vm_devices
+
+    wanted = GivenNic(network.network, mac or network.mac, vlan or network.vlan, model or network.model).wanted()
+    names: list[str] = []
+
+    def result(spec: "VmSpec") -> str:
+        (added,) = (each for each in spec.devices.nics if each.name == names[-1])
+        return f"added {added.name} with the MAC address {added.mac_address(spec.uuid)}"
+
+    _run(settings, vm, lambda client: vm_devices.add_nic(client, vm, wanted, names.append), result, **waiting)
+
+
+@nic.command("remove", epilog=examples("plasma vm nic remove web1 nic1"))
+@_vm_argument
+@click.argument("name")
+@wait_options
+@cluster_command
+def remove_nic(settings: Settings, vm: str, name: str, **waiting: Any) -> None:
+    """Remove a NIC, such as nic1."""
+    from plasmacloud.vmc.service import vm_devices
+
+    _run(settings, vm, lambda client: vm_devices.remove_nic(client, vm, name), lambda _: f"removed {name}", **waiting)
+
+
+@click.group(epilog=examples("plasma vm cdrom insert win1 virtio-win", "plasma vm cdrom eject win1"))
+def cdrom() -> None:
+    """Change the CD in a VM's drive.
+
+    Import an ISO file with `plasma image import` first. The CD is replicated with the VM's disks until it is ejected.
+    """
+
+
+@cdrom.command(epilog=examples("plasma vm cdrom insert win1 virtio-win"))
+@_vm_argument
+@click.argument("image")
+@wait_options
+@cluster_command
+def insert(settings: Settings, vm: str, image: str, **waiting: Any) -> None:
+    """Put IMAGE into the CD drive, in place of any other."""
+    _run(settings, vm, lambda client: _change_cd(client, vm, image), lambda _: f"inserted {image}", **waiting)
+
+
+@cdrom.command(epilog=examples("plasma vm cdrom eject win1"))
+@_vm_argument
+@wait_options
+@cluster_command
+def eject(settings: Settings, vm: str, **waiting: Any) -> None:
+    """Empty the CD drive, even if the guest has locked it."""
+    _run(settings, vm, lambda client: _change_cd(client, vm, ""), lambda _: "the CD drive is empty", **waiting)
+
+
+async def _change_cd(client: "Client", vm: str, image: str) -> "VmSpec":
+    from plasmacloud.vmc.model.configuration import Configuration
+    from plasmacloud.vmc.service import vms
+
+    return await vms.change(client, vm, configuration=Configuration(cdrom=image), warn=errors.say)
+
+
+def _run(
+    settings: Settings,
+    vm: str,
+    order: "Callable[[Client], Awaitable[VmSpec]]",
+    result: "Callable[[VmSpec], str]",
+    *,
+    wait: bool,
+    within: float,
+) -> None:
+    spec, later = settings.run(lambda client: change_devices(client, vm, order, within if wait else None))
+    _print(settings, vm, result(spec) if wait else "requested", later)
+
+
+def _print(settings: Settings, vm: str, result: str, later: list[str]) -> None:
+    if settings.output != "table":
+        emit({"name": vm, "result": result, "needs_restart": later}, settings.output)
+    else:
+        click.echo(f"{vm}: {safe(result)}" + (f" (changes to {', '.join(later)} wait for a restart)" if later else ""))

@@ -1,0 +1,232 @@
+"""Adds and removes the disks, NICs and CD of running guests.
+
+Each pass compares what QEMU has with what the guest should have, so it is safe to interrupt and repeat. Removing a PCI
+device needs the guest's cooperation, and is requested again until the guest releases it.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_tap
+from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
+from plasmacloud.vmc.host.agent.tls import HostTls
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.host.qemu import device_options, nbd_connection
+from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError, check_devices
+from plasmacloud.vmc.host.qemu.confinement import pass_tap
+from plasmacloud.vmc.host.qemu.device_options import CD_DRIVE, DISK_PREFIX, Drive, cd_drive, disk_drive
+from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
+from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
+from plasmacloud.vmc.model.devices import NIC_SLOTS, Devices, Disk, Nic, hot_plugged, in_order
+from plasmacloud.vmc.model.hardware import has_hot_plug
+from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
+from plasmacloud.vmc.model.records import Export, VmSpec
+
+RELEASE_WITHIN_S: Final = 20.0
+"""After this time, a guest that keeps a device is reported. The request is still repeated."""
+_AGAIN_S: Final = 2.0
+_FINALIZED_S: Final = 0.1
+"""QEMU releases a device's block node a moment after the device has gone."""
+
+log = get_logger("agent")
+
+
+class _Attempt(msgspec.Struct):
+    """The progress towards one set of devices. ``again_s`` is None once the guest has them."""
+
+    stem: str
+    target: Devices
+    began_s: float
+    again_s: float | None = 0.0
+
+
+class HotPlug:
+    """Keeps the devices of running guests in line with their specs."""
+
+    def __init__(
+        self, vms: Path, monitor_path: Callable[[GuestView], str], tls: HostTls, plugged: PluggedDevices
+    ) -> None:
+        self._vms = vms
+        self._monitor_path = monitor_path
+        self._tls = tls
+        self._plugged = plugged
+        self._attempts: dict[str, _Attempt] = {}  # by VM
+
+    def is_due(self, guest: GuestView, spec: VmSpec, export: Export) -> bool:
+        """Return whether `apply` has work for the guest now."""
+        # A client of release 0.2.0 drops the devices together with the version, which must not unplug anything.
+        if not has_hot_plug(spec.hardware) or not has_hot_plug(running_hardware(guest)):
+            return False
+        if not export.name or export.moving or export.generation != guest.generation:
+            return False
+        target = hot_plugged(self._plugged.of(guest).devices, spec.devices, export.volumes)
+        attempt = self._attempts.get(guest.vm)
+        if attempt is None or (attempt.stem, attempt.target) != (stem_of(guest), target):
+            attempt = self._attempts[guest.vm] = _Attempt(stem_of(guest), target, time.monotonic())
+        return attempt.again_s is not None and time.monotonic() >= attempt.again_s
+
+    def check_again(self, vm: str) -> None:
+        """Make a pass due, because a device has gone. The guest may also eject one by itself."""
+        if attempt := self._attempts.get(vm):
+            attempt.again_s = 0.0
+
+    async def apply(self, guest: GuestView, export: Export) -> None:
+        """Make one pass, after `is_due`. Raises `MonitorError` if QEMU cannot be reached, or `NoCertificate`."""
+        attempt = self._attempts[guest.vm]
+        again_s = attempt.again_s = time.monotonic() + _AGAIN_S
+        async with connect(self._monitor_path(guest)) as monitor:
+            credentials = await self._tls.for_connecting(monitor, needed=export.tls)
+            work = _Pass(monitor, guest, export, credentials, self._plugged, self._vms)
+            await work.run(attempt.target)
+        problems = work.problems
+        if work.awaited and time.monotonic() > attempt.began_s + RELEASE_WITHIN_S:
+            problems.append(f"the guest has not released {', '.join(work.awaited)}; it is removed at the next restart")
+        if problems and "; ".join(problems) != self._plugged.of(guest).problem:
+            log.warning("cannot change the guest's devices", vm=guest.vm, problem="; ".join(problems))
+        self._plugged.update(guest, problem="; ".join(problems))
+        if not problems and not work.awaited and attempt.again_s == again_s:
+            attempt.again_s = None
+
+
+class _Pass:
+    """One pass over a guest's devices. A device that fails does not hold up the others."""
+
+    def __init__(
+        self,
+        monitor: GuestMonitor,
+        guest: GuestView,
+        export: Export,
+        credentials: str,
+        plugged: PluggedDevices,
+        vms: Path,
+    ) -> None:
+        self._monitor = monitor
+        self._guest = guest
+        self._export = export
+        self._credentials = credentials
+        self._plugged = plugged
+        self._vms = vms
+        self._present: set[str] = set()
+        self.problems: list[str] = []
+        self.awaited: list[str] = []  # the devices that the guest has been asked to release
+
+    @property
+    def _devices(self) -> Devices:
+        return self._plugged.of(self._guest).devices
+
+    async def run(self, target: Devices) -> None:
+        try:
+            check_devices(target)
+        except UnusableSpecError as error:
+            self.problems.append(str(error))
+            return
+        self._present = {
+            each["name"] for each in await self._monitor.execute("qom-list", {"path": "/machine/peripheral"})
+        }
+        volumes = {name.removeprefix(DISK_PREFIX) for name in self._present if name.startswith(DISK_PREFIX)}
+        disks = {disk.volume: disk for disk in target.disks}
+        nics = {nic.slot: nic for nic in target.nics}
+        steps = [
+            *(
+                (f"disk {volume}", self._disk(volume, disks.get(volume)))
+                for volume in sorted({*volumes, *disks, *(disk.volume for disk in self._devices.disks)})
+            ),
+            *((f"nic{slot}", self._nic(slot, nics.get(slot))) for slot in NIC_SLOTS),
+            ("the CD drive", self._cd(target.cdrom)),
+        ]
+        for what, step in steps:
+            try:
+                await step
+            except (MonitorError, ConfigError, OSError) as error:
+                self.problems.append(f"{what}: {error}")
+
+    async def _disk(self, volume: str, wanted: Disk | None) -> None:
+        drive = Drive(volume, DISK_PREFIX + volume, "virtio")
+        others = [disk for disk in self._devices.disks if disk.volume != volume]
+        if drive.device in self._present:
+            if wanted is None:
+                await self._request_release(drive.device, f"disk {volume}")
+            else:
+                await self._record(disks=in_order([*others, wanted]))
+            return
+        if len(others) < len(self._devices.disks):
+            await asyncio.sleep(_FINALIZED_S)
+            await nbd_connection.close_drive(self._monitor, drive)
+            await self._record(disks=in_order(others))
+        if wanted is not None:
+            await self._open(disk_drive(wanted))
+            await self._monitor.execute("device_add", device_options.disk_device(self._devices, wanted))
+            log.info("plugged in a disk", vm=self._guest.vm, disk=volume)
+            await self._record(disks=in_order([*others, wanted]))
+
+    async def _nic(self, slot: int, wanted: Nic | None) -> None:
+        guest, name = self._guest, f"nic{slot}"
+        before = next((nic for nic in self._devices.nics if nic.slot == slot), None)
+        others = tuple(nic for nic in self._devices.nics if nic.slot != slot)
+        if name in self._present:
+            if wanted is None or wanted != before:
+                await self._request_release(name, name)
+            return
+        if before is None and wanted is None:
+            return
+        with contextlib.suppress(MonitorError):  # It exists only if the slot was in use.
+            await self._monitor.execute("netdev_del", {"id": f"net{slot}"})
+        remove_nic_tap(self._vms, guest.vm, guest.uuid, slot)
+        await self._record(nics=others)
+        if wanted is not None:
+            create_nic_tap(self._vms, guest.vm, guest.uuid, wanted)
+            await self._monitor.execute("netdev_add", {"id": f"net{slot}", **await self._backend(wanted)})
+            await self._monitor.execute("device_add", device_options.nic_device(wanted, guest.uuid))
+            log.info("plugged in a NIC", vm=guest.vm, nic=name, network=wanted.network)
+            await self._record(nics=tuple(sorted([*others, wanted], key=lambda nic: nic.slot)))
+
+    async def _backend(self, nic: Nic) -> dict[str, object]:
+        if bridge_of(nic.network):
+            tap = tap_name(self._guest.uuid, nic.network, nic.slot)
+            return {"type": "tap", "fd": await pass_tap(self._monitor, tap)}
+        if not uses_switch(nic):
+            return {"type": "user", "net": device_options.user_subnet(nic)}
+        path = device_options.link_path(f"vms/{stem_of(self._guest)}", nic)
+        ends = {"local": f"{path}.nic", "remote": f"{path}.port"}
+        return {"type": "dgram", **{end: {"type": "unix", "path": file} for end, file in ends.items()}}
+
+    async def _cd(self, wanted: str) -> None:
+        before = self._devices.cdrom
+        if before == wanted:
+            return
+        await self._monitor.execute("blockdev-open-tray", {"id": CD_DRIVE, "force": True})
+        await self._monitor.execute("blockdev-remove-medium", {"id": CD_DRIVE})
+        if before:
+            await nbd_connection.close_drive(self._monitor, cd_drive(before))
+            await self._record(cdrom="")
+        if wanted:
+            await self._open(cd_drive(wanted))
+            await self._monitor.execute("blockdev-insert-medium", {"id": CD_DRIVE, "node-name": cd_drive(wanted).node})
+        await self._monitor.execute("blockdev-close-tray", {"id": CD_DRIVE})
+        await self._record(cdrom=wanted)
+
+    async def _open(self, drive: Drive) -> None:
+        node = nbd_connection.nbd_node(self._export, drive, self._credentials)
+        await nbd_connection.open_drive(self._monitor, drive, node)
+
+    async def _request_release(self, device: str, what: str) -> None:
+        self.awaited.append(what)
+        if self._guest.state is GuestState.RUNNING:
+            with contextlib.suppress(MonitorError):  # An earlier request is still pending, or has just succeeded.
+                await self._monitor.execute("device_del", {"id": device})
+
+    async def _record(self, **changes: object) -> None:
+        devices = msgspec.structs.replace(self._devices, **changes)
+        if devices != self._devices:
+            nodes, told = await nbd_connection.node_sizes(self._monitor), self._plugged.of(self._guest).sizes
+            drives = [drive for drive in device_options.drives(devices) if drive.node in nodes]
+            sizes = {drive.volume: told.get(drive.volume, nodes[drive.node]) for drive in drives}
+            self._plugged.update(self._guest, devices=devices, sizes=sizes)

@@ -1,0 +1,111 @@
+"""Starts a guest's `state_process`, and tells it where the guest's volumes are."""
+
+import contextlib
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.vmc.host.config import StoreConfig
+from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.firmware import state_process
+from plasmacloud.vmc.host.firmware.ovmf import SWTPM, find_ovmf
+from plasmacloud.vmc.host.firmware.state_volume import Location
+from plasmacloud.vmc.host.firmware.tpm import swtpm_command
+from plasmacloud.vmc.host.guest_files import private_directory
+from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
+from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
+from plasmacloud.vmc.model.devices import VARIABLES_VOLUMES, Devices
+from plasmacloud.vmc.model.records import Export
+
+
+class StateProcesses:
+    """The state processes of a host. ``stem`` is always a guest's `run_stem`."""
+
+    def __init__(self, data_dir: DataDir, store: StoreConfig, sandbox: GuestSandbox) -> None:
+        self._sandbox = sandbox
+        self._data_dir = data_dir
+        self._tls_files = tuple(file and str(Path(file).absolute()) for file in (store.cert, store.key, store.cacert))
+        self._children: list[subprocess.Popen[bytes]] = []
+
+    def start(self, stem: str, devices: Devices, export: Export | None) -> None:
+        """Start the process if the guest needs one. A migration target has no ``export`` yet.
+
+        QEMU can connect at once, because the sockets are opened here. Raises `UnusableSpecError`.
+        """
+        if not devices.state_volumes:
+            return
+        config = state_process.StateConfig(
+            location_file=str(self._private(stem, "location")), tls_files=self._tls_files
+        )
+        try:
+            with contextlib.ExitStack() as sockets, self._private(stem, "log").open("ab") as log:
+                if devices.firmware != "bios" and (ovmf := find_ovmf(devices.firmware)):
+                    config = msgspec.structs.replace(
+                        config,
+                        variables_fd=sockets.enter_context(self._listen(stem, "vars")).fileno(),
+                        variables_volume=VARIABLES_VOLUMES[devices.firmware],
+                        variables_template=str(ovmf.variables_template),
+                    )
+                if devices.tpm:
+                    config = self._with_tpm(config, stem, sockets.enter_context(self._listen(stem, "tpm")))
+                if export is not None:
+                    self.locate(stem, devices, export)
+                child = subprocess.Popen(
+                    [sys.executable, "-m", state_process.__name__, msgspec.json.encode(config).decode()],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    cwd=self._data_dir.path,
+                    pass_fds=[fd for fd in (config.variables_fd, config.tpm_fd) if fd >= 0],
+                    start_new_session=True,
+                )
+        except OSError as error:
+            raise UnusableSpecError(f"cannot start the process for UEFI variables and the TPM: {error}") from error
+        self._children.append(child)
+
+    def _with_tpm(
+        self, config: state_process.StateConfig, stem: str, listener: socket.socket
+    ) -> state_process.StateConfig:
+        if (swtpm := shutil.which(SWTPM)) is None:
+            raise UnusableSpecError("this host cannot provide a TPM; install the package swtpm")
+        directory = self._file(stem, "tpm-state")
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(mode=0o700)
+        relative = str(directory.relative_to(self._data_dir.path))
+        command = self._sandbox.helper(stem.rpartition(".")[0], swtpm_command(swtpm, relative))
+        return msgspec.structs.replace(config, tpm_fd=listener.fileno(), tpm_directory=relative, swtpm=command)
+
+    def locate(self, stem: str, devices: Devices, export: Export) -> None:
+        """Point the process at the export. This needs nothing of QEMU, which may be waiting for the process."""
+        if devices.state_volumes:
+            file, new = self._private(stem, "location"), self._private(stem, "new-location")
+            new.write_bytes(msgspec.json.encode(Location(export.address, export.name, export.tls)))
+            new.replace(file)
+
+    def last_line(self, stem: str) -> str:
+        """Return the last error of the process or of swtpm, or an empty string."""
+        try:
+            return self._private(stem, "log").read_text(errors="replace").strip().rpartition("\n")[2]
+        except OSError:
+            return ""
+
+    def reap(self) -> None:
+        """Collect the processes that have exited."""
+        self._children = [child for child in self._children if child.poll() is None]
+
+    def _listen(self, stem: str, suffix: str) -> socket.socket:
+        self._file(stem, suffix).unlink(missing_ok=True)
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind(self._data_dir.socket_path(f"vms/{stem}.{suffix}"))
+        listener.listen()
+        return listener
+
+    def _private(self, stem: str, suffix: str) -> Path:
+        return private_directory(self._data_dir) / f"{stem}.{suffix}"
+
+    def _file(self, stem: str, suffix: str) -> Path:
+        return self._data_dir.vms / f"{stem}.{suffix}"

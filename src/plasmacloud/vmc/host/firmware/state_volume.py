@@ -1,0 +1,153 @@
+"""A blocking NBD client for a small volume, which follows the volume to other servers and never gives up.
+
+QEMU cannot retry a write to its flash memory, and swtpm fails permanently after one failed write. So both write through
+this client, which returns only when the storage server has acknowledged, or the guest has ended.
+"""
+
+import contextlib
+import select
+import socket
+import struct
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from plasmacloud.base.address import parse_address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.vmc.model.storage_records import volume_export_name
+
+READ, WRITE, DISCONNECT, FLUSH = range(4)
+REQUEST: Final = struct.Struct(">IHHQQI")
+REPLY: Final = struct.Struct(">IIQ")
+REQUEST_MAGIC, REPLY_MAGIC = 0x25609513, 0x67446698
+
+_OPTION: Final = struct.Struct(">8sII")
+_EXPORT_NAME, _START_TLS, _ACK = 1, 5, 1
+_NO_ZEROES: Final = 2
+_CONNECT_S: Final = 3.0
+_CHECK_EVERY_S: Final = 0.2
+
+T = TypeVar("T")
+
+
+class Location(msgspec.Struct, frozen=True):
+    """Where a guest's volumes are exported. The agent keeps this in a file."""
+
+    address: str
+    export: str
+    tls: bool
+
+
+class GuestEnded(Exception):
+    """QEMU has closed its connection."""
+
+
+def receive(connection: socket.socket, count: int, waiting: Callable[[], None] | None = None) -> bytes:
+    """Read exactly ``count`` bytes. After each timeout, call ``waiting`` and continue. Raises `OSError`."""
+    data = bytearray()
+    while len(data) < count:
+        try:
+            part = connection.recv(count - len(data))
+        except TimeoutError:
+            if waiting is None:
+                raise
+            waiting()
+            continue
+        if not part:
+            raise ConnectionError("the connection was closed")
+        data += part
+    return bytes(data)
+
+
+class StateVolume:
+    """One volume. Its methods raise `GuestEnded` if they are still waiting when the socket ``guest`` is closed."""
+
+    def __init__(self, name: str, location_file: Path, tls: TlsFiles, guest: socket.socket) -> None:
+        self._name = name
+        self._location_file = location_file
+        self._tls = tls
+        self._guest = select.poll()
+        self._guest.register(guest, select.POLLRDHUP)
+        self._connection: socket.socket | None = None
+        self._location = b""  # the content of the file when the connection was made
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether the guest has its volumes. A migration target gets them when it takes over."""
+        return self._location_file.exists()
+
+    def persistently(self, work: Callable[[bool], T]) -> T:
+        """Repeat ``work`` until it succeeds. Its argument says whether the connection is new."""
+        while True:
+            try:
+                new = self._connection is None
+                if new:
+                    self._connect()
+                return work(new)
+            except (OSError, ConfigError):
+                if self._connection is not None:
+                    self._connection.close()
+                self._connection = None
+                self._check_guest()
+                time.sleep(_CHECK_EVERY_S)
+
+    def read(self, offset: int, count: int) -> bytes:
+        """Read from the volume. Like `write` and `flush`, this is for use inside `persistently`."""
+        return receive(self._request(READ, offset, count), count, self._waiting)
+
+    def write(self, offset: int, data: bytes) -> None:
+        self._request(WRITE, offset, len(data), data)
+
+    def flush(self) -> None:
+        self._request(FLUSH, 0, 0)
+
+    def _request(self, command: int, offset: int, count: int, data: bytes = b"") -> socket.socket:
+        connection = self._connection
+        assert connection is not None
+        unsent = memoryview(REQUEST.pack(REQUEST_MAGIC, 0, command, 0, offset, count) + data)
+        while unsent:
+            try:
+                unsent = unsent[connection.send(unsent) :]
+            except TimeoutError:
+                self._waiting()
+        _, error, _ = REPLY.unpack(receive(connection, REPLY.size, self._waiting))
+        if error:
+            raise OSError(error, "the storage server failed the request")
+        return connection
+
+    def _waiting(self) -> None:
+        """Keep waiting for a slow server, unless another one has taken over."""
+        self._check_guest()
+        if self._location_file.read_bytes() != self._location:
+            raise ConnectionError("the volume has moved")
+
+    def _check_guest(self) -> None:
+        if self._guest.poll(0):
+            raise GuestEnded
+
+    def _connect(self) -> None:
+        self._location = self._location_file.read_bytes()
+        location = msgspec.json.decode(self._location, type=Location)
+        server = parse_address(location.address)
+        with contextlib.ExitStack() as on_failure:
+            connection = on_failure.enter_context(socket.create_connection((server.host, server.port), _CONNECT_S))
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            no_zeroes = receive(connection, 18)[-1] & _NO_ZEROES
+            connection.sendall(struct.pack(">I", 1 | no_zeroes))
+            if location.tls:
+                connection.sendall(_OPTION.pack(b"IHAVEOPT", _START_TLS, 0))
+                if struct.unpack(">QIII", receive(connection, 20))[2] != _ACK:
+                    raise ConnectionError("the NBD server does not support TLS")
+                context = ClientTls(self._tls, protocols=()).context
+                connection = on_failure.enter_context(context.wrap_socket(connection, server_hostname=server.host))
+            name = volume_export_name(location.export, self._name).encode()
+            connection.sendall(_OPTION.pack(b"IHAVEOPT", _EXPORT_NAME, len(name)) + name)
+            receive(connection, 10 if no_zeroes else 134)
+            connection.settimeout(_CHECK_EVERY_S)
+            on_failure.pop_all()
+        self._connection = connection

@@ -1,0 +1,47 @@
+"""The files that the agent keeps for one run of a guest, beyond those that `data_dir` lists and the keeper removes.
+
+::
+
+    guests/VM-UUID.gN.devices    the devices that the guest has; see `agent.plugged_devices`
+    guests/VM-UUID.gN.location   where its firmware's volumes are exported; see `firmware.launcher`
+    guests/VM-UUID.gN.log        the output of the process that writes those volumes
+    vms/VM-UUID.gN.mon           the monitor of `agent.guest_watch`
+    vms/VM-UUID.gN.qga           the channel to the guest agent
+    vms/VM-UUID.gN.vars          the socket for its UEFI variables
+    vms/VM-UUID.gN.tpm           the socket of its TPM
+    vms/VM-UUID.gN.tpm-state/    swtpm's working copy of the TPM's state
+    vms/VM-UUID.gN.nicN.*        the links of its further NICs to the switch
+"""
+
+import re
+import shutil
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.vmc.host.data_dir import DataDir
+
+_PRIVATE: Final = re.compile(r"(.*\.g\d+)\..*")
+_IN_VMS: Final = re.compile(r"(.*\.g\d+)\.(mon|qga|vars|tpm|tpm-state|nic\d\..*\.nic)")
+
+
+def private_directory(data_dir: DataDir) -> Path:
+    """Return the directory for the files that a guest's QEMU must not be able to change."""
+    directory = data_dir.path / "guests"
+    directory.mkdir(mode=0o700, exist_ok=True)
+    return directory
+
+
+def remove_leftovers(data_dir: DataDir, here: Collection[str], starting: tuple[str, ...]) -> None:
+    """Remove the files of guests that are neither ``here`` (run stems) nor ``starting`` (name prefixes).
+
+    Raises `OSError`.
+    """
+    for directory, pattern in ((private_directory(data_dir), _PRIVATE), (data_dir.vms, _IN_VMS)):
+        for file in directory.iterdir():
+            found = pattern.fullmatch(file.name)
+            if found and found[1] not in here and not file.name.startswith(starting):
+                if file.is_dir() and not file.is_symlink():
+                    shutil.rmtree(file)
+                else:
+                    file.unlink(missing_ok=True)

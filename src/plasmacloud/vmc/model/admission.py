@@ -1,0 +1,87 @@
+"""Decides whether the cluster has the images, the firmware and the releases that a new or changed VM needs."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from plasmacloud.vmc.model.devices import BASE_FEATURE, Devices
+from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, has_hot_plug
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.network_names import nics_of
+from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord, VmSpec
+
+BLANK: Final = "blank"
+"""The image name for an empty root disk."""
+MIN_UEFI_MEMORY_MIB: Final = 128
+
+_VOLUMES_PROTOCOL: Final = 2
+_PACKAGES: Final = {"uefi": "ovmf", "uefi-secure": "ovmf", "tpm": "swtpm"}
+_UPGRADE: Final = "finish the upgrade first; see `plasma upgrade --help`"
+
+
+class Refusal(NamedTuple):
+    """Why a spec cannot be stored, and what to do."""
+
+    problem: str
+    hint: str | None = None
+
+
+def hosts_that_count(inventory: Inventory) -> list[HostRecord]:
+    """Return the live hosts. Those that are down may never return, so they count only if all are."""
+    hosts = inventory.hosts.values()
+    return [host.record for host in [it for it in hosts if it.lease is not None] or hosts if host.record is not None]
+
+
+def refusals(
+    before: VmSpec | None, spec: VmSpec, inventory: Inventory, servers: Iterable[DiskServer], *, new_seed: bool = False
+) -> Iterator[Refusal]:
+    """Yield the reasons against a change. ``before`` is None for a new VM. What stays as it is, is not questioned.
+
+    ``new_seed`` means that the change uses cloud-init features that hosts of release 0.2.0 lack.
+    """
+    hosts, name = hosts_that_count(inventory), spec.name
+    old = before or VmSpec(name=name, uuid=spec.uuid, image=spec.image, disk_bytes=spec.disk_bytes, memory_mib=1 << 30)
+    new_devices = spec.devices not in (old.devices, Devices()) or spec.health_check not in (old.health_check, "")
+    new_volumes = bool(set(spec.volumes) - set(old.volumes)) or spec.disk_bytes != old.disk_bytes
+    old_hosts = ", ".join(it.name for it in hosts if BASE_FEATURE not in it.features)
+    old_servers = ", ".join(it.name for it in servers if it.pool == spec.pool and it.protocol < _VOLUMES_PROTOCOL)
+    if old_hosts and (new_devices or new_volumes or new_seed):
+        yield Refusal(f"these settings need a newer release on the hosts {old_hosts}", _UPGRADE)
+    if old_servers and (new_volumes or spec.replicas not in (old.replicas, 0)):
+        yield Refusal(f"these settings need a newer release on the storage servers {old_servers}", _UPGRADE)
+    downgraded = spec.hardware != old.hardware and (spec.devices != Devices() or spec.health_check)
+    if (new_devices or downgraded) and not has_hot_plug(spec.hardware):
+        upgrade = f"run `plasma vm set {name} --hardware {FIRST_WITH_HOT_PLUG}` and restart it"
+        yield Refusal(
+            f"the devices of {name} need hardware version {FIRST_WITH_HOT_PLUG}, but it would have {spec.hardware}",
+            upgrade if before is not None and not has_hot_plug(before.hardware) else None,
+        )
+    for feature in set(spec.devices.features) - set(old.devices.features):
+        if hosts and not any(feature in host.features for host in hosts):
+            yield Refusal(f"no host provides {feature}", f"install the package {_PACKAGES[feature]} on the hosts")
+    if spec.devices.firmware != "bios" and spec.memory_mib < MIN_UEFI_MEMORY_MIB:
+        yield Refusal(
+            f"UEFI does not start with {spec.memory_mib}MiB of memory", f"give {name} at least {MIN_UEFI_MEMORY_MIB}MiB"
+        )
+    if (pool := inventory.pools.get(spec.pool)) is not None:
+        yield from _image_refusals(old, spec, pool)
+    yield from _mac_refusals(old, spec, inventory)
+
+
+def _image_refusals(old: VmSpec, spec: VmSpec, pool: PoolRecord) -> Iterator[Refusal]:
+    known = {(volume.name, volume.image) for volume in old.volumes}
+    for volume in spec.volumes:
+        from_image = volume.image and not volume.deleted and ":" not in volume.image  # Clones name a snapshot.
+        if from_image and (volume.name, volume.image) not in known and pool.images and volume.image not in pool.images:
+            choices = pool.isos if volume.name == spec.devices.cdrom else pool.images
+            hint = f"available: {', '.join(choices)}" if choices else "import it with `plasma image import`"
+            yield Refusal(f"the pool {pool.name!r} has no image {volume.image!r}", hint)
+    if spec.memory_mib < min(old.memory_mib, needed := pool.min_memory_mib.get(spec.image, 0)):
+        problem = f"the image {spec.image!r} does not boot with {spec.memory_mib}MiB of memory"
+        yield Refusal(problem, f"give {spec.name} at least {needed}MiB")
+
+
+def _mac_refusals(old: VmSpec, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:
+    fixed = {nic.mac for nic in nics_of(spec) if nic.mac} - {nic.mac for nic in nics_of(old)}
+    for other in (vm.spec for vm in inventory.vms.values() if fixed and vm.spec and vm.name != spec.name):
+        for mac in fixed & {nic.mac_address(other.uuid) for nic in nics_of(other) if not other.deleted}:
+            yield Refusal(f"{other.name} already has the MAC address {mac}", "choose another address")

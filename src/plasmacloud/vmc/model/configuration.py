@@ -1,0 +1,288 @@
+"""A VM's disks, NICs, firmware, health check and tags as users describe them, and their translation into its spec."""
+
+import re
+import secrets
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.units import format_size
+from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.vmc.model import devices as stored
+from plasmacloud.vmc.model.devices import CD_PREFIX, CDROM, ROOT_DISK, Bus, Devices, Disk, Firmware, Nic, NicModel
+from plasmacloud.vmc.model.health_check import parse_check
+from plasmacloud.vmc.model.network_names import NetworkName, bridge_of, is_switched, nics_of
+from plasmacloud.vmc.model.network_names import stored as check_network
+from plasmacloud.vmc.model.records import VmSpec, Volume
+from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
+
+Replicas = Annotated[int, Meta(ge=0, le=MAX_REPLICAS, description="0: the pool's setting.")]
+Vlan = Annotated[int, Meta(ge=0, le=stored.MAX_VLAN, description="0: untagged.")]
+
+_SECTOR: Final = 512
+_MIN_DISK_BYTES: Final = 1 << 20
+_MAX_TAGS: Final = 32
+_TAG: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:=/+-]{0,62}")
+_STATE_BYTES: Final = {
+    **dict.fromkeys(stored.VARIABLES_VOLUMES.values(), stored.VARIABLES_BYTES),
+    stored.TPM_VOLUME: stored.TPM_BYTES,
+}
+_RESERVED: Final = (ROOT_DISK, CDROM, "disk0", "cloud-init", *_STATE_BYTES)
+
+T = TypeVar("T")
+
+
+class WantedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A disk other than the root disk. It is blank unless it has an ``image``."""
+
+    size_bytes: Annotated[int, Meta(ge=0, description="0: unchanged, or as large as the image.")] = 0
+    image: str = ""
+    bus: Bus = "virtio"
+    attached: bool = True
+
+
+class WantedNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A NIC other than the first. Without ``mac``, its address is derived from the VM's UUID."""
+
+    network: NetworkName
+    mac: str = ""
+    vlan: Vlan = 0
+    model: NicModel = "virtio"
+
+
+class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Settings that keep their value, or get their default in a new VM, when they are None.
+
+    So a program that does not know of them never changes them.
+    """
+
+    replicas: Replicas | None = None
+    disk_bus: Bus | None = None
+    disks: dict[str, WantedDisk] | None = None
+    """The further disks by name. One that is left out is detached, and keeps its data."""
+    cdrom: str | None = None
+    """The image in the CD drive, or an empty string."""
+    boot: tuple[str, ...] | None = None
+    mac: str | None = None
+    """This and the next two settings describe the first NIC."""
+    vlan: Vlan | None = None
+    nic_model: NicModel | None = None
+    nics: dict[str, WantedNic] | None = None
+    """The further NICs, named ``nic1`` to ``nic7``."""
+    firmware: Firmware | None = None
+    tpm: bool | None = None
+    watchdog: bool | None = None
+    health_check: str | None = None
+    tags: tuple[str, ...] | None = None
+
+    @property
+    def configuration(self) -> "Configuration":
+        """These settings alone, without those of a subclass."""
+        return Configuration(**{field: getattr(self, field) for field in Configuration.__struct_fields__})
+
+
+def configuration_of(spec: VmSpec) -> Configuration:
+    """Return the settings of an existing VM. None of them is None."""
+    devices = spec.devices
+    return Configuration(
+        replicas=spec.replicas,
+        disk_bus=devices.disk_bus,
+        disks=disks_of(spec),
+        cdrom=next((volume.image for volume in spec.volumes if volume.name == devices.cdrom), ""),
+        boot=devices.boot,
+        mac=devices.mac,
+        vlan=devices.vlan,
+        nic_model=devices.nic_model,
+        nics=further_nics_of(spec),
+        firmware=devices.firmware,
+        tpm=devices.tpm,
+        watchdog=devices.watchdog,
+        health_check=spec.health_check,
+        tags=spec.tags,
+    )
+
+
+def disks_of(spec: VmSpec) -> dict[str, WantedDisk]:
+    """Return the further disks by name, attached or not."""
+    buses = {disk.volume: disk.bus for disk in spec.devices.disks}
+    return {
+        it.name: WantedDisk(
+            size_bytes=it.size_bytes, image=it.image, bus=buses.get(it.name, "virtio"), attached=it.name in buses
+        )
+        for it in spec.volumes
+        if not it.deleted and not _is_reserved(it.name)
+    }
+
+
+def further_nics_of(spec: VmSpec) -> dict[str, WantedNic]:
+    return {
+        it.name: WantedNic(network=it.network, mac=it.mac, vlan=it.vlan, model=it.model) for it in spec.devices.nics
+    }
+
+
+def configure(spec: VmSpec, wanted: Configuration, existing: Mapping[str, int] | None = None) -> VmSpec:
+    """Return the spec with these settings. Raises `ConfigError`.
+
+    ``existing`` has the size of each volume that the pool has created, if that is known.
+    """
+    before = spec.devices
+    volumes = {it.name: it for it in spec.volumes if not it.deleted or existing is None or it.name in existing}
+    devices = Devices(
+        disk_bus=_given(wanted.disk_bus, before.disk_bus),
+        disks=before.disks if wanted.disks is None else _attach(wanted.disks, before, volumes, existing or {}),
+        cdrom=before.cdrom if wanted.cdrom is None else _insert(wanted.cdrom, before.cdrom, volumes),
+        boot=_given(wanted.boot, before.boot),
+        mac=_mac(_given(wanted.mac, before.mac)),
+        vlan=_given(wanted.vlan, before.vlan),
+        nic_model=_given(wanted.nic_model, before.nic_model),
+        nics=before.nics if wanted.nics is None else _nics(wanted.nics),
+        firmware=_given(wanted.firmware, before.firmware),
+        tpm=_given(wanted.tpm, before.tpm),
+        watchdog=_given(wanted.watchdog, before.watchdog),
+    )
+    for name in devices.state_volumes:
+        volumes.setdefault(name, Volume(name=name, size_bytes=_STATE_BYTES[name]))
+    spec = replace(
+        spec,
+        devices=devices,
+        volumes=tuple(volumes.values()),
+        replicas=_given(wanted.replicas, spec.replicas),
+        health_check=_given(wanted.health_check, spec.health_check),
+        tags=spec.tags if wanted.tags is None else _tags(wanted.tags),
+    )
+    _check_whole(spec)
+    return spec
+
+
+def grown_size(what: str, wanted_bytes: int, before_bytes: int) -> int:
+    """Return a disk's new size in whole sectors. Raises `ConfigError` if the disk would shrink."""
+    size_bytes = -(-wanted_bytes // _SECTOR) * _SECTOR
+    if size_bytes < before_bytes:
+        raise ConfigError(
+            f"{what} cannot shrink from {format_size(before_bytes)} to {format_size(wanted_bytes)}",
+            hint="to get a smaller disk, add one and copy the data in the guest",
+        )
+    return size_bytes
+
+
+def _given(value: T | None, otherwise: T) -> T:
+    return otherwise if value is None else value
+
+
+def _is_reserved(name: str) -> bool:
+    return name in _RESERVED or name.startswith(CD_PREFIX)
+
+
+def _attach(
+    wanted: Mapping[str, WantedDisk], before: Devices, volumes: dict[str, Volume], existing: Mapping[str, int]
+) -> tuple[Disk, ...]:
+    """Update ``volumes``, and return the attachments. A disk that stays on its bus keeps its slot."""
+    for name, disk in wanted.items():
+        volumes[name] = _volume(name, disk, volumes.get(name), existing.get(name, 0))
+    buses = {name: disk.bus for name, disk in wanted.items() if disk.attached}
+    disks = [disk for disk in before.disks if buses.get(disk.volume) == disk.bus]
+    for name, bus in buses.items():
+        if all(disk.volume != name for disk in disks):
+            free = [slot for slot in stored.DISK_SLOTS[bus] if all((bus, slot) != (it.bus, it.slot) for it in disks)]
+            if not free:
+                raise ConfigError(f"a VM can have at most {len(stored.DISK_SLOTS[bus])} further {bus} disks")
+            disks.append(Disk(volume=name, bus=bus, slot=free[0]))
+    return stored.in_order(disks)
+
+
+def _volume(name: str, disk: WantedDisk, before: Volume | None, existing_bytes: int) -> Volume:
+    if stored.VOLUME_NAME.fullmatch(name) is None:
+        hint = "use up to 20 lower-case letters, digits and hyphens, beginning with a letter"
+        raise ConfigError(f"{name!r} is not a valid disk name", hint=hint)
+    if _is_reserved(name):
+        raise ConfigError(f"the disk name {name!r} is reserved", hint="choose another name")
+    if before is None:
+        if disk.size_bytes < _MIN_DISK_BYTES and (disk.size_bytes or not disk.image):
+            raise ConfigError(f"the disk {name} needs a size of at least 1MiB")
+        return Volume(name=name, size_bytes=grown_size(name, disk.size_bytes, 0), image=disk.image)
+    if before.deleted:
+        raise ConfigError(
+            f"the disk {name} is still being deleted", hint="try again in a moment, or choose another name"
+        )
+    if disk.image not in ("", before.image):
+        raise ConfigError(f"the image of the disk {name} cannot be changed", hint="add a disk with another name")
+    if disk.size_bytes in (0, before.size_bytes):
+        return before
+    size_bytes = grown_size(f"the disk {name}", disk.size_bytes, existing_bytes or before.size_bytes)
+    return replace(before, size_bytes=size_bytes)
+
+
+def _insert(image: str, before: str, volumes: dict[str, Volume]) -> str:
+    """Update ``volumes``, and return the one for the CD drive. A CD is a volume, so that it fails over with its VM."""
+    if before in volumes:
+        if volumes[before].image == image:
+            return before
+        volumes[before] = replace(volumes[before], deleted=True)
+    if not image:
+        return ""
+    name = CD_PREFIX + secrets.token_hex(4)
+    volumes[name] = Volume(name=name, image=image)
+    return name
+
+
+def _nics(wanted: Mapping[str, WantedNic]) -> tuple[Nic, ...]:
+    slots = {f"nic{slot}": slot for slot in stored.NIC_SLOTS}
+    for name, nic in wanted.items():
+        if name not in slots:
+            raise ConfigError(f"{name!r} is not a valid NIC name", hint=f"further NICs are nic1 to nic{len(slots)}")
+        if str(check_network(nic.network)) == "none":
+            raise ConfigError(f"{name} needs a network")
+    return tuple(
+        Nic(slot=slots[name], network=nic.network, mac=_mac(nic.mac), vlan=nic.vlan, model=nic.model)
+        for name, nic in sorted(wanted.items())
+    )
+
+
+def _mac(text: str) -> str:
+    mac = text.lower().replace("-", ":")
+    if mac and stored.MAC_ADDRESS.fullmatch(mac) is None:
+        raise ConfigError(f"{text!r} is not a unicast MAC address", hint="write it like 52:54:00:12:34:56")
+    return mac
+
+
+def _tags(tags: Iterable[str]) -> tuple[str, ...]:
+    found = tuple(sorted(set(tags)))
+    for tag in found:
+        if _TAG.fullmatch(tag) is None:
+            raise ConfigError(f"{tag!r} is not a valid tag", hint="use up to 63 letters, digits and _ . : = / + -")
+    if len(found) > _MAX_TAGS:
+        raise ConfigError(f"a VM can have at most {_MAX_TAGS} tags")
+    return found
+
+
+def _check_whole(spec: VmSpec) -> None:
+    """Refuse settings that contradict each other."""
+    devices, nics = spec.devices, nics_of(spec)
+    if not 0 <= spec.replicas <= MAX_REPLICAS:
+        raise ConfigError(f"a VM can have 1 to {MAX_REPLICAS} replicas")
+    bootable = [ROOT_DISK, CDROM, *(disk.volume for disk in devices.disks)]
+    if not devices.boot or len(set(devices.boot)) < len(devices.boot) or not set(devices.boot) <= set(bootable):
+        raise ConfigError(
+            f"the boot order {','.join(devices.boot)!r} must name attached drives, each once",
+            hint=f"the drives of {spec.name} would be: {', '.join(bootable)}",
+        )
+    for nic in nics:
+        if not 0 <= nic.vlan <= stored.MAX_VLAN:
+            raise ConfigError(f"a VLAN tag must be from 1 to {stored.MAX_VLAN}")
+        if nic.vlan and not bridge_of(nic.network):
+            raise ConfigError(f"{nic.name}: a VLAN tag needs a bridge", hint="use a network such as bridge:br0")
+        if nic.mac and is_on_ovn(nic.network):
+            raise ConfigError(f"{nic.name}: a NIC on an OVN network cannot have a fixed MAC address")
+    if len({nic.mac_address(spec.uuid) for nic in nics}) < len(nics):
+        raise ConfigError(f"two NICs of {spec.name} would have the same MAC address")
+    if spec.health_check and (check := parse_check(spec.health_check)).port:
+        reachable = is_switched(spec.segment) or (check.address and any(nic.network != "user" for nic in nics))
+        if not reachable:
+            raise ConfigError(
+                f"the host cannot reach a TCP port of {spec.name} for its health check",
+                hint="put its first NIC on a VM network, use tcp:ADDRESS:PORT on a bridge, or use the check `agent`",
+            )

@@ -1,0 +1,228 @@
+"""User operations on single disks and NICs of a VM. Each returns the spec that it wrote.
+
+All raise `VmError` or `ConfigError` if they refuse, and have then changed nothing.
+"""
+
+import itertools
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic, disks_of, further_nics_of
+from plasmacloud.vmc.model.devices import NIC_SLOTS, ROOT_DISK, Bus
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.network_names import derived_address, ip_address, network_of, nics_of, uses_switch
+from plasmacloud.vmc.model.records import HAS_GUEST, Owner, Phase, VmSpec, disk_name
+from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms import NoSuchDevice, VmError, Warn
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+DeviceState = Literal["attached", "attaching", "detaching", "detached"]
+
+
+class DiskAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """A disk of a VM. ``size_bytes`` is null while a disk that is as large as its image has not been created."""
+
+    name: str
+    size_bytes: int | None
+    bus: Bus | None
+    state: DeviceState
+    image: str | None
+
+
+class NicAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """A NIC of a VM. ``address`` is the one that it gets by DHCP on a VM network."""
+
+    name: str
+    network: str
+    mac: str
+    vlan: int | None
+    model: str
+    address: str | None
+    state: DeviceState
+
+
+async def read_disks(client: "Client", name: str) -> list[DiskAnswer]:
+    """Return a VM's disks, beginning with the root disk."""
+    vm = await find_vm(client, name)
+    spec = vm.spec
+    assert spec is not None
+    copies = (await read_replica_status(client)).copies.get(disk_name(spec.name, spec.uuid))
+    sizes = {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
+    plugged = {disk.volume for disk in (vm.running_devices or spec.devices).disks}
+    size = max(sizes.get(ROOT, 0), spec.disk_bytes) or None
+    found = [DiskAnswer(name=ROOT_DISK, size_bytes=size, bus=spec.devices.disk_bus, state="attached", image=spec.image)]
+    return found + [
+        DiskAnswer(
+            name=name,
+            size_bytes=max(sizes.get(name, 0), disk.size_bytes) or None,
+            bus=disk.bus if disk.attached else None,
+            state=_state(wanted=disk.attached, plugged=name in plugged),
+            image=disk.image or None,
+        )
+        for name, disk in disks_of(spec).items()
+    ]
+
+
+def list_nics(vm: Vm) -> list[NicAnswer]:
+    """Return the VM's NICs, including those that its guest has not released yet."""
+    spec = vm.spec
+    assert spec is not None
+    wanted, plugged = nics_of(spec), (vm.running_devices or spec.devices).nics
+    return [
+        NicAnswer(
+            name=nic.name,
+            network=network_of(nic.network),
+            mac=(mac := nic.mac_address(spec.uuid)),
+            vlan=nic.vlan or None,
+            model=nic.model,
+            address=(derived_address(mac) if nic.slot and uses_switch(nic) else "" if nic.slot else ip_address(spec))
+            or None,
+            state=_state(wanted=nic in wanted, plugged=nic in plugged or not nic.slot),
+        )
+        for nic in sorted({*wanted, *plugged}, key=lambda nic: (nic.slot, nic in wanted))
+    ]
+
+
+def _state(*, wanted: bool, plugged: bool) -> DeviceState:
+    if wanted:
+        return "attached" if plugged else "attaching"
+    return "detaching" if plugged else "detached"
+
+
+async def add_disk(client: "Client", vm: str, name: str, disk: WantedDisk, warn: Warn = None) -> VmSpec:
+    """Add a disk. Without a ``name`` it gets the first free one of disk1, disk2 and so on."""
+
+    def added(spec: VmSpec) -> Configuration:
+        if name in disks_of(spec):
+            raise VmError(f"{vm} already has a disk {name!r}", hint=f"see `plasma vm disk list {vm}`")
+        return Configuration(disks={**disks_of(spec), name or free_disk_name(it.name for it in spec.volumes): disk})
+
+    return await vms.change(client, vm, configuration=added, warn=warn)
+
+
+async def put_disk(client: "Client", vm: str, name: str, disk: WantedDisk) -> VmSpec:
+    """Add a disk, or change the one of that name. Of the root disk, only the size can be given."""
+    if name == ROOT_DISK and disk == WantedDisk(size_bytes=disk.size_bytes):
+        return await vms.change(client, vm, disk_bytes=disk.size_bytes)
+    return await vms.change(client, vm, configuration=lambda spec: Configuration(disks={**disks_of(spec), name: disk}))
+
+
+def free_disk_name(taken: Iterable[str]) -> str:
+    """Return the first of disk1, disk2 and so on that is not taken."""
+    names = set(taken)
+    return next(name for number in itertools.count(1) if (name := f"disk{number}") not in names)
+
+
+async def grow_disk(
+    client: "Client", vm: str, name: str, size_bytes: int, *, by: bool = False, warn: Warn = None
+) -> VmSpec:
+    """Grow a disk to ``size_bytes``, or with ``by``, by that much."""
+    if by:
+        disks = {disk.name: disk for disk in await read_disks(client, vm)}
+        if name not in disks:
+            raise NoSuchDevice(f"{vm} has no disk {name!r}", hint=f"its disks: {', '.join(disks)}")
+        if (before_bytes := disks[name].size_bytes) is None:
+            raise VmError(f"the disk {name} has not been created yet, so its size is unknown", hint="give the new size")
+        size_bytes += before_bytes
+    if name == ROOT_DISK:
+        return await vms.change(client, vm, disk_bytes=size_bytes, warn=warn)
+    return await _change_disk(client, vm, name, lambda disk: replace(disk, size_bytes=size_bytes), warn)
+
+
+async def attach_disk(client: "Client", vm: str, name: str, bus: Bus | None = None) -> VmSpec:
+    """Attach a detached disk, or move a disk to another bus."""
+    return await _change_disk(client, vm, name, lambda disk: replace(disk, attached=True, bus=bus or disk.bus))
+
+
+async def detach_disk(client: "Client", vm: str, name: str) -> VmSpec:
+    """Take a disk from the guest. It keeps its data."""
+    return await _change_disk(client, vm, name, lambda disk: replace(disk, attached=False))
+
+
+async def _change_disk(
+    client: "Client", vm: str, name: str, change: Callable[[WantedDisk], WantedDisk], warn: Warn = None
+) -> VmSpec:
+    def changed(spec: VmSpec) -> Configuration:
+        disks = disks_of(spec)
+        if name not in disks:
+            raise _no_such_disk(spec, name)
+        return Configuration(disks={**disks, name: change(disks[name])})
+
+    return await vms.change(client, vm, configuration=changed, warn=warn)
+
+
+async def delete_disk(client: "Client", vm: str, name: str) -> VmSpec:
+    """Permanently delete a detached disk, once no guest can have it."""
+    found = await find_vm(client, vm)
+
+    def deleted(spec: VmSpec, owner: Owner | None) -> VmSpec:
+        if name not in disks_of(spec):
+            raise _no_such_disk(spec, name)
+        if disks_of(spec)[name].attached:
+            raise VmError(f"the disk {name} is attached", hint=f"run `plasma vm disk detach {vm} {name}` first")
+        if owner is not None and (owner.phase in HAS_GUEST or owner.phase is Phase.FENCING):
+            known = found.owner == owner and found.spec == spec and found.running_devices is not None
+            if not known or (found.running_devices and name in found.running_devices.drive_volumes):
+                hint = f"wait until `plasma vm disk list {vm}` shows it as detached, or stop {vm}"
+                raise VmError(f"the guest may still be using the disk {name}", hint=hint)
+        return replace(spec, volumes=tuple(replace(it, deleted=True) if it.name == name else it for it in spec.volumes))
+
+    return await vms.update_spec(client, vm, deleted)
+
+
+async def add_nic(client: "Client", vm: str, nic: WantedNic, named: Callable[[str], None]) -> VmSpec:
+    """Add a NIC in the first free slot. The last call of ``named`` tells its name."""
+
+    def added(spec: VmSpec) -> Configuration:
+        nics = further_nics_of(spec)
+        free = [name for slot in NIC_SLOTS if (name := f"nic{slot}") not in nics]
+        if not free:
+            raise VmError(f"{vm} already has {len(NIC_SLOTS)} further NICs, which is the limit")
+        named(free[0])
+        return Configuration(nics={**nics, free[0]: nic})
+
+    return await vms.change(client, vm, configuration=added)
+
+
+async def put_nic(client: "Client", vm: str, name: str, nic: WantedNic) -> VmSpec:
+    """Add a NIC, or replace the one of that name."""
+    return await vms.change(client, vm, configuration=lambda it: Configuration(nics={**further_nics_of(it), name: nic}))
+
+
+async def remove_nic(client: "Client", vm: str, name: str) -> VmSpec:
+    """Remove a NIC other than the first."""
+
+    def removed(spec: VmSpec) -> Configuration:
+        nics = further_nics_of(spec)
+        if name == "nic0":
+            raise VmError(
+                "the first NIC has no hot-plug", hint=f"run `plasma vm set {vm} --network none` and restart it"
+            )
+        if nics.pop(name, None) is None:
+            raise NoSuchDevice(f"{vm} has no NIC {name!r}", hint=f"see `plasma vm nic list {vm}`")
+        return Configuration(nics=nics)
+
+    return await vms.change(client, vm, configuration=removed)
+
+
+async def find_vm(client: "Client", name: str) -> Vm:
+    """Read a VM that has a spec. Raises `NoSuchVm`."""
+    found = {each: vm for each, vm in (await vms.read_inventory(client)).vms.items() if vm.spec is not None}
+    if name not in found:
+        raise vms.no_such_vm(name, found)
+    return found[name]
+
+
+def _no_such_disk(spec: VmSpec, name: str) -> VmError:
+    if name == ROOT_DISK:
+        return VmError("the root disk is always attached", hint="it is deleted with its VM")
+    return NoSuchDevice(
+        f"{spec.name} has no disk {name!r}", hint=f"its disks: {', '.join([ROOT_DISK, *disks_of(spec)])}"
+    )
