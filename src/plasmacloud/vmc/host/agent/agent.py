@@ -20,6 +20,7 @@ from plasmacloud.vmc.host.agent.gateways import Gateways
 from plasmacloud.vmc.host.agent.guest_loop import GuestLoop
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.keeper_watch import KeeperWatch
+from plasmacloud.vmc.host.agent.lease_support import LeaseSupport
 from plasmacloud.vmc.host.agent.networks import Networks
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.registration import Registration
@@ -65,12 +66,13 @@ async def run_agent(config: AgentConfig) -> None:
 
         parts = {
             "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
+            "lease support": LeaseSupport(config, client, keeper).run,
             "consoles": lambda: consoles.run(listener.dup()),
             "registration": registration.run,
             "storage reachability": reach.run,
             "guests": look_after_guests,
             "networks": networks.run,
-            "controller": lambda: run_controller(client, config.host.name, lambda: boottime_s() - keeper.view.since_s),
+            "controller": lambda: run_controller(client, config.host.name, lambda: boottime_s() - keeper.view.since_s, lambda: keeper.view.since_outage_s(boottime_s())),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]
         try:

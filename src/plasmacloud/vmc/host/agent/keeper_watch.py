@@ -25,14 +25,14 @@ class KeeperWatch:
     def __init__(self, keeper: KeeperClient, data_dir: DataDir, ttl_s: float) -> None:
         self._keeper = keeper
         self._data_dir = data_dir
-        self._ask_every_s = ttl_s / 4
-        self._answer_within_s = ttl_s / 3
+        self._ttl_s = ttl_s
 
     async def run(self) -> None:
         silent = False
         while True:
+            ttl_s = self._keeper.view.lease_ttl_s or self._ttl_s
             try:
-                await self._keeper.request(GetView, answer_within_s=self._answer_within_s)
+                await self._keeper.request(GetView, answer_within_s=ttl_s / 3)
                 silent = False
             except KeeperTimeout as error:
                 if not silent:
@@ -40,7 +40,7 @@ class KeeperWatch:
                     running = [guest for guest in self._keeper.guests.values() if guest.state is GuestState.RUNNING]
                     await asyncio.gather(*map(self._pause, running), return_exceptions=True)
                 silent = True
-            await asyncio.sleep(self._ask_every_s)
+            await asyncio.sleep(min(ttl_s / 4, 1.0))  # The keeper kills an agent that is silent for long.
 
     async def _pause(self, guest: GuestView) -> None:
         monitor = QMPClient(guest.vm)
