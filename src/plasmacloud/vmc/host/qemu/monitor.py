@@ -4,6 +4,7 @@ The keeper pauses, resumes and stops guests through a separate monitor.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -45,6 +46,13 @@ class GuestMonitor:
             raise MonitorError(f"lost the connection to QEMU: {error}") from error
         except TimeoutError:
             raise MonitorError(f"QEMU did not answer {command} within {ANSWER_S:g} s") from None
+
+    async def break_migration(self) -> None:
+        """Close the connection of a migration, if there is one. This works even while QEMU is blocked in sending."""
+        with contextlib.suppress(QMPError, TimeoutError):
+            async with asyncio.timeout(_CONNECT_S):
+                yank = self._client.make_execute_msg("yank", {"instances": [{"type": "migration"}]}, oob=True)
+                await self._client.execute_msg(yank)
 
     def send_descriptor(self, descriptor: int) -> None:
         """Pass an open file to QEMU, for the `getfd` command that follows."""
