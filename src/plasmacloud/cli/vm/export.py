@@ -18,7 +18,7 @@ def export(settings: Settings, names: tuple[str, ...]) -> None:
     contain secrets. The hardware version is always included.
     """
     from plasmacloud.vmc.model.spec import WantedVm
-    from plasmacloud.vmc.service.spec_file import describe
+    from plasmacloud.vmc.service.spec_file import describe, toml_value
     from plasmacloud.vmc.service.vms import no_such_vm, read_inventory
 
     vms = settings.run(read_inventory).vms
@@ -34,7 +34,7 @@ def export(settings: Settings, names: tuple[str, ...]) -> None:
         return
     tables = [
         f"[vm.{json_text(name) if '.' in name else name}]\n"
-        + "\n".join(f"{key} = {json_text(value)}" for key, value in fields.items())
+        + "\n".join(f"{key} = {toml_value(value)}" for key, value in fields.items())
         for name, fields in described.items()
     ]
     click.echo("\n\n".join(tables) or "[vm]")
