@@ -8,6 +8,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.controller.migration import incompatibility, transfer
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cpu_models import check_model, cpu_option, default_model
+from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.inventory import Host
 from plasmacloud.vmc.model.records import Departure, HostRecord, MigrationTarget, Owner, Phase
 
@@ -57,6 +58,16 @@ def test_a_vm_runs_only_on_hosts_that_provide_its_model() -> None:
     assert cluster.where() == {"db": "waiting", "web": "running h3"}
     assert cluster.owner("web").cpu_model == "Haswell-v4"
     assert cluster.owner("db").reason == "no available host provides the CPU model EPYC-v2"
+
+
+def test_a_vm_runs_only_on_hosts_that_provide_its_devices() -> None:
+    cluster, devices = Cluster(), Devices(tpm=True)
+    cluster.launch("web", devices=devices)
+    cluster.settle()
+    assert cluster.owner("web").reason.startswith("no available host has its devices: h1 does not provide")
+    cluster.put(records.HOSTS + "h3", msgspec.structs.replace(OLD, name="h3", features=tuple(devices.features)))
+    cluster.settle()
+    assert cluster.where() == {"web": "running h3"}
 
 
 def test_a_vm_is_not_handed_over_to_a_target_that_has_failed() -> None:

@@ -49,7 +49,7 @@ class Monitor:
         self.clients -= 1
 
     async def _handle_request(self, order: dict[str, Any]) -> object:
-        command = str(order["execute"])
+        command = str(order.get("execute") or order["exec-oob"])
         self.commands.append(command)
         if command == "query-version":
             return {"qemu": {"major": 9, "minor": 0, "micro": 0}}

@@ -38,6 +38,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
                 certificate=host.record.certificate,
                 hardware=host.record.hardware,
                 cpu_models=host.record.cpu_models,
+                features=host.record.features,
             )
             found.append(room)
     return tuple(found)
@@ -67,6 +68,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             tls=inventory.pools[vm.spec.pool].tls,
             hardware=vm.spec.hardware,
             cpu_model=vm.spec.cpu_model,
+            devices=vm.spec.devices,
         )
         for name, host in avoid.items()
         if (vm := inventory.vms[name]).spec is not None and vm.spec.pool in inventory.pools
@@ -87,6 +89,7 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
         tls=pool is not None and pool.tls,
         hardware=vm.running_hardware or vm.spec.hardware,
         cpu_model=running_cpu_model(vm),
+        devices=vm.running_devices or vm.spec.devices,
     )
 
 

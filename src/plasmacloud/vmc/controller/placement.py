@@ -16,7 +16,8 @@ import msgspec
 
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.model.cpu_models import is_named
-from plasmacloud.vmc.model.network_names import bridge_of, network_of
+from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.model.network_names import bridge_of, lacking_for, network_of
 
 CPUS_SHARED: Final = 4
 _NAMED: Final = 5  # maximum number of hosts named in an explanation
@@ -41,6 +42,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     hardware: int = 1
     """The newest hardware version that it can provide."""
     cpu_models: tuple[str, ...] = ()
+    features: tuple[str, ...] = ()
 
 
 class Demand(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +62,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     tls: bool = False
     hardware: int = 1
     cpu_model: str = ""
+    devices: Devices = Devices()
     among: frozenset[str] | None = None  # the hosts that reach its disk, if not all do
 
 
@@ -112,7 +115,7 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
     """Return whether the host meets all requirements of the VM."""
     return (
         not room.closed
-        and not _lacks_network(demand, room)
+        and not _lacks_devices(demand, room)
         and (room.certificate or not demand.tls)
         and demand.hardware <= room.hardware
         and provides_cpu_model(room, demand.cpu_model)
@@ -127,10 +130,12 @@ def provides_cpu_model(room: HostCapacity, model: str) -> bool:
     return not is_named(model) or model in room.cpu_models
 
 
-def _lacks_network(demand: Demand, room: HostCapacity) -> str:
-    """Return why the host cannot connect the VM to its network or disk, or "" if it can."""
+def _lacks_devices(demand: Demand, room: HostCapacity) -> str:
+    """Return why the host cannot give the VM its devices, networks or disk, or "" if it can."""
     if demand.among is not None and room.host not in demand.among:
         return "cannot reach its disk"
+    if lack := lacking_for(demand.devices, room.features, room.bridges, tunnels=room.tunnels):
+        return lack
     if is_on_ovn(demand.segment):
         return "" if room.ovn else "does not run OVN"
     if bridge := bridge_of(demand.segment):
@@ -146,7 +151,7 @@ def _lack(demand: Demand, room: HostCapacity) -> str:
     """Describe why a VM does not fit on a host."""
     if room.closed:
         return "is drained"
-    if lack := _lacks_network(demand, room):
+    if lack := _lacks_devices(demand, room):
         return lack
     if demand.tls and not room.certificate:
         return "has no certificate, and the disk requires TLS"

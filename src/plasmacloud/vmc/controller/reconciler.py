@@ -39,7 +39,7 @@ from plasmacloud.vmc.controller.storage_partition import cut_off_vms
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, failover_settings_in
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
-from plasmacloud.vmc.model.network_names import bridge_of
+from plasmacloud.vmc.model.network_names import bridge_of, lacking_for
 from plasmacloud.vmc.model.records import ALIVE, Phase
 from plasmacloud.vmc.model.transactions import Edit, transactions
 
@@ -286,6 +286,13 @@ def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> s
         return f"no available host supports hardware version {vm.spec.hardware}"
     if not any(provides_cpu_model(room, vm.spec.cpu_model) for room in free if not room.closed):
         return f"no available host provides the CPU model {vm.spec.cpu_model}"
+    lacks = {
+        room.host: lacking_for(vm.spec.devices, room.features, room.bridges, tunnels=room.tunnels)
+        for room in free
+        if not room.closed
+    }
+    if all(lacks.values()):
+        return "no available host has its devices: " + " ".join(min(lacks.items()))
     bridge = bridge_of(vm.spec.segment)
     which = f"no host with the bridge {bridge}" if bridge else "no host"
     if any(room.hardware < vm.spec.hardware for room in free):

@@ -129,8 +129,9 @@ class OutgoingMigrations:
                 stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause)
                 async for status in _follow(monitor):
                     await self._say(guest, _read(arrival, self._host, status, stopped_ns))
-            except asyncio.CancelledError:
-                with contextlib.suppress(MonitorError):  # the migration is no longer wanted
+            except (asyncio.CancelledError, MonitorError):  # It is no longer wanted, or QEMU is blocked in sending.
+                await monitor.break_migration()
+                with contextlib.suppress(MonitorError):
                     await monitor.execute("migrate_cancel")
                 raise
 
