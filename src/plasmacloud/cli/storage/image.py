@@ -1,4 +1,4 @@
-"""`plasma image`: import, list and delete disk images."""
+"""`plasma image`: import, create, list and delete disk images."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration, format_size
-from plasmacloud.cli.common import errors
+from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
@@ -132,6 +132,38 @@ async def _with_progress(data: AsyncIterator[bytes], size_bytes: int) -> AsyncIt
     async for each in data:
         yield each
         progress.tell(arrived := arrived + len(each), size_bytes)
+
+
+@image.command(
+    "create",
+    epilog=examples(
+        "plasma image create web-base --from-vm web1", "plasma image create db-base --from-vm db1 --snapshot clean"
+    ),
+)
+@click.argument("name")
+@click.option("--from-vm", "vm", required=True, metavar="VM", shell_complete=completion.vms, help="The VM to copy.")
+@click.option("--snapshot", default="", metavar="NAME", help="Copy this snapshot instead of the current state.")
+@click.option("--disk", default="root", show_default=True, metavar="NAME", help="The disk to copy.")
+@click.option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
+@cluster_command
+def create(settings: Settings, name: str, vm: str, snapshot: str, disk: str, replace: bool) -> None:
+    """Make an image from a VM's disk, in the VM's pool. The VM may keep running.
+
+    The image contains everything on that disk, including SSH host keys and other secrets.
+    """
+    from plasmacloud.vmc.service.snapshots.copies import save_image
+
+    began_s, tell = time.monotonic(), TransferProgress().tell
+    pool, done = settings.run(
+        lambda client: save_image(
+            client, vm, name, settings.tls, snapshot=snapshot, disk=disk, replace=replace, progress=tell
+        )
+    )
+    if settings.output != "table":
+        emit(_document(done, pool), settings.output)
+        return
+    took = format_duration(time.monotonic() - began_s)
+    click.echo(f"{done.name}: {done.format}, {format_size(done.file_bytes)}, in pool {pool} after {took}")
 
 
 @image.command("list", epilog=examples("plasma image list", "plasma image list --pool fast -o json"))

@@ -1,6 +1,8 @@
 """The record of a snapshot, and the names by which VMs refer to one."""
 
+import hashlib
 import re
+import secrets
 from collections.abc import Iterable
 from typing import Final
 
@@ -51,6 +53,20 @@ def decode_snapshots(found: Iterable[KeyValue]) -> list[Snapshot]:
         if SNAPSHOT_ID.fullmatch(snapshot.id):
             snapshots.append(snapshot)
     return snapshots
+
+
+def new_snapshot_id(vm_uuid: str) -> str:
+    """Return a new ID. It begins with a hash of the VM's UUID, so that a clone can be placed beside that VM's disk."""
+    return _origin(vm_uuid) + secrets.token_hex(4)
+
+
+def is_snapshot_of(image: str, vm_uuid: str) -> bool:
+    """Return whether an image name refers to a snapshot of this VM."""
+    return image.startswith(f"snapshot:{_origin(vm_uuid)}")
+
+
+def _origin(vm_uuid: str) -> str:
+    return hashlib.sha256(vm_uuid.encode()).hexdigest()[:8]
 
 
 def snapshot_image(snapshot_id: str, volume: str) -> str:

@@ -1,0 +1,120 @@
+"""`plasma vm clone` and `plasma vm export-disk`: copy a VM to another VM, or one of its disks to a file."""
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.storage.transfer_progress import TransferProgress
+from plasmacloud.cli.vm.progress import follow, warn_of_risk
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.model.records import VmSpec
+
+_FORMATS: Final = {"qcow2": "qcow2", "raw": "raw", "vmdk": "vmdk", "vhdx": "vhdx", "vdi": "vdi", "vhd": "vpc"}
+"""QEMU's name of each format."""
+
+_snapshot_option = click.option(
+    "--snapshot", default="", metavar="NAME", help="Copy this snapshot instead of the current state."
+)
+
+
+@click.command(epilog=examples("plasma vm clone web1 web2", "plasma vm clone db1 db-test --snapshot before-upgrade"))
+@click.argument("vm", shell_complete=completion.vms)
+@click.argument("name")
+@_snapshot_option
+@click.option("--stopped", is_flag=True, help="Create the clone without starting it.")
+@click.option("--wait/--no-wait", default=True, help="Wait until the clone runs, or return once it is requested.")
+@click.option("--within", type=Duration(), default="30m", show_default=True, metavar="TIME", help="How long to wait.")
+@cluster_command
+def clone(settings: Settings, vm: str, name: str, snapshot: str, stopped: bool, wait: bool, within: float) -> None:
+    """Create a VM called NAME as a copy of VM, which may keep running, and start it.
+
+    The clone has the same settings and data, but its own MAC addresses and cloud-init instance ID. It does not depend
+    on the original or on the snapshot, and has no snapshots of its own.
+    """
+    from plasmacloud.vmc.service.snapshots.copies import clone_vm
+
+    async def work(client: "Client") -> str | None:
+        ordered = await clone_vm(
+            client,
+            vm,
+            name,
+            settings.tls,
+            snapshot=snapshot,
+            running=not stopped,
+            warn=errors.say,
+            progress=TransferProgress().tell,
+        )
+        if stopped or not wait:
+            return None
+
+        async def already_ordered(_client: "Client") -> "VmSpec":
+            return ordered
+
+        inventory, _ = await follow(client, name, already_ordered, within, None)
+        warn_of_risk(inventory)
+        owner = inventory.vms[name].owner
+        return None if owner is None else owner.host
+
+    began_s = time.monotonic()
+    host = settings.run(work)
+    took_s, state = time.monotonic() - began_s, "running" if host else "stopped" if stopped else "requested"
+    if settings.output != "table":
+        emit({"name": name, "state": state, "host": host, "seconds": round(took_s, 3)}, settings.output)
+        return
+    click.echo(f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}")
+
+
+@click.command(
+    "export-disk",
+    epilog=examples(
+        "plasma vm export-disk web1 web1.qcow2", "plasma vm export-disk db1 data.vmdk --disk data --snapshot clean"
+    ),
+)
+@click.argument("vm", shell_complete=completion.vms)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--disk", default="root", show_default=True, metavar="NAME", help="The disk to export.")
+@_snapshot_option
+@click.option("--format", "kind", type=click.Choice(list(_FORMATS)), help="Default: by the suffix of FILE.")
+@click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
+@cluster_command
+def export_disk(
+    settings: Settings, vm: str, file: Path, disk: str, snapshot: str, kind: str | None, force: bool
+) -> None:
+    """Write a disk of a VM to FILE on this machine, as of one moment. The VM may keep running.
+
+    Formats other than raw need qemu-img, and space for a temporary raw copy beside FILE. Ctrl-C leaves no file.
+    """
+    from plasmacloud.vmc.service.snapshots.copies import export_volume, open_volume
+
+    file, suffix = file.expanduser(), file.suffix.lower().removeprefix(".")
+    kind = kind or ("raw" if suffix == "img" else suffix)
+    if kind not in _FORMATS:
+        raise click.UsageError(f"the name {file} does not tell the format; pass --format")
+    if file.exists() and not file.is_file():
+        raise ConfigError(f"{file} is not a regular file")
+    if file.exists() and not force:
+        raise ConfigError(f"{file} already exists", hint="pass --force to overwrite it")
+
+    async def work(client: "Client") -> int:
+        async with open_volume(client, vm, settings.tls, snapshot=snapshot, disk=disk) as (volumes, volume):
+            await export_volume(volumes, volume, file, _FORMATS[kind], TransferProgress().tell)
+            return volumes.sizes[volume]
+
+    began_s = time.monotonic()
+    size_bytes = settings.run(work)
+    if settings.output != "table":
+        emit({"vm": vm, "disk": disk, "file": str(file), "format": kind, "size_bytes": size_bytes}, settings.output)
+        return
+    click.echo(
+        f"{file}: {kind}, a disk of {format_size(size_bytes)}, after {format_duration(time.monotonic() - began_s)}"
+    )

@@ -1,0 +1,130 @@
+"""Reads a VM's volumes from its storage servers, as of one moment: for backups and exports."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import ClientError
+from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decode_record
+from plasmacloud.vmc.model.snapshots import Snapshot
+from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.storage.images.connection import (
+    Connection,
+    ConnectionLost,
+    ImageEndpoint,
+    RemoteVolumes,
+    open_volumes,
+)
+from plasmacloud.vmc.storage.images.protocol import GAVE_WAY, NOT_HERE, Answer, ImageRefused, ReadDisk, ReadSnapshot
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+_FAILOVER_S: Final = 20.0
+"""How long a request waits for a disk to get a primary."""
+_RETRY_S: Final = 0.5
+
+T = TypeVar("T")
+
+
+class DiskReaderUnsupported(ImageRefused):
+    """The disk's primary runs release 0.2.0, which has neither snapshots nor change tracking."""
+
+
+class OpenDisk(RemoteVolumes):
+    """All volumes of a VM at one crash-consistent moment. ``quiesced`` says that its file systems were frozen.
+
+    ``checkpoint`` names this moment. ``incremental`` lists the volumes whose changes after ``since`` are known.
+    """
+
+    def __init__(self, connection: Connection, opened: Answer, *, quiesced: bool) -> None:
+        super().__init__(connection, opened)
+        self.quiesced = quiesced
+
+
+@contextlib.asynccontextmanager
+async def open_disk(
+    client: "Client", spec: VmSpec, tls: "TlsFiles | None", *, since: str = ""
+) -> AsyncIterator[OpenDisk]:
+    """Fix a point in time of all volumes. Raises `ImageRefused`, also from a read that a failover interrupts."""
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def attempt(place: ImageEndpoint, disk: str) -> OpenDisk:
+            connection = await stack.enter_async_context(Connection(place))
+            async with frozen(client, spec.name) as quiesced:
+                opened = await connection.ask(ReadDisk(disk=disk, since=since))
+            return OpenDisk(connection, opened, quiesced=quiesced)
+
+        yield await on_primary(client, spec, tls, attempt)
+
+
+@contextlib.asynccontextmanager
+async def open_snapshot(client: "Client", snapshot: Snapshot, tls: "TlsFiles | None") -> AsyncIterator[RemoteVolumes]:
+    """Open the volumes of a snapshot. Raises `ImageRefused`."""
+    async with open_volumes(await find_holder(client, snapshot, tls), ReadSnapshot(id=snapshot.id)) as volumes:
+        yield volumes
+
+
+async def find_holder(client: "Client", snapshot: Snapshot, tls: "TlsFiles | None") -> ImageEndpoint:
+    """Return an online server that has the snapshot. Raises `ImageRefused`."""
+    for place in (await image_servers(client, snapshot.pool, tls))[snapshot.pool]:
+        if place.server in snapshot.holders:
+            return place
+    raise ImageRefused(f"no server that has the snapshot {snapshot.name} is online", hint="see `plasma pool list`")
+
+
+async def find_copies(client: "Client", spec: VmSpec) -> tuple[str, Copies]:
+    """Return the name and the replicas of a VM's disk. Raises `ImageRefused` if it has none."""
+    for kv in await client.get(COPIES, prefix=True):
+        if spec.uuid.encode() in kv.value and (copies := decode_record(kv.value, Copies)).uuid == spec.uuid:
+            return kv.key.decode().removeprefix(COPIES), copies
+    raise ImageRefused(f"{spec.name} has no disk yet, because it has never been started")
+
+
+async def on_primary(
+    client: "Client", spec: VmSpec, tls: "TlsFiles | None", attempt: Callable[[ImageEndpoint, str], Awaitable[T]]
+) -> T:
+    """Call ``attempt`` with the primary of a VM's disk and the disk's name, and again after a failover."""
+    deadline = None
+    while True:
+        disk, copies = await find_copies(client, spec)
+        places = (await image_servers(client, spec.pool, tls))[spec.pool]
+        try:
+            for place in places:
+                if place.server == copies.server:
+                    return await _while_registered(client, copies, attempt(place, disk))
+            if not all(place.server for place in places) and await _is_registered(client, copies):
+                raise DiskReaderUnsupported(f"the storage server {copies.server} runs release 0.2.0", hint="upgrade it")
+            raise ConnectionLost(f"the storage server {copies.server} is offline", hint="see `plasma pool list`")
+        except ImageRefused as error:
+            deadline = deadline or time.monotonic() + _FAILOVER_S
+            if not isinstance(error, ConnectionLost) and str(error) not in (NOT_HERE, GAVE_WAY):
+                raise
+            if time.monotonic() > deadline:
+                if str(error) != NOT_HERE:
+                    raise
+                said = f"the disk of {spec.name} is not available on {copies.server}"
+                raise ImageRefused(f"{said}: {error.hint}" if error.hint else said) from error
+        await asyncio.sleep(_RETRY_S)
+
+
+async def _while_registered(client: "Client", copies: Copies, work: Awaitable[T]) -> T:
+    """Await ``work`` until the primary loses its lease, since a machine without power closes no connection."""
+    task = asyncio.ensure_future(work)
+    try:
+        while not (await asyncio.wait({task}, timeout=1.0))[0]:
+            with contextlib.suppress(ClientError):
+                if not await _is_registered(client, copies) and not task.done():
+                    raise ConnectionLost(f"the storage server {copies.server} has gone offline")
+        return task.result()
+    finally:
+        await cancel_all(task)
+
+
+async def _is_registered(client: "Client", copies: Copies) -> bool:
+    return (await client.get(f"{SERVERS}{copies.pool}/{copies.server}")).first is not None

@@ -1,0 +1,1 @@
+"""User operations on snapshots, and what is made from them: rollbacks, clones, images and disk files."""

@@ -1,0 +1,220 @@
+"""Takes, lists and deletes the snapshots of a VM."""
+
+import asyncio
+import contextlib
+import re
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
+from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
+from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
+from plasmacloud.vmc.storage.images.protocol import TakeSnapshot
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+MAX_SNAPSHOTS: Final = 64
+_DESCRIPTION_CHARACTERS: Final = 1000
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_ATTEMPTS: Final = 10
+_SECONDARIES_S: Final = 10.0
+"""How much longer than the primary the secondaries may take, before a snapshot is reported without them."""
+_LOOK_S: Final = 0.05
+
+Progress = Callable[[int, int], None]
+"""A callback that receives the bytes that are done and their total."""
+
+
+class NoSuchSnapshot(VmError):
+    """The VM has no snapshot of this name."""
+
+    exit_code = ExitCode.FAILED
+
+
+class SnapshotStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot as users see it."""
+
+    name: str
+    vm: str
+    state: str
+    """``creating``, ``replicating`` (usable, but a replica lacks it), ``ready``, or ``lost`` (no server has it)."""
+    description: str
+    created_ns: int
+    quiesced: bool
+    """Whether the guest's file systems were frozen. Otherwise the snapshot is crash-consistent."""
+    disks: dict[str, int]
+    """The size of each volume in bytes."""
+    servers: tuple[str, ...]
+    """The storage servers that have it."""
+
+
+def no_progress(_done_bytes: int, _total_bytes: int) -> None:
+    """Ignore progress."""
+
+
+async def read_spec(client: "Client", name: str) -> tuple[VmSpec, int]:
+    """Return a VM's spec and the revision of that record. Raises `VmError`."""
+    stored = (await client.get(VMS + check_name(name))).first
+    if stored is None:
+        raise no_such_vm(name, (await read_inventory(client)).vms)
+    try:
+        spec = decode_record(stored.value, VmSpec)
+    except msgspec.MsgspecError as error:
+        raise VmError(f"the record of {name} cannot be read", hint=f"see `plasma kv get {VMS}{name}`") from error
+    if spec.deleted:
+        raise NoSuchVm(f"{name} is being deleted")
+    return spec, stored.mod_revision
+
+
+async def list_snapshots(client: "Client", vm: str) -> list[SnapshotStatus]:
+    """Return a VM's snapshots, oldest first. Raises `VmError`."""
+    spec, _ = await read_spec(client, vm)
+    return [await status_of(client, spec, snapshot) for snapshot in await _read_snapshots(client, spec)]
+
+
+async def status_of(client: "Client", spec: VmSpec, snapshot: Snapshot) -> SnapshotStatus:
+    _, copies = await find_copies(client, spec)
+    everywhere = set(copies.complete) <= set(snapshot.holders)
+    state = "ready" if everywhere else "replicating" if snapshot.holders else "lost" if snapshot.sizes else "creating"
+    return SnapshotStatus(
+        name=snapshot.name,
+        vm=spec.name,
+        state=state,
+        description=snapshot.description,
+        created_ns=snapshot.created_ns,
+        quiesced=snapshot.quiesced,
+        disks={volume or ROOT_DISK: size_bytes for volume, size_bytes in snapshot.sizes.items()},
+        servers=snapshot.holders,
+    )
+
+
+async def find_snapshot(client: "Client", spec: VmSpec, name: str, *, usable: bool = True) -> Snapshot:
+    """Return a snapshot by name. Raises `VmError`, with ``usable`` also if no server has all of it."""
+    snapshots = await _read_snapshots(client, spec)
+    for snapshot in snapshots:
+        if snapshot.name == name:
+            if usable and not snapshot.holders:
+                raise VmError(f"the snapshot {name} {'is lost' if snapshot.sizes else 'is still being taken'}")
+            return snapshot
+    known = ", ".join(snapshot.name for snapshot in snapshots)
+    raise NoSuchSnapshot(f"{spec.name} has no snapshot {name!r}", hint=f"it has {known}" if known else None)
+
+
+def volume_named(sizes: dict[str, int], disk: str, owner: str) -> str:
+    """Return the volume that users call ``disk``. Raises `VmError` unless it is among ``sizes``."""
+    volume = ROOT if disk == ROOT_DISK else disk
+    if volume not in sizes:
+        raise VmError(f"{owner} has no disk {disk!r}", hint=f"it has {', '.join(each or ROOT_DISK for each in sizes)}")
+    return volume
+
+
+async def create_snapshot(
+    client: "Client",
+    vm: str,
+    name: str,
+    tls: "TlsFiles | None",
+    *,
+    description: str = "",
+    progress: Progress = no_progress,
+) -> SnapshotStatus:
+    """Take a snapshot of all volumes, and wait for the secondary replicas to have it too. Raises `PlasmaError`."""
+    if not _NAME.fullmatch(name):
+        raise BadName(f"{name!r} is not a valid snapshot name", hint="use up to 63 letters, digits, '.', '_' and '-'")
+    if len(description) > _DESCRIPTION_CHARACTERS:
+        raise VmError(f"a description can have at most {_DESCRIPTION_CHARACTERS} characters")
+    spec, _ = await read_spec(client, vm)
+    existing = await _read_snapshots(client, spec)
+    if any(snapshot.name == name for snapshot in existing):
+        raise VmError(f"{vm} already has a snapshot {name!r}", hint="choose another name, or delete it first")
+    if len(existing) >= MAX_SNAPSHOTS:
+        raise VmError(f"{vm} has {MAX_SNAPSHOTS} snapshots, which is the limit", hint="delete one first")
+    began_s = time.monotonic()
+    snapshot = await _take(client, spec, name, description, tls, progress)
+    deadline = time.monotonic() + (time.monotonic() - began_s) + _SECONDARIES_S
+    while (status := await status_of(client, spec, snapshot)).state != "ready" and time.monotonic() < deadline:
+        await asyncio.sleep(_LOOK_S)
+        snapshot = await find_snapshot(client, spec, name)
+    return status
+
+
+@contextlib.asynccontextmanager
+async def snapshot_or_now(
+    client: "Client", spec: VmSpec, name: str, purpose: str, tls: "TlsFiles | None", progress: Progress
+) -> AsyncIterator[Snapshot]:
+    """Yield the snapshot ``name``. Without a name, take one for the duration of the block."""
+    if name:
+        yield await find_snapshot(client, spec, name)
+        return
+    snapshot = await _take(client, spec, f"temporary-{secrets.token_hex(3)}", purpose, tls, progress)
+    try:
+        yield snapshot
+    finally:
+        await _delete(client, snapshot.key)
+
+
+async def delete_snapshot(client: "Client", vm: str, name: str) -> None:
+    """Delete a snapshot. Its files stay until no clone or rollback needs them. Raises `VmError`."""
+    spec, _ = await read_spec(client, vm)
+    await _delete(client, (await find_snapshot(client, spec, name, usable=False)).key)
+
+
+async def _take(
+    client: "Client", spec: VmSpec, name: str, description: str, tls: "TlsFiles | None", progress: Progress
+) -> Snapshot:
+    """Take a snapshot. If the primary fails meanwhile, its successor takes a new one."""
+    keys: list[str] = []
+
+    async def attempt(place: ImageEndpoint, disk: str) -> Snapshot:
+        if keys and (finished := await _delete(client, keys[-1], unless_finished=True)):
+            return finished  # Only the response was lost.
+        snapshot_id = new_snapshot_id(spec.uuid)
+        keys.append(f"{SNAPSHOTS}{spec.uuid}/{snapshot_id}")
+        async with Connection(place) as server:
+            async with frozen(client, spec.name) as quiesced:
+                await server.ask(
+                    TakeSnapshot(disk=disk, id=snapshot_id, name=name, description=description, quiesced=quiesced)
+                )
+            await server.follow(await server.say(b""), lambda answer: progress(answer.done_bytes, answer.total_bytes))
+        return await find_snapshot(client, spec, name)
+
+    try:
+        return await on_primary(client, spec, tls, attempt)
+    except (PlasmaError, asyncio.CancelledError):
+        for key in keys[-1:]:
+            await _delete(client, key)
+        raise
+
+
+async def _delete(client: "Client", key: str, *, unless_finished: bool = False) -> Snapshot | None:
+    """Mark a record as deleted. With ``unless_finished``, return a usable snapshot instead."""
+    for _ in range(_ATTEMPTS):
+        stored = await client.get(key)
+        found = decode_snapshots(stored)
+        if stored.first is None or not found or found[0].deleted:
+            return None
+        if unless_finished and found[0].sizes:
+            return found[0]
+        deleted = msgspec.json.encode(msgspec.structs.replace(found[0], deleted=True))
+        if (
+            await client.txn(Txn().when(mod_revision(key) == stored.first.mod_revision).then(put(key, deleted)))
+        ).succeeded:
+            return None
+    raise Busy("the deletion of a snapshot kept conflicting with concurrent changes", hint="try again")
+
+
+async def _read_snapshots(client: "Client", spec: VmSpec) -> list[Snapshot]:
+    found = decode_snapshots(await client.get(f"{SNAPSHOTS}{spec.uuid}/", prefix=True))
+    return [snapshot for snapshot in found if not snapshot.deleted]

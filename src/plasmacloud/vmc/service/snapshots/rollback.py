@@ -1,0 +1,151 @@
+"""Rolls a VM's volumes back to a snapshot.
+
+The request is one write of `VmSpec.rollback`. From then on the pool finishes it, also after a failover, and the VM
+cannot start before that. Everything that could make it fail is checked before the VM is touched.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
+from plasmacloud.vmc.model.records import (
+    EXPORTS,
+    OWNERS,
+    SERVERS,
+    VMS,
+    Copies,
+    DiskServer,
+    Export,
+    Owner,
+    Phase,
+    VmSpec,
+    decode_record,
+    encode_record,
+)
+from plasmacloud.vmc.model.snapshots import Snapshot, next_rollback
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
+from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
+from plasmacloud.vmc.storage.images.connection import ImageEndpoint, ask
+from plasmacloud.vmc.storage.images.protocol import CheckRollback
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+_STOP_S: Final = 60.0
+_LOOK_S: Final = 0.1
+
+
+class RollbackPending(PlasmaError):
+    """The wait has timed out. The request is stored, and the pool is still carrying it out."""
+
+    exit_code = ExitCode.FAILED
+
+
+async def request_rollback(
+    client: "Client", vm: str, name: str, tls: "TlsFiles | None", *, force: bool = False, start: bool = False
+) -> VmSpec:
+    """Request a rollback, and return the spec that was written. Raises `PlasmaError`.
+
+    A running VM needs ``force``, and is powered off first. It starts again afterwards, as any VM does with ``start``.
+    """
+    spec, _ = await read_spec(client, vm)
+    snapshot = await find_snapshot(client, spec, name)
+    runs = not await _is_stopped(client, vm)
+    if runs and not force:
+        hint = f"stop {vm} first, or force the rollback, which powers it off and starts it again"
+        raise vms.VmRuns(f"{vm} is running", hint=hint)
+    await _check(client, spec, snapshot, tls)
+    start |= runs and spec.running
+    if runs or spec.running:
+        await vms.stop(client, vm, force=True)
+    deadline = time.monotonic() + _STOP_S
+    while time.monotonic() < deadline:
+        now, revision = await read_spec(client, vm)
+        if now.uuid != spec.uuid or now.running:
+            raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
+        if await _is_stopped(client, vm):
+            _, copies = await find_copies(client, now)
+            wanted = msgspec.structs.replace(now, rollback=next_rollback(now.rollback or copies.restored, snapshot.id))
+            if start:
+                wanted = msgspec.structs.replace(wanted, running=True, force=False, paused=False, starts=now.starts + 1)
+            await find_snapshot(client, spec, name)
+            txn = Txn().when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, encode_record(wanted)))
+            if (await client.txn(txn)).succeeded:
+                return wanted
+        await asyncio.sleep(_LOOK_S)
+    raise vms.Busy(f"{vm} is still stopping, and has not been rolled back", hint="try again once it has stopped")
+
+
+async def is_rolled_back(client: "Client", ordered: VmSpec) -> bool:
+    """Return whether the rollback that ``ordered`` requests is complete on every in-sync replica."""
+    return (await find_copies(client, ordered))[1].restored == ordered.rollback
+
+
+async def await_rollback(
+    client: "Client", ordered: VmSpec, within_s: float, tell: Callable[[str], None] = lambda _: None
+) -> None:
+    """Wait for a rollback, passing the pool's messages to ``tell``. Each new message restarts the timeout."""
+    deadline, told = time.monotonic() + within_s, {""}
+    while not await is_rolled_back(client, ordered):
+        stored = (await client.get(EXPORTS + ordered.name)).first
+        message = "" if stored is None else decode_record(stored.value, Export).problem
+        if message not in told:
+            told.add(message)
+            deadline = time.monotonic() + within_s
+            tell(message)
+        if time.monotonic() > deadline:
+            raise RollbackPending(
+                f"the rollback of {ordered.name} has made no progress for {format_duration(within_s)}",
+                hint=f"it continues, and the VM cannot start before it ends; see `plasma vm show {ordered.name}`",
+            )
+        await asyncio.sleep(_LOOK_S)
+
+
+def check_volumes(spec: VmSpec, snapshot: Snapshot, copies: Copies) -> None:
+    """Raise `VmError` unless the VM still has room for each disk of the snapshot.
+
+    Leaving one out would restore half of a file system that spans several. CDs and firmware state do not count.
+    """
+    sizes = {ROOT: copies.size_bytes, **copies.volumes}
+    deleted = {volume.name for volume in spec.volumes if volume.deleted}
+    for volume, size_bytes in snapshot.sizes.items():
+        if volume.startswith(CD_PREFIX) or volume in (TPM_VOLUME, *VARIABLES_VOLUMES.values()):
+            continue
+        if volume in deleted or sizes.get(volume, 0) < size_bytes:
+            raise vms.VmError(
+                f"the snapshot {snapshot.name} has the disk {volume or ROOT_DISK} of {format_size(size_bytes)}, "
+                f"which {spec.name} no longer has",
+                hint="add a disk of that name and size again, or clone the snapshot",
+            )
+
+
+async def _check(client: "Client", spec: VmSpec, snapshot: Snapshot, tls: "TlsFiles | None") -> None:
+    for kv in await client.get(f"{SERVERS}{spec.pool}/", prefix=True):
+        if (server := decode_record(kv.value, DiskServer)).protocol < 2:
+            raise vms.VmError(f"the storage server {server.name} runs release 0.2.0", hint="finish the upgrade first")
+
+    async def attempt(primary: ImageEndpoint, _disk: str) -> None:
+        _, copies = await find_copies(client, spec)
+        check_volumes(spec, snapshot, copies)
+        needed = (await ask(primary, CheckRollback(id=snapshot.id))).total_bytes
+        for place in (await image_servers(client, spec.pool, tls))[spec.pool]:
+            if place.server in copies.synced:
+                await ask(place, CheckRollback(id=snapshot.id, size_bytes=needed))
+
+    await on_primary(client, spec, tls, attempt)
+
+
+async def _is_stopped(client: "Client", vm: str) -> bool:
+    stored = (await client.get(OWNERS + vm)).first
+    return stored is None or decode_record(stored.value, Owner).phase in (Phase.STOPPED, Phase.FAILED)
