@@ -14,7 +14,17 @@ from plasmacloud.common.authorization.records import EVERYWHERE, Group, Role, Us
         (Role.VIEWER, {"vm.read"}),
         (
             Role.OPERATOR,
-            {"vm.read", "vm.start", "vm.stop", "vm.restart", "vm.pause", "vm.resume", "vm.migrate", "vm.console"},
+            {
+                "vm.read",
+                "vm.start",
+                "vm.stop",
+                "vm.restart",
+                "vm.pause",
+                "vm.resume",
+                "vm.migrate",
+                "vm.console",
+                "vm.snapshot",
+            },
         ),
         (Role.ADMIN, {action for action in NEEDED if action.startswith("vm.")}),
     ],

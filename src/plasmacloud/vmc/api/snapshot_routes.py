@@ -1,0 +1,215 @@
+"""The routes for a VM's snapshots, and for copies of a VM: clones, images and disk downloads."""
+
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Annotated
+
+import msgspec
+from litestar import Controller, Response, delete, get, post
+from litestar.params import QueryParameter
+from litestar.response import Stream
+
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.http_api.idempotency import IdempotencyCache
+from plasmacloud.common.http_api.problems import (
+    CONFLICT,
+    FORBIDDEN,
+    KEY_REUSED,
+    NOT_FOUND,
+    OUTCOME_UNKNOWN,
+    STORE,
+    UNAUTHENTICATED,
+    refusals,
+)
+from plasmacloud.vmc.api.auth import SECRET
+from plasmacloud.vmc.api.bodies import VmAnswer
+from plasmacloud.vmc.api.vm_actions import UNDER_WAY, HasEnded, VmAction, VmActions, Wait, wait_seconds
+from plasmacloud.vmc.api.vm_routes import IdempotencyKey
+from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.service.convergence import has_converged
+from plasmacloud.vmc.service.snapshots import copies, operations
+from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
+from plasmacloud.vmc.service.snapshots.rollback import request_rollback
+from plasmacloud.vmc.storage.images.protocol import ImageInfo
+from plasmacloud.vmc.storage.images.volume_io import split_extents
+
+_REFUSALS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+_ACTION_RESPONSES = UNDER_WAY | _REFUSALS | refusals(KEY_REUSED)
+
+Force = Annotated[bool, QueryParameter(name="force", description="Power a running VM off, and start it again.")]
+Start = Annotated[bool, QueryParameter(name="start", description="Start the VM afterwards.")]
+FromSnapshot = Annotated[str, QueryParameter(name="snapshot", description="Default: the current state.")]
+
+
+class PoolAccess:
+    """The client certificate for storage servers that require TLS, and the responses that can be replayed."""
+
+    def __init__(self, tls: TlsFiles | None) -> None:
+        self.tls = tls
+        self.replies = IdempotencyCache()
+
+
+class NewSnapshot(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A snapshot to take."""
+
+    name: str
+    description: str = ""
+
+
+class NewClone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A VM to create as a copy. Without ``snapshot``, the current state is copied."""
+
+    name: str
+    snapshot: str = ""
+    running: bool = True
+
+
+class NewImage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An image to make from a disk. Without ``snapshot``, the current state is copied."""
+
+    name: str
+    snapshot: str = ""
+    disk: str = ROOT_DISK
+    replace: bool = False
+
+
+class SnapshotRoutes(Controller):
+    """Routes for snapshots and copies."""
+
+    path = "/v1/vms/{name:str}"
+    tags = ["snapshots"]  # noqa: RUF012 - Litestar's convention
+
+    @get("/snapshots", summary="List a VM's snapshots", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
+    async def list_snapshots(self, name: str, client: Client) -> list[SnapshotStatus]:
+        """Return the snapshots, oldest first."""
+        return await operations.list_snapshots(client, name)
+
+    @post("/snapshots", summary="Take a snapshot", responses=_REFUSALS, opt=needs("vm.snapshot"))
+    async def create_snapshot(self, name: str, data: NewSnapshot, client: Client, pools: PoolAccess) -> SnapshotStatus:
+        """Take a snapshot of all disks, and answer when it is stored. Without reflinks, it takes as long as a copy."""
+        return await operations.create_snapshot(client, name, data.name, pools.tls, description=data.description)
+
+    @get(
+        "/snapshots/{snapshot:str}",
+        summary="Get a snapshot",
+        responses=refusals(NOT_FOUND, STORE),
+        opt=needs("vm.read"),
+    )
+    async def get_snapshot(self, name: str, snapshot: str, client: Client) -> SnapshotStatus:
+        """Return one snapshot."""
+        spec, _ = await operations.read_spec(client, name)
+        return await operations.status_of(
+            client, spec, await operations.find_snapshot(client, spec, snapshot, usable=False)
+        )
+
+    @delete(
+        "/snapshots/{snapshot:str}",
+        summary="Permanently delete a snapshot",
+        responses=_REFUSALS,
+        opt=needs("vm.delete-snapshot"),
+    )
+    async def delete_snapshot(self, name: str, snapshot: str, client: Client) -> None:
+        """Delete a snapshot. The VM, its other snapshots and its clones are unaffected."""
+        await operations.delete_snapshot(client, name, snapshot)
+
+    @post(
+        "/snapshots/{snapshot:str}/rollback",
+        status_code=200,
+        summary="Roll a VM back to a snapshot",
+        responses=_ACTION_RESPONSES,
+        opt=needs("vm.rollback"),
+    )
+    async def rollback_vm(
+        self,
+        name: str,
+        snapshot: str,
+        client: Client,
+        orders: VmActions,
+        pools: PoolAccess,
+        force: Force = False,
+        start: Start = False,
+        key: IdempotencyKey = "",
+        wait: Wait = "",
+    ) -> Response[VmAnswer]:
+        """Return the disks of a stopped VM to a snapshot. Everything written since then is permanently lost."""
+
+        async def order() -> VmSpec:
+            return await request_rollback(client, name, snapshot, pools.tls, force=force, start=start)
+
+        request = ("rollback", name, snapshot, force, start, wait)
+        return await pools.replies.once(key, request, lambda: _then_wait(orders, order, wait, _has_rolled_back))
+
+    @post("/clone", status_code=200, summary="Clone a VM", responses=_ACTION_RESPONSES, opt=needs("vm.put"))
+    async def clone_vm(
+        self,
+        name: str,
+        data: NewClone,
+        client: Client,
+        orders: VmActions,
+        pools: PoolAccess,
+        key: IdempotencyKey = "",
+        wait: Wait = "",
+    ) -> Response[VmAnswer]:
+        """Create an independent copy of the VM, and return that copy."""
+
+        async def order() -> VmSpec:
+            return await copies.clone_vm(
+                client, name, data.name, pools.tls, snapshot=data.snapshot, running=data.running
+            )
+
+        return await pools.replies.once(key, ("clone", name, data, wait), lambda: _then_wait(orders, order, wait))
+
+    @post("/image", summary="Make an image from a VM", responses=_REFUSALS, opt=needs("vm.export"))
+    async def create_image(self, name: str, data: NewImage, client: Client, pools: PoolAccess) -> ImageInfo:
+        """Make an image of one disk in the VM's pool, and answer when it can be launched."""
+        _, image = await copies.save_image(
+            client, name, data.name, pools.tls, snapshot=data.snapshot, disk=data.disk, replace=data.replace
+        )
+        return image
+
+    @get(
+        "/disks/{disk:str}/content",
+        summary="Download a disk",
+        media_type="application/octet-stream",
+        responses=_REFUSALS,
+        opt=SECRET | needs("vm.export"),
+    )
+    async def download_disk(
+        self, name: str, disk: str, client: Client, pools: PoolAccess, snapshot: FromSnapshot = ""
+    ) -> Stream:
+        """Return a disk in raw format, as of one moment. The root disk is called ``root``."""
+        stack = contextlib.AsyncExitStack()
+        volumes, volume = await stack.enter_async_context(
+            copies.open_volume(client, name, pools.tls, snapshot=snapshot, disk=disk)
+        )
+
+        async def content() -> AsyncIterator[bytes]:
+            async with stack:
+                for offset, length in split_extents([(0, volumes.sizes[volume])]):
+                    yield await volumes.read(volume, offset, length)
+
+        return Stream(content(), headers={"Content-Length": str(volumes.sizes[volume])})
+
+
+async def _then_wait(
+    orders: VmActions, order: VmAction, wait: str, has_ended: HasEnded = has_converged
+) -> Response[VmAnswer]:
+    """Submit a request that takes a while, and only then start the wait, whose end would cancel it."""
+    wait_seconds(wait)  # An invalid duration must change nothing.
+    ordered = await order()
+
+    async def already_ordered() -> VmSpec:
+        return ordered
+
+    return await orders.carry_out(ordered.name, already_ordered, wait, has_ended)
+
+
+def _has_rolled_back(vm: Vm | None, ordered: VmSpec) -> bool:
+    """Return whether the primary has withdrawn the request, which it does when the rollback is complete."""
+    return (
+        vm is not None and vm.spec is not None and vm.spec.rollback != ordered.rollback and has_converged(vm, ordered)
+    )
