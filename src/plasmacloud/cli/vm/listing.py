@@ -141,18 +141,15 @@ def _wanted(spec: "VmSpec") -> str:
 async def _watch(client: "Client", output: str, host: str | None, tags: tuple[str, ...]) -> None:
     """Print the list, then one line per event."""
     from plasmacloud.vmc.model.inventory import InventoryReader
-    from plasmacloud.vmc.model.replica_status import read_replica_status
     from plasmacloud.vmc.service.events import events_between
-    from plasmacloud.vmc.service.protection import Protections
-    from plasmacloud.vmc.service.store_health import store_health_if_known
+    from plasmacloud.vmc.service.protection import read_protections
     from plasmacloud.vmc.service.vms import PREFIXES
 
     reader = InventoryReader()
     async with client.mirror(PREFIXES) as mirror:
         before = reader.read(mirror.view)
         if output == "table":
-            store = await store_health_if_known(client)
-            _show(Protections(before, store, await read_replica_status(client)), output, host, tags)
+            _show(await read_protections(client), output, host, tags)
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)
