@@ -50,7 +50,8 @@ class _VmGroup(LazyGroup):
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List the commands, except `destroy` and the aliases of `stop` and `pause`."""
         order = ["launch", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
-        order += ["restart", "pause", "resume", "migrate", "set", "disk", "nic", "cdrom", "delete", "serve"]
+        order += ["restart", "pause", "resume", "migrate", "set", "disk", "nic", "cdrom"]
+        order += ["snapshot", "clone", "export-disk", "delete", "serve"]
         return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
 
 
@@ -66,6 +67,9 @@ class _VmGroup(LazyGroup):
         "disk": Lazy("plasmacloud.cli.vm.devices:disk", "Add, grow and remove a VM's disks."),
         "nic": Lazy("plasmacloud.cli.vm.devices:nic", "Add and remove a VM's NICs."),
         "cdrom": Lazy("plasmacloud.cli.vm.devices:cdrom", "Change the CD in a VM's drive."),
+        "snapshot": Lazy("plasmacloud.cli.vm.snapshot:snapshot", "Take snapshots, and roll back to them."),
+        "clone": Lazy("plasmacloud.cli.vm.clone:clone", "Create a VM as a copy of another."),
+        "export-disk": Lazy("plasmacloud.cli.vm.clone:export_disk", "Write a VM's disk to a file."),
         "serve": Lazy("plasmacloud.cli.vm.serve:serve", "Serve the HTTP API."),
         "apply": Lazy("plasmacloud.cli.vm.apply:apply", "Create and update VMs from a file."),
         "export": Lazy("plasmacloud.cli.vm.export:export", "Print VMs as a file for `apply`."),

@@ -72,4 +72,5 @@ def serve(
         insecure=insecure,
         identified=iam,
     )
-    settings.run(lambda client: server.serve(client, access, max_stale_s=max_stale_s if iam else None), service=True)
+    stale_s = max_stale_s if iam else None
+    settings.run(lambda client: server.serve(client, access, max_stale_s=stale_s, pool_tls=settings.tls), service=True)

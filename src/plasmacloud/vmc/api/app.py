@@ -5,6 +5,7 @@ from litestar.types import Scope
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
@@ -24,12 +25,14 @@ from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
 from plasmacloud.vmc.api.problems import answer_refusal
+from plasmacloud.vmc.api.snapshot_routes import PoolAccess, SnapshotRoutes
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.service.vms import VmError, read_inventory
 from plasmacloud.vmc.service.what_if import simulate_host_loss
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
 
 MAX_BODY_BYTES = 256 * 1024
 
@@ -75,7 +78,12 @@ async def get_metrics(client: Client, metrics: Metrics) -> Response[bytes]:
 
 
 def make_app(
-    client: Client, waits: Waits, access: Access, verifier: Verifier | None = None, audit: Audit | None = None
+    client: Client,
+    waits: Waits,
+    access: Access,
+    verifier: Verifier | None = None,
+    audit: Audit | None = None,
+    pool_tls: TlsFiles | None = None,
 ) -> IdentifiedRequests:
     """Build the API application. With ``verifier``, callers must authenticate; with ``audit``, calls are recorded."""
     metrics = Metrics(verifier)
@@ -85,6 +93,7 @@ def make_app(
         routes=[
             VmRoutes,
             DeviceRoutes,
+            SnapshotRoutes,
             HostRoutes,
             *NETWORK_ROUTES,
             list_pools,
@@ -94,11 +103,18 @@ def make_app(
             readyz,
             get_metrics,
         ],
-        values={"client": client, "waits": waits, "metrics": metrics, "orders": VmActions(client, waits)},
+        values={
+            "client": client,
+            "waits": waits,
+            "metrics": metrics,
+            "orders": VmActions(client, waits),
+            "pools": PoolAccess(pool_tls),
+        },
         max_body_bytes=MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],
         refusals={
             VmError: answer_refusal,
+            ImageRefused: answer_refusal,
             NetworkError: answer_network_refusal,
             ConfigError: answer_refusal,
             ClientError: answer_store_problem,

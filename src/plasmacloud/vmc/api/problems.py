@@ -3,9 +3,17 @@
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, answer_refusals
 from plasmacloud.vmc.service.hosts import NoSuchHost
+from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot
 from plasmacloud.vmc.service.vms import BadName, NoSuchDevice, NoSuchVm
 
 answer_refusal = answer_refusals(
-    {BadName: INVALID, NoSuchVm: NOT_FOUND, NoSuchDevice: NOT_FOUND, NoSuchHost: NOT_FOUND, ConfigError: INVALID}
+    {
+        BadName: INVALID,
+        NoSuchVm: NOT_FOUND,
+        NoSuchDevice: NOT_FOUND,
+        NoSuchSnapshot: NOT_FOUND,
+        NoSuchHost: NOT_FOUND,
+        ConfigError: INVALID,
+    }
 )
 """The exception handler for `VmError` and `ConfigError`."""

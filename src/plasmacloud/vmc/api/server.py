@@ -5,6 +5,7 @@ import contextlib
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import open_audit
 from plasmacloud.common.authorization.verifier import open_verifier
@@ -16,7 +17,9 @@ from plasmacloud.vmc.api.waits import Waits
 log = get_logger("api")
 
 
-async def serve(client: Client, access: Access, *, max_stale_s: float | None = None) -> None:
+async def serve(
+    client: Client, access: Access, *, max_stale_s: float | None = None, pool_tls: TlsFiles | None = None
+) -> None:
     """Serve the API until a stop signal arrives, then give open requests two seconds. Raises `ConfigError`.
 
     If ``max_stale_s`` is set, callers need IAM identities, which stay valid for that long while the store is
@@ -29,7 +32,7 @@ async def serve(client: Client, access: Access, *, max_stale_s: float | None = N
             verifier = await stack.enter_async_context(open_verifier(client, max_stale_s=max_stale_s))
             audit = await stack.enter_async_context(open_audit(client, "vm"))
         waits = Waits()
-        http = HttpServer(make_app(client, waits, access, verifier, audit), access.tls)
+        http = HttpServer(make_app(client, waits, access, verifier, audit, pool_tls), access.tls)
 
         def stop() -> None:
             waits.end()

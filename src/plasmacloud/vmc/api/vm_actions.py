@@ -74,7 +74,7 @@ class VmActions:
         self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
     ) -> Response[VmAnswer] | None:
         """Submit a request and build the response. Return None if the VM no longer exists."""
-        within_s = _seconds(wait)
+        within_s = wait_seconds(wait)
         ordered = await (self._follow(name, order, within_s, has_ended) if within_s else order())
         protections = await read_protections(self._client)
         vm = protections.inventory.vms.get(name)
@@ -98,7 +98,8 @@ class VmActions:
         return ordered
 
 
-def _seconds(wait: str) -> float:
+def wait_seconds(wait: str) -> float:
+    """Parse the ``wait`` parameter. Raises `Problem`."""
     if not wait or wait == "0":
         return 0.0
     try:
