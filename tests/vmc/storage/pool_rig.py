@@ -119,11 +119,6 @@ async def serving(store: str, directory: Path) -> AsyncIterator[Pool]:
             pool.process.stop()
 
 
-def child_of(pid: int) -> int:
-    """The storage daemon of a server."""
-    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
-
-
 class Wire:
     """Passes on what comes to ``address``, until it is cut: then it keeps all that is under way, for later."""
 

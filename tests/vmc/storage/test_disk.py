@@ -5,13 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import kept_events
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.daemon import StorageDaemon
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.disk import Disk, Pool
+from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.pool import Pool
 from plasmacloud.vmc.storage.steps import Make
 
 
@@ -23,8 +22,7 @@ def test_an_image_that_is_not_there_is_mentioned_once_for_each_generation(tmp_pa
     files = PoolDirectory(tmp_path)
 
     async def main() -> None:
-        daemon = StorageDaemon(qemu, Address("127.0.0.1", 0), tmp_path / "log", files.lock)
-        disk = Disk(Pool(files, qemu, daemon, lambda _: None), DiskMetadata(vm="web", uuid="0123456789"))
+        disk = Disk(Pool(files=files, qemu=qemu, changed=lambda _: None), DiskMetadata(vm="web", uuid="0123456789"))
         for generation in (1, 1, 1, 2, 2):
             await disk.do(Make("missing", 0), generation)
             assert "missing" in disk.state().problem

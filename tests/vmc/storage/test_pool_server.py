@@ -3,14 +3,13 @@
 import asyncio
 import json
 import os
-import signal
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 from nbd_client import Gone, NbdClient, is_open
-from pool_rig import UUID, WITHIN_S, child_of, serving, wait_for
+from pool_rig import UUID, WITHIN_S, serving, wait_for
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.guests import ticker
@@ -41,7 +40,7 @@ def test_from_the_first_start_to_the_deletion(store, tmp_path):
             await pool.owner("web", 2, "", Phase.STOPPED)
             await pool.export("web", lambda export: not export.name)
             assert not await is_open(pool.address, second.name)
-            assert str(pool.disk("web")) not in open_files(child_of(pool.process.pid)), "others may use it now"
+            assert str(pool.disk("web")) not in open_files(pool.process.pid), "others may use it now"
             await pool.spec("web", deleted=True)
             await pool.export("web", lambda export: export.disk_removed)
             assert list((tmp_path / "pool" / "disks").iterdir()) == []
@@ -114,37 +113,6 @@ def test_a_directory_of_an_older_release_is_served_as_it_was(store, tmp_path):
     asyncio.run(main())
 
 
-def test_a_storage_daemon_that_is_killed_comes_back_with_its_exports(store, tmp_path):
-    async def main() -> None:
-        async with serving(store, tmp_path) as pool:
-            await pool.spec("web")
-            await pool.owner("web", 1)
-            export = await pool.proof("web", 1)
-            async with NbdClient(pool.address, export.name) as guest:
-                await guest.write(9, b"kept")
-                os.kill(child_of(pool.process.pid), signal.SIGKILL)
-                with pytest.raises(Gone):
-                    await guest.read(9)
-            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
-            async with NbdClient(pool.address, export.name) as guest:
-                assert (await guest.read(9)).startswith(b"kept")
-
-    asyncio.run(main())
-
-
-def test_a_storage_daemon_that_hangs_does_not_hold_up_a_failover(store, tmp_path):
-    async def main() -> None:
-        async with serving(store, tmp_path) as pool:
-            await pool.spec("web")
-            await pool.owner("web", 1)
-            await pool.proof("web", 1)
-            os.kill(child_of(pool.process.pid), signal.SIGSTOP)
-            await pool.owner("web", 2, "h2")
-            assert (await pool.proof("web", 2)).closed == ("web-01234567.g1",)
-
-    asyncio.run(main())
-
-
 def open_files(pid: int) -> set[str]:
     return {os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()}
 
@@ -167,7 +135,7 @@ def test_what_is_missing_is_said_and_tried_again(store, tmp_path):
     asyncio.run(main())
 
 
-def test_one_server_of_a_pool_makes_its_disks(store, tmp_path):
+def test_one_server_of_a_pool_advertises_it(store, tmp_path):
     async def main() -> None:
         async with serving(store, tmp_path) as pool:
 
@@ -181,7 +149,7 @@ def test_one_server_of_a_pool_makes_its_disks(store, tmp_path):
             second.start()
 
             async def told() -> bool:
-                return "another server creates new disks" in pool.log()
+                return "another server advertises the pool" in pool.log()
 
             await wait_for(told, pool.log)
             pool.process.stop()

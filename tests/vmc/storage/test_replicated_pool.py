@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from nbd_client import Failed, Gone, Guest, NbdClient
-from pool_rig import WITHIN_S, Pool, Wire, child_of, serving, wait_for
+from pool_rig import WITHIN_S, Pool, Wire, serving, wait_for
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
@@ -162,7 +162,7 @@ def test_a_replica_that_hangs_is_left_behind(store, tmp_path):
             two_servers(store, tmp_path) as (first, second),
             Guest(first.address, "web-01234567.g1") as guest,
         ):
-            processes = (second.process.pid, child_of(second.process.pid))
+            processes = (second.process.pid,)
             for pid in processes:
                 os.kill(pid, signal.SIGSTOP)
             try:
@@ -346,8 +346,6 @@ def test_a_disk_leaves_drained_hosts_under_a_guest_that_does_not_pause(store, tm
 
 
 def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp_path):
-    """Neighbouring sectors at once: QEMU aborts if such writes wait for each other when a mirror ends."""
-
     async def write_on(first: Pool, sector: int) -> None:
         async with Guest(first.address, "web-01234567.g1") as guest:
             for number in range(1_000_000):
@@ -367,7 +365,7 @@ def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp
                     await first.client.delete(DRAINS + other)
                     await first.client.put(DRAINS + drained, '{"disks": true}')
                     await wait_for(functools.partial(has_copy, first, other), first.log)
-                assert "daemon exited" not in first.log()
+                assert "internal error" not in first.log()
                 assert [each for each in writers if each.done()] == []
             finally:
                 await cancel_all(*writers)

@@ -36,9 +36,20 @@ def way_to(world: World, came_from: dict[World, tuple[World, str] | None]) -> li
     return names[::-1]
 
 
-@pytest.mark.parametrize(("faults", "moves", "drains"), [(2, 0, 0), (1, 1, 0), (1, 0, 1)])
-def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(faults, moves, drains):
-    worlds, problem, way = search(first_world(faults=faults, moves=moves, drains=drains))
+@pytest.mark.parametrize(
+    ("servers", "replicas", "faults", "moves", "drains"),
+    [
+        (2, 2, 1, 1, 0),
+        (3, 3, 1, 0, 0),
+        pytest.param(2, 2, 2, 0, 0, marks=pytest.mark.extended),
+        pytest.param(2, 2, 1, 0, 1, marks=pytest.mark.extended),
+        pytest.param(3, 2, 1, 0, 0, marks=pytest.mark.extended),
+        (3, 2, 0, 0, 1),
+    ],
+)
+def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(servers, replicas, faults, moves, drains):
+    first = first_world(faults=faults, moves=moves, drains=drains, servers=servers, replicas=replicas)
+    worlds, problem, way = search(first)
     assert not problem, f"{problem}: {' > '.join(way)}"
     assert worlds > 1000
 
@@ -50,6 +61,7 @@ def test_each_rule_is_needed(mutant, problem):
     assert problem in search(first_world(faults=2 - moves, moves=moves, forwards_flushes=forwards), mutant)[1]
 
 
+@pytest.mark.extended
 def test_no_acknowledged_write_is_lost_behind_a_primary_that_forwards_no_flush():
     _, problem, way = search(first_world(faults=2, moves=0, forwards_flushes=False))
     assert not problem, f"{problem}: {' > '.join(way)}"

@@ -3,7 +3,8 @@
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
-from plasmacloud.vmc.storage.replication.steps import Adopt, Commit, PoolView, ReplicaState, Step, StepDown, next_step
+from plasmacloud.vmc.storage.replication.state import Adopt, Commit, PoolView, ReplicaState, Step, StepDown
+from plasmacloud.vmc.storage.replication.steps import next_step
 from plasmacloud.vmc.storage.steps import DiskState, Make, Vm
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
@@ -92,7 +93,7 @@ def test_a_vm_whose_server_is_gone_can_be_deleted():
 
 
 def test_a_primary_that_lost_its_file_does_not_recreate_the_disk():
-    new = msgspec.structs.replace(COPIES, server=ME, replica=OTHER, in_sync=False)
+    new = msgspec.structs.replace(COPIES, server=ME, replica="", in_sync=False)
     gone = DiskState(generation=3)
     assert isinstance(step(new, ReplicaState(), disk=gone), Make)
     existed = msgspec.structs.replace(new, size_bytes=4096)

@@ -2,50 +2,68 @@
 
 import msgspec
 
-from plasmacloud.vmc.storage.replication.steps import (
+from plasmacloud.vmc.storage.replication import membership
+from plasmacloud.vmc.storage.replication.state import (
+    Attach,
     Commit,
     Detach,
     MirrorState,
+    MirrorView,
+    OpenIncoming,
     PoolView,
     ReplicaState,
     Step,
-    next_step,
 )
-from plasmacloud.vmc.storage.steps import DiskState, Vm
+from plasmacloud.vmc.storage.replication.steps import next_step
+from plasmacloud.vmc.storage.steps import DiskState, Remove, Vm
 
 
 def detaches_before_it_commits(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return Detach() if copy.mirror is MirrorState.BROKEN else next_step(vm, disk, copy, server)
+    broken = (Detach(name) for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.BROKEN)
+    return next(broken, None) or next_step(vm, disk, copy, server)
 
 
 def serves_before_it_closes_the_incoming_way(
     vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
 ) -> Step | None:
-    return next_step(vm, disk, msgspec.structs.replace(copy, incoming=frozenset(), copied=False), server)
+    if vm.copies is not None and vm.copies.server == server.name:
+        copy = msgspec.structs.replace(copy, incoming=frozenset(), copied=False)
+    return next_step(vm, disk, copy, server)
 
 
 def takes_an_unfinished_copy(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    if vm.copies is not None and vm.copies.server not in (server.name, *server.alive):
-        vm = msgspec.structs.replace(vm, copies=msgspec.structs.replace(vm.copies, in_sync=True))
+    if vm.copies is not None and vm.copies.joining and vm.copies.server not in (server.name, *server.alive):
+        vm = msgspec.structs.replace(vm, copies=membership.with_joining_in_sync(vm.copies))
     return next_step(vm, disk, copy, server)
 
 
 def starts_again_without_a_commit(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    if vm.copies is not None and vm.copies.server == server.name and copy.mirror is MirrorState.NONE:
-        vm = msgspec.structs.replace(vm, copies=msgspec.structs.replace(vm.copies, in_sync=False))
+    if vm.copies is not None and vm.copies.server == server.name and not copy.mirrors:
+        vm = msgspec.structs.replace(vm, copies=membership.without(vm.copies, membership.secondaries(vm.copies)))
         copy = msgspec.structs.replace(copy, shared=False)
     return next_step(vm, disk, copy, server)
 
 
 def commits_before_the_copy_is_complete(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    if copy.mirror is MirrorState.COPYING:
-        copy = msgspec.structs.replace(copy, mirror=MirrorState.READY)
-    return next_step(vm, disk, copy, server)
+    return next_step(vm, disk, _mistaking(copy, MirrorState.COPYING, MirrorState.READY), server)
+
+
+def opens_before_its_secondaries_are_connected(
+    vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
+) -> Step | None:
+    return next_step(vm, disk, _mistaking(copy, MirrorState.CONNECTING, MirrorState.COPYING), server)
+
+
+def does_not_wait_for_a_secondary_of_the_last_term(
+    vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
+) -> Step | None:
+    step = next_step(vm, disk, copy, server)
+    return msgspec.structs.replace(step, in_sync=False) if isinstance(step, Attach) else step
 
 
 def does_not_note_that_it_may_be_replaced(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    if copy.mirror is MirrorState.READY:
-        copy = msgspec.structs.replace(copy, shared=True, noted_shared=True)
+    if any(mirror.state is MirrorState.READY for mirror in copy.mirrors.values()):
+        copy = msgspec.structs.replace(copy, shared=True)
     return next_step(vm, disk, copy, server)
 
 
@@ -57,9 +75,28 @@ def trusts_a_failed_disk(vm: Vm, disk: DiskState, copy: ReplicaState, server: Po
     return next_step(vm, disk, msgspec.structs.replace(copy, failed=False), server)
 
 
+def stays_on_a_hung_disk(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, msgspec.structs.replace(copy, ailing=False), server)
+
+
+def resyncs_in_place(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    step = next_step(vm, disk, copy, server)
+    return msgspec.structs.replace(step, keep_usable=False) if isinstance(step, OpenIncoming) else step
+
+
+def deletes_a_replica_that_was_dropped(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    is_dropped = vm.copies is not None and server.name not in (vm.copies.server, *membership.secondaries(vm.copies))
+    return next_step(vm, disk, copy, server) or (Remove() if is_dropped and disk.exists else None)
+
+
 def takes_over_with_an_old_owner(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
     step = next_step(vm, disk, copy, server)
     return Commit(step.copies) if isinstance(step, Commit) else step
+
+
+def _mistaking(copy: ReplicaState, real: MirrorState, taken_for: MirrorState) -> ReplicaState:
+    mirrors = {name: MirrorView(it.epoch, taken_for) if it.state is real else it for name, it in copy.mirrors.items()}
+    return msgspec.structs.replace(copy, mirrors=mirrors)
 
 
 MUTANTS = [
@@ -68,8 +105,13 @@ MUTANTS = [
     (takes_an_unfinished_copy, "without the write"),
     (starts_again_without_a_commit, "without the write"),
     (commits_before_the_copy_is_complete, "without the write"),
+    (opens_before_its_secondaries_are_connected, "without the write"),
+    (does_not_wait_for_a_secondary_of_the_last_term, "without the write"),
     (does_not_note_that_it_may_be_replaced, "without the write"),
     (relies_on_a_copy_after_a_power_cut, "without the write"),
     (trusts_a_failed_disk, "without the write"),
+    (stays_on_a_hung_disk, "in trouble"),
+    (resyncs_in_place, "usable replica was destroyed"),
+    (deletes_a_replica_that_was_dropped, "usable replica was destroyed"),
     (takes_over_with_an_old_owner, "fenced"),
 ]

@@ -1,9 +1,9 @@
-"""A model of disk replication with one disk, two storage servers, and guests of two generations.
+"""A model of disk replication with one disk, two or three storage servers, and guests of two generations.
 
 The servers run `plasmacloud.vmc.storage.replication.steps.next_step` on what they read earlier. A guest writes wherever
 the export of its generation is open, and a host that should have stopped it lets it run. A guest flushes after each
 write, and the write counts as acknowledged when that flush completes. A power cut loses what was never synced. The disk
-of one in-sync replica may fail, which in the worst case loses everything on it.
+of one in-sync replica may fail, which in the worst case loses everything on it, and any disk may hang or fill up.
 
 A `World` is an immutable state. `successors` yields the next states, and `wrong` names a violated invariant.
 """
@@ -15,42 +15,57 @@ from typing import NamedTuple
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, export_name
+from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage import steps
-from plasmacloud.vmc.storage.replication.relocation import Rank
-from plasmacloud.vmc.storage.replication.steps import (
+from plasmacloud.vmc.storage.replication.membership import secondaries
+from plasmacloud.vmc.storage.replication.state import (
     Adopt,
     Attach,
     CloseIncoming,
     Commit,
     Detach,
     MirrorState,
+    MirrorView,
     OpenIncoming,
     PoolView,
     ReplicaState,
     Share,
     Step,
     StepDown,
-    next_step,
 )
+from plasmacloud.vmc.storage.replication.steps import next_step
 from plasmacloud.vmc.storage.steps import DiskState, Vm
 
-NAMES = ("s1", "s2")
+NAMES = ("s1", "s2", "s3")
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 NOTHING: frozenset[int] = frozenset()
 _MOST_WRITES = 2
-_NOWHERE = 2
+_NOWHERE = -1
 
 Decide = Callable[[Vm, DiskState, ReplicaState, PoolView], Step | None]
 
 
 class Store(NamedTuple):
-    """The records in the store. ``version`` counts the changes of the `Copies` record."""
+    """The records in the store. ``copies`` is encoded, and ``version`` counts its changes."""
 
-    copies: Copies
+    record: bytes
     version: int
     generation: int
     export: tuple[int, int]  # the generation, and the server that opened it
     drained: str = ""  # the server that the disk must leave
+
+    @property
+    def copies(self) -> Copies:
+        return _decoded(self.record)
+
+
+class Mirror(NamedTuple):
+    """A mirror to the server ``peer``. While it is ``strict``, a write waits for it even if it is broken."""
+
+    peer: int
+    epoch: int
+    state: MirrorState
+    strict: bool
 
 
 class Server(NamedTuple):
@@ -62,26 +77,29 @@ class Server(NamedTuple):
     exists: bool = False
     data: frozenset[int] = NOTHING
     unflushed: frozenset[int] = NOTHING
+    usable: bool = False  # whether the file is a whole disk of some point in time
     generation: int = 0  # this field and the next five are stored on disk
     epoch: int = 0
     copied: bool = False
     intact: bool = True
     failed: bool = False
-    noted_shared: bool = False
     shared: bool = False
-    fresh: int = 0
+    ailing: bool = False
+    staged: bool = False
+    term: int | None = None
+    fresh: tuple[tuple[str, int], ...] = ()
     open: frozenset[int] = NOTHING
     incoming: frozenset[int] = NOTHING
-    mirror: MirrorState = MirrorState.NONE
-    mirror_epoch: int = 0
+    mirrors: tuple[Mirror, ...] = ()
 
 
 class World(NamedTuple):
     """The whole state. For each generation, ``pending`` has the write in flight (0 for none) and its server."""
 
     store: Store
-    servers: tuple[Server, Server]
-    link: bool = True
+    servers: tuple[Server, ...]
+    wanted: int
+    isolated: int = _NOWHERE  # the server that cannot reach the others
     pending: tuple[tuple[int, int], tuple[int, int]] = ((0, 0), (0, 0))
     written: int = 0
     acknowledged: frozenset[int] = NOTHING
@@ -92,40 +110,46 @@ class World(NamedTuple):
     claims_durable: bool = True  # nor does it set `durable` in the record
 
 
-def first_world(*, faults: int, moves: int, drains: int = 0, forwards_flushes: bool = True) -> World:
-    """Return the world in which a guest runs and its disk is in sync."""
+def first_world(
+    *, faults: int, moves: int, drains: int = 0, forwards_flushes: bool = True, servers: int = 2, replicas: int = 2
+) -> World:
+    """Return the world in which a guest runs and its disk is in sync on the first ``replicas`` servers."""
     copies = Copies(
         vm="web",
         uuid="u",
         pool="default",
         epoch=1,
+        term=1,
         server="s1",
         replica="s2",
         in_sync=True,
+        others=NAMES[2:replicas],
+        joined=dict.fromkeys(NAMES[1:replicas], 1),
         durable=forwards_flushes,
         size_bytes=1,
-        holders=NAMES,
+        holders=NAMES[:replicas],
     )
-    store = Store(copies, 1, 1, (1, 0))
-    serving = Server(
-        store, exists=True, generation=1, noted_shared=True, shared=True, open=frozenset({1}), mirror_epoch=1
-    )
-    copying = Server(store, exists=True, epoch=1, copied=True, noted_shared=True, shared=True, incoming=frozenset({1}))
-    servers = serving._replace(mirror=MirrorState.READY), copying
-    world = World(store, servers, faults=faults, moves=moves, drains=drains)
+    store = Store(msgspec.json.encode(copies), 1, 1, (1, 0))
+    holder = Server(store, exists=True, usable=True, shared=True)
+    mirrors = tuple(Mirror(peer, 1, MirrorState.READY, True) for peer in range(1, replicas))
+    primary = holder._replace(generation=1, term=1, open=frozenset({1}), mirrors=mirrors)
+    secondary = holder._replace(epoch=1, copied=True, incoming=frozenset({1}))
+    everyone = (primary, *[secondary] * (replicas - 1), *[Server(store)] * (servers - replicas))
+    world = World(store, everyone, replicas, faults=faults, moves=moves, drains=drains)
     return world._replace(forwards_flushes=forwards_flushes, claims_durable=forwards_flushes)
 
 
 def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, World]]:
     """Yield every possible next step with the resulting world."""
-    for number in (0, 1):
+    for number in range(len(world.servers)):
         yield from _server_acts(world, number, decide)
         yield from _fate(world, number)
         yield from _guest(world, number)
-    if world.faults and world.link:
-        yield "the servers cannot reach each other", world._replace(link=False, faults=world.faults - 1)
-    if not world.link:
-        yield "the servers can reach each other again", world._replace(link=True)
+    if world.isolated != _NOWHERE:
+        yield "the servers can reach each other again", world._replace(isolated=_NOWHERE)
+    elif world.faults:
+        for number in range(len(world.servers) if len(world.servers) > 2 else 1):
+            yield f"{NAMES[number]} is cut off from its peers", world._replace(isolated=number, faults=world.faults - 1)
     if world.drains:
         drained = world.store._replace(drained=world.store.copies.server)
         yield f"{drained.drained} is drained", world._replace(store=drained, drains=world.drains - 1)
@@ -142,58 +166,81 @@ def _server_acts(world: World, number: int, decide: Decide) -> Iterator[tuple[st
     if not server.up:
         return
     if server.seen != world.store:
-        yield f"s{number + 1} reads the store", _with(world, number, seen=world.store)
+        yield f"{NAMES[number]} reads the store", _with(world, number, seen=world.store)
     step = chosen(world, number, decide)
     if step is not None:
         yield from _do(world, number, step)
-    if server.mirror is MirrorState.COPYING and _connected(world, number):
+    for mirror in server.mirrors:
+        yield from _mirror_acts(world, number, mirror)
+
+
+def _mirror_acts(world: World, number: int, mirror: Mirror) -> Iterator[tuple[str, World]]:
+    server, peer = world.servers[number], world.servers[mirror.peer]
+    name, connected = f"{NAMES[number]}'s mirror to {NAMES[mirror.peer]}", _connected(world, number, mirror)
+    if mirror.state is MirrorState.CONNECTING and connected:
+        after = _with_mirror(world, number, mirror._replace(state=MirrorState.COPYING))
+        if not (mirror.strict or peer.staged):  # A resync in place spoils the old replica.
+            after = _with(after, mirror.peer, data=NOTHING, unflushed=NOTHING, usable=False)
+        yield f"{name} connects", after
+    if mirror.state is MirrorState.COPYING and connected and not (server.failed or peer.failed):
+        unflushed = NOTHING if world.forwards_flushes else server.data
         copied = _with(
-            world, 1 - number, data=server.data, unflushed=NOTHING if world.forwards_flushes else server.data
+            world, mirror.peer, data=server.data, unflushed=unflushed, usable=True, staged=False, intact=True
         )
-        yield f"s{number + 1}'s copy is complete", _with(copied, number, mirror=MirrorState.READY)
-    if server.mirror not in (MirrorState.NONE, MirrorState.BROKEN) and (world.faults or not _connected(world, number)):
-        faults = world.faults - _connected(world, number)  # A slow peer is mistaken for a dead one.
-        yield f"s{number + 1} gives up waiting", _with(world._replace(faults=faults), number, mirror=MirrorState.BROKEN)
+        yield f"{name} is complete", _with_mirror(copied, number, mirror._replace(state=MirrorState.READY, strict=True))
+    will_connect = mirror.state is MirrorState.CONNECTING and _reaches(world, number, mirror.peer)
+    looks_fine = (connected and not peer.failed) or (will_connect and peer.epoch < mirror.epoch)
+    if mirror.state is not MirrorState.BROKEN and (world.faults or not looks_fine):
+        less = world._replace(faults=world.faults - looks_fine)  # A slow peer is mistaken for a dead one.
+        yield f"{name} breaks", _with_mirror(less, number, mirror._replace(state=MirrorState.BROKEN))
 
 
 def chosen(world: World, number: int, decide: Decide) -> Step | None:
     """Return the step that a server takes next, given what it has read."""
-    server, other = world.servers[number], world.servers[1 - number]
-    local = server._replace(data=NOTHING, unflushed=NOTHING)  # The server cannot know these.
-    return _decided(decide, number, local, other.lease, other.up and world.link)
+    others = [other for other in range(len(world.servers)) if other != number and world.servers[other].lease]
+    linked = frozenset(NAMES[other] for other in others if _reaches(world, number, other))
+    local = world.servers[number]._replace(data=NOTHING, unflushed=NOTHING)  # The server cannot know these.
+    return _decided(decide, NAMES[number], local, tuple(NAMES[other] for other in others), linked, world.wanted)
 
 
 @lru_cache(maxsize=200_000)
-def _decided(decide: Decide, number: int, server: Server, alive: bool, linked: bool) -> Step | None:
-    seen, other = server.seen, NAMES[1 - number]
+def _decided(
+    decide: Decide, name: str, server: Server, alive: tuple[str, ...], linked: frozenset[str], wanted: int
+) -> Step | None:
+    seen, copies = server.seen, server.seen.copies
     generation, at = seen.export
-    export = Export(uuid="u", generation=generation, name=export_name("web", "u", generation), address=NAMES[at])
+    export_of = export_name("web", "u", generation)
+    export = Export(uuid="u", generation=generation, name=export_of, address=NAMES[at], volumes={ROOT: 1})
     owner = Owner(uuid="u", generation=seen.generation, phase=Phase.RUNNING, host=f"h{seen.generation}")
     copy = ReplicaState(
-        size_bytes=1,
+        sizes={ROOT: 1} if server.exists else {},
         incoming=server.incoming,
         epoch=server.epoch,
         copied=server.copied,
         intact=server.intact,
         failed=server.failed,
+        ailing=server.ailing,
         shared=server.shared,
-        noted_shared=server.noted_shared,
-        mirror=server.mirror,
-        mirror_epoch=server.mirror_epoch,
-        fresh=server.fresh,
+        term=server.term,
+        mirrors={NAMES[each.peer]: MirrorView(each.epoch, each.state) for each in server.mirrors},
+        fresh=dict(server.fresh),
     )
+    members = (*copies.complete, copies.joining, *NAMES)
+    order = sorted((name, *alive), key=lambda each: (each == seen.drained, members.index(each)))
     return decide(
-        Vm(name="web", spec=SPEC, owner=owner, export=export, copies=seen.copies),
+        Vm(name="web", spec=SPEC, owner=owner, export=export, copies=copies),
         DiskState(exists=server.exists, generation=server.generation, open=server.open),
         copy,
         PoolView(
-            name=NAMES[number],
+            name=name,
             pool="default",
-            address=NAMES[number],
-            alive={other: other} if alive else {},
-            linked=frozenset({other} if alive and linked else ()),
-            ranks={seen.drained: Rank.DRAINED},
+            address=name,
+            alive={other: other for other in alive},
+            linked=linked,
+            wanted=wanted,
+            order=tuple(order),
             may_move=True,
+            may_discard=True,
         ),
     )
 
@@ -201,12 +248,12 @@ def _decided(decide: Decide, number: int, server: Server, alive: bool, linked: b
 def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
     """Apply a step as `plasmacloud.vmc.storage` does."""
     server = world.servers[number]
-    name = f"s{number + 1}: {type(step).__name__}"
+    name = f"{NAMES[number]}: {type(step).__name__}"
     match step:
         case Commit(copies, takes_over):
             yield from _commit(world, number, copies, takes_over)
         case steps.Write(export):
-            if world.store.version == server.seen.version:
+            if world.store.version == server.seen.version and export.name:
                 told = (export.generation, number)
                 after = world._replace(store=world.store._replace(export=told))
                 yield f"{name} {export.generation}", _with(after, number, seen=server.seen._replace(export=told))
@@ -215,30 +262,30 @@ def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
         case steps.Open(generation):
             yield f"{name} {generation}", _with(world, number, open=server.open | {generation})
         case steps.Close(generations):
-            if not _stalled(world, number):
-                yield name, _with(_hung_up(world, number), number, open=server.open - generations)
+            yield name, _with(_hung_up(world, number), number, open=server.open - generations)
+        case steps.Remove():
+            yield name, _with(world, number, **Server(server.seen, lease=server.lease)._asdict())
         case StepDown(generations):
             left = server.open - generations
-            yield name, _with(_hung_up(world, number), number, open=left, mirror=MirrorState.NONE)
-        case Detach():
-            yield name, _with(world, number, mirror=MirrorState.NONE)
+            yield name, _with(_hung_up(world, number), number, open=left, mirrors=(), term=None, fresh=())
+        case Detach(replica):
+            yield name, _with(world, number, mirrors=tuple(it for it in server.mirrors if NAMES[it.peer] != replica))
         case Share(shared):
-            yield name, _with(world, number, shared=shared, noted_shared=shared)
+            yield name, _with(world, number, shared=shared)
         case CloseIncoming(epochs):
-            yield name, _with(world, number, incoming=server.incoming - epochs)
+            yield name, _with(world, number, incoming=server.incoming - epochs, staged=False)
         case Adopt(epochs, epoch):
-            flushed = _with(world, number, unflushed=NOTHING, copied=False, epoch=epoch)
+            flushed = _with(world, number, unflushed=NOTHING, copied=False, intact=True, epoch=epoch, ailing=False)
             yield name, _with(flushed, number, incoming=server.incoming - epochs)
-        case OpenIncoming(epoch):
-            noted = _with(world, number, epoch=epoch, copied=True, intact=True, failed=False, exists=True)
-            noted = _with(noted, number, shared=True, noted_shared=True)
-            yield f"{name} {epoch}", _with(noted, number, incoming=server.incoming | {epoch})
-        case Attach(epoch):
-            if world.link and epoch in world.servers[1 - number].incoming:  # The resync overwrites the old replica.
-                mirrored = _with(world, number, mirror=MirrorState.COPYING, mirror_epoch=epoch, fresh=0)
-                yield f"{name} {epoch}", _with(mirrored, 1 - number, data=NOTHING, unflushed=NOTHING)
-            elif world.link and epoch <= world.servers[1 - number].epoch:  # That export has been closed permanently.
-                yield f"{name} {epoch} in vain", _with(world, number, fresh=0)
+        case OpenIncoming(epoch, _, in_sync, keep_usable):
+            noted = _with(world, number, epoch=epoch, copied=True, failed=False, ailing=False, exists=True, shared=True)
+            noted = _with(noted, number, intact=server.intact or not in_sync, staged=keep_usable and server.usable)
+            yield f"{name} {epoch}", _with(noted, number, incoming=server.incoming | {epoch}, term=None, fresh=())
+        case Attach(epoch, replica, _, in_sync):
+            fresh = tuple(each for each in server.fresh if each[0] != replica)
+            begun = _with(world, number, fresh=fresh, ailing=server.ailing and bool(server.mirrors))
+            mirror = Mirror(NAMES.index(replica), epoch, MirrorState.CONNECTING, in_sync)
+            yield f"{name} {epoch}", _with_mirror(begun, number, mirror)
         case _:
             raise AssertionError(f"unexpected here: {step}")
 
@@ -246,15 +293,17 @@ def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
 def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iterator[tuple[str, World]]:
     """Write the record if it is unchanged since it was read. The server may never learn that it succeeded."""
     server, store = world.servers[number], world.store
-    name = f"s{number + 1} commits {copies.server}, epoch {copies.epoch}, in sync: {copies.in_sync}"
+    name = f"{NAMES[number]} commits {copies.server}, epoch {copies.epoch}, in sync: {copies.synced}"
     if store.version != server.seen.version or (takes_over and store.generation != server.seen.generation):
         return
-    if not world.claims_durable:
-        copies = msgspec.structs.replace(copies, durable=False)
-    after = world._replace(store=store._replace(copies=copies, version=store.version + 1))
-    known = _with(after, number, seen=server.seen._replace(copies=copies, version=after.store.version))
-    if not copies.in_sync and copies.server == NAMES[number]:
-        known = _with(known, number, shared=False, fresh=copies.epoch)
+    record = msgspec.json.encode(copies if world.claims_durable else msgspec.structs.replace(copies, durable=False))
+    after = world._replace(store=store._replace(record=record, version=store.version + 1))
+    known = _with(after, number, seen=server.seen._replace(record=record, version=after.store.version))
+    if copies.server == NAMES[number]:
+        is_new_term = copies.term != store.copies.term
+        links = {each: copies.link_epoch(each) for each in secondaries(copies)}
+        fresh = dict(() if is_new_term else server.fresh) | {n: e for n, e in links.items() if e > store.copies.epoch}
+        known = _with(known, number, term=copies.term if is_new_term else server.term, fresh=tuple(fresh.items()))
     yield name, known
     if world.faults:
         yield f"{name}, and does not hear of it", after._replace(faults=world.faults - 1)
@@ -262,25 +311,25 @@ def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iter
 
 def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
     """Yield the faults and recoveries of one server."""
-    server, name = world.servers[number], f"s{number + 1}"
+    server, name, copies = world.servers[number], NAMES[number], world.store.copies
+    less = world._replace(faults=world.faults - 1)
     if server.up and world.faults:
         dead = server._replace(
-            up=False, open=NOTHING, incoming=NOTHING, mirror=MirrorState.NONE, shared=server.noted_shared, fresh=0
+            up=False, open=NOTHING, incoming=NOTHING, mirrors=(), term=None, fresh=(), ailing=False, staged=False
         )
-        less = _hung_up(world, number)._replace(faults=world.faults - 1)
-        yield f"{name} is killed", _with(less, number, **dead._asdict())
+        yield f"{name} is killed", _with(_hung_up(less, number), number, **dead._asdict())
         lost = server.data - server.unflushed
         cut = dead._replace(data=lost, unflushed=NOTHING, intact=not server.copied, lease=False)
-        yield f"{name} loses its power", _with(less, number, **cut._asdict())
-        if world.store.copies.in_sync and world.forwards_flushes and not any(each.failed for each in world.servers):
-            failed = _with(world._replace(faults=world.faults - 1), number, failed=True, data=NOTHING)
-            yield f"the disk of {name} fails", failed
+        yield f"{name} loses its power", _with(_hung_up(less, number), number, **cut._asdict())
+        is_redundant = copies.in_sync and name in copies.complete and world.forwards_flushes
+        if is_redundant and not any(each.failed for each in world.servers):
+            yield f"the disk of {name} fails", _with(less, number, failed=True, data=NOTHING)
+        if name == copies.server and not server.ailing:
+            yield f"the disk of {name} hangs or fills up", _with(less, number, ailing=True)
     if server.lease and (world.faults or not server.up):
-        faults = world.faults - server.up
-        yield f"{name} loses its lease", _with(world._replace(faults=faults), number, lease=False)
+        yield f"{name} loses its lease", _with(less if server.up else world, number, lease=False)
     if not server.up:  # A disk that no other server can have taken over is reopened without asking the store.
-        alone = server.exists and server.generation and not server.noted_shared
-        again = frozenset({server.generation} if alone else ())
+        again = frozenset({server.generation} if server.exists and server.generation and not server.shared else ())
         yield f"{name} starts", _with(world, number, up=True, lease=True, seen=world.store, open=again)
     elif not server.lease:
         yield f"{name} has a lease again", _with(world, number, lease=True)
@@ -296,16 +345,21 @@ def _guest(world: World, number: int) -> Iterator[tuple[str, World]]:
         if (write == 0 and world.written < _MOST_WRITES) or (write and at != number):
             new = write or world.written + 1  # A host that reconnects to another server repeats its pending write.
             began = _pending(world, generation, (new, number))._replace(written=max(world.written, new))
-            yield f"guest {generation} writes {new} on s{number + 1}", _with(began, number, data=server.data | {new})
-        if write and at == number and not _stalled(world, number) and not _flush_fails(world, number):
+            yield f"guest {generation} writes {new} on {NAMES[number]}", _with(began, number, data=server.data | {new})
+        strict = [mirror for mirror in server.mirrors if mirror.strict and mirror.state is not MirrorState.CONNECTING]
+        if write and at == number and not server.failed and all(_confirms(world, number, each) for each in strict):
             done = _pending(world, generation, (0, 0))
-            if server.mirror is not MirrorState.NONE:
-                peer = world.servers[1 - number]
-                synced = world.forwards_flushes and server.mirror is MirrorState.READY
-                unflushed = peer.unflushed if synced else peer.unflushed | {write}
-                done = _with(done, 1 - number, data=peer.data | {write}, unflushed=unflushed)
-            name = f"guest {generation}'s write {write} is acknowledged by s{number + 1}"
+            for mirror in strict:
+                peer = world.servers[mirror.peer]
+                unflushed = peer.unflushed if world.forwards_flushes else peer.unflushed | {write}
+                done = _with(done, mirror.peer, data=peer.data | {write}, unflushed=unflushed)
+            name = f"guest {generation}'s write {write} is acknowledged by {NAMES[number]}"
             yield name, done._replace(acknowledged=world.acknowledged | {write})
+
+
+@lru_cache(maxsize=50_000)
+def _decoded(record: bytes) -> Copies:
+    return msgspec.json.decode(record, type=Copies)
 
 
 def _pending(world: World, generation: int, write: tuple[int, int]) -> World:
@@ -315,47 +369,51 @@ def _pending(world: World, generation: int, write: tuple[int, int]) -> World:
 
 def _hung_up(world: World, number: int) -> World:
     """Disconnect this server's guests, which will repeat their pending writes elsewhere."""
-    first, second = ((write, _NOWHERE if at == number else at) for write, at in world.pending)
+    first, second = ((write, _NOWHERE if write and at == number else at) for write, at in world.pending)
     return world._replace(pending=(first, second))
 
 
-def _connected(world: World, number: int) -> bool:
-    server, peer = world.servers[number], world.servers[1 - number]
-    return world.link and peer.up and server.mirror_epoch in peer.incoming
+def _reaches(world: World, number: int, other: int) -> bool:
+    return world.isolated not in (number, other) and world.servers[other].up
 
 
-def _stalled(world: World, number: int) -> bool:
-    """Return whether writes are waiting for the secondary replica."""
-    mirror = world.servers[number].mirror
-    return mirror is MirrorState.BROKEN or (mirror is not MirrorState.NONE and not _connected(world, number))
+def _connected(world: World, number: int, mirror: Mirror) -> bool:
+    return _reaches(world, number, mirror.peer) and mirror.epoch in world.servers[mirror.peer].incoming
 
 
-def _flush_fails(world: World, number: int) -> bool:
-    server, peer = world.servers[number], world.servers[1 - number]
-    return server.failed or (server.mirror is MirrorState.READY and peer.failed)
+def _confirms(world: World, number: int, mirror: Mirror) -> bool:
+    is_working = mirror.state is not MirrorState.BROKEN and not world.servers[mirror.peer].failed
+    return is_working and _connected(world, number, mirror)
 
 
 def _with(world: World, number: int, **changes: object) -> World:
     servers = list(world.servers)
     servers[number] = servers[number]._replace(**changes)  # type: ignore[arg-type]
-    return world._replace(servers=(servers[0], servers[1]))
+    return world._replace(servers=tuple(servers))
+
+
+def _with_mirror(world: World, number: int, mirror: Mirror) -> World:
+    others = (each for each in world.servers[number].mirrors if each.peer != mirror.peer)
+    return _with(world, number, mirrors=tuple(sorted((*others, mirror), key=lambda each: each.peer)))
 
 
 def wrong(before: World, name: str, world: World) -> str:
     """Describe the invariant that this step violates, or return an empty string."""
-    for number, server in enumerate(world.servers):
+    copies = world.store.copies
+    for each, server in zip(NAMES, world.servers, strict=False):
         if server.open and server.incoming:
-            return f"another server writes to the disk that s{number + 1} has open"
+            return f"another server writes to the disk that {each} has open"
+        durable = server.data - server.unflushed
+        if each in copies.complete and copies.durable and not server.failed and world.acknowledged - durable:
+            return f"{each} counts as in sync without the write {min(world.acknowledged - durable)}"
+    if sum(server.usable for server in world.servers) < 2:
+        return "the only other usable replica was destroyed"
     at = world.store.export[1]
-    failing = (
-        world.servers[at].failed and world.store.copies.in_sync and at == before.store.export[1]
-    )  # It hands the disk over next.
+    failing = world.servers[at].failed and copies.in_sync and at == before.store.export[1]  # It hands over next.
     if world.store.export != before.store.export and not failing and world.acknowledged - world.servers[at].data:
         return f"hosts are sent to a disk without the write {min(world.acknowledged - world.servers[at].data)}"
-    told = world.acknowledged - before.acknowledged
-    if told:
-        at = next(number for number in (0, 1) if f"by s{number + 1}" in name)
-        if world.acknowledged - world.servers[at].data:
+    if world.acknowledged - before.acknowledged:
+        if world.acknowledged - world.servers[NAMES.index(name[-2:])].data:
             return "a guest writes to an old disk"
         proven = world.store.export[0]
         if f"guest {proven}'s" not in name:
@@ -365,14 +423,17 @@ def wrong(before: World, name: str, world: World) -> str:
 
 def missing_at_rest(world: World, decide: Decide = next_step) -> str:
     """Describe what is wrong with a world that has no faults and no steps left, or return an empty string."""
-    over = world.link and not world.faults and all(server.up and server.lease for server in world.servers)
-    if not over or any(True for number in (0, 1) for _ in _server_acts(world, number, decide)):
+    over = world.isolated == _NOWHERE and not world.faults and all(it.up and it.lease for it in world.servers)
+    if not over or any(True for number in range(len(world.servers)) for _ in _server_acts(world, number, decide)):
         return ""
-    store, at = world.store, NAMES.index(world.store.copies.server)
+    store, copies = world.store, world.store.copies
+    at = NAMES.index(copies.server)
     if store.export != (store.generation, at):
         return "the export record does not name the primary"
     if world.servers[at].open != {store.generation}:
         return "the disk is not open"
-    if store.copies.server == store.drained:
+    if store.drained in (copies.complete if len(world.servers) > world.wanted else (copies.server,)):
         return "the disk has not left a server that is drained"
-    return "" if store.copies.in_sync else "there is no in-sync secondary replica"
+    if world.servers[at].ailing or world.servers[at].failed:
+        return "the disk stays on a primary that is in trouble"
+    return "" if len(copies.complete) == world.wanted else "the disk does not have its number of in-sync replicas"

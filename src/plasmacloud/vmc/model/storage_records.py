@@ -15,6 +15,9 @@ DEFAULT_REPLICAS: Final = 2
 MAX_REPLICAS: Final = 3
 DEFAULT_OVERCOMMIT: Final = 3.0
 
+REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
+"""While this key exists, absent storage servers are awaited and not replaced. A cluster shutdown sets it."""
+
 PROTOCOL: Final = 2
 """Protocol 1 (release 0.2.0) has one volume and one secondary. Protocol 2 has any number of both."""
 

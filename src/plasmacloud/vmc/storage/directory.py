@@ -2,16 +2,17 @@
 
 ::
 
-    DIR/lock                 held by the server and by its storage daemon
-    DIR/server               the server's name in the store
-    DIR/images/              imported images
-    DIR/disks/VM-UUID.raw    a disk, in raw format
-    DIR/disks/VM-UUID.json   the disk's metadata (`DiskMetadata`), such as the highest generation seen
+    DIR/lock                      held by the server and by the programs that it starts
+    DIR/server                    the server's name in the store
+    DIR/images/                   imported images
+    DIR/disks/VM-UUID.raw         a disk's root volume, in raw format
+    DIR/disks/VM-UUID@NAME.raw    another volume
+    DIR/disks/VM-UUID.json        the disk's metadata (`DiskMetadata`), such as the highest generation seen
 
-A disk that is still being created has the suffix ``.new``, and is renamed when it is complete.
+Beside each volume are its change log (``.changes``) and, during a resync, its stage (``.stage``). A volume that is
+still being created has the suffix ``.new``, and is renamed when it is complete.
 """
 
-import asyncio
 import errno
 import fcntl
 import os
@@ -25,12 +26,12 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.durable_file import sync_directory
-from plasmacloud.vmc.model.records import disk_name
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+_VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _NOTES_BYTES = 512
 _ENDING_S = 3.0
-"""How long to wait for the lock. The storage daemon of a killed server exits by itself within this time."""
+"""How long to wait for the lock. The child processes of a killed server exit within this time."""
 
 
 class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,9 +51,13 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     unflushed: tuple[str, int] | None = None
     """The boot id and the generation whose writes may exist only in the page cache."""
     failed: bool = False
-    """A write or a sync of the file has failed. The replica needs a full resync before it can be trusted again."""
+    """A read or a sync has failed. The whole replica must be compared before it can be trusted again."""
     since: int = 0
-    """The last epoch in which this replica needed a full resync."""
+    """The last epoch in which this replica needed a full resync. Only primaries of release 0.2.0 ask for this."""
+    partial: bool = False
+    """Whether a resync has begun to write to the volumes directly, so that they are not a usable disk."""
+    tracked: bool = False
+    """Whether the change logs are valid. Release 0.2.0 keeps none, and drops this field before it writes."""
 
 
 def open_lock(directory: Path) -> int:
@@ -83,7 +88,7 @@ class PoolDirectory:
             unfinished.unlink()
 
     def _lock(self) -> None:
-        """Take the lock. A storage daemon holds it until it exits, so afterwards nothing else writes to these disks."""
+        """Take the lock. Child processes hold it until they exit, so afterwards nothing else writes to these disks."""
         deadline = time.monotonic() + _ENDING_S
         while True:
             try:
@@ -131,11 +136,21 @@ class PoolDirectory:
             raise ConfigError(f"{path} does not contain a valid server name: {name!r}")
         return name
 
-    def path(self, disk: str) -> Path:
-        """Return the path of a disk. Raises `ConfigError` if the name is not a plain file name."""
+    def path(self, disk: str, volume: str = "") -> Path:
+        """Return the path of a disk's volume. Raises `ConfigError` if a name is not a plain file name."""
         if not _NAME.fullmatch(disk):
             raise ConfigError(f"{disk!r} is not a valid disk name")
-        return self._disks / f"{disk}.raw"
+        if volume and not _VOLUME.fullmatch(volume):
+            raise ConfigError(f"{volume!r} is not a valid volume name")
+        return self._disks / (f"{disk}@{volume}.raw" if volume else f"{disk}.raw")
+
+    def volumes(self) -> dict[str, dict[str, int]]:
+        """Return the sizes of all volumes, by disk and name. Raises ``OSError``."""
+        found: dict[str, dict[str, int]] = {}
+        for path in self._disks.glob("*.raw"):
+            disk, _, volume = path.stem.partition("@")
+            found.setdefault(disk, {})[volume] = path.stat().st_size
+        return found
 
     def exists(self, disk: str) -> bool:
         """Return whether the disk exists and is complete."""
@@ -183,14 +198,15 @@ class PoolDirectory:
         """Delete a disk and then its metadata. Raises ``OSError``."""
         self.check_lock()
         path = self.path(disk)
-        for gone in (path, path.with_suffix(".new"), path.with_suffix(".json")):
+        own = [path.with_suffix(suffix) for suffix in (".raw", ".new", ".changes", ".stage", ".staged", ".json")]
+        for gone in (*self._disks.glob(f"{disk}@*"), *own):
             gone.unlink(missing_ok=True)
         self.sync()
 
-    def free_bytes(self) -> int:
-        """Return the free space that is available to unprivileged users."""
+    def space(self) -> tuple[int, int]:
+        """Return the bytes that are free for unprivileged users, and the capacity. Raises ``OSError``."""
         space = os.statvfs(self._disks)
-        return space.f_bavail * space.f_frsize
+        return space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize
 
     def sync(self) -> None:
         """Sync the directory, so that new file names are durable."""
@@ -218,37 +234,3 @@ def sync_file(path: Path) -> None:
         os.fdatasync(descriptor)
     finally:
         os.close(descriptor)
-
-
-class DiskFiles:
-    """The data file and the metadata of one disk. Raises `ConfigError` for an invalid disk name."""
-
-    def __init__(self, disks: PoolDirectory, notes: DiskMetadata) -> None:
-        self.name = disk_name(notes.vm, notes.uuid)
-        self.path = disks.path(self.name)
-        self.notes = notes
-        self._disks = disks
-        self._writing = asyncio.Lock()
-
-    async def note(self, **changes: object) -> None:
-        """Change the metadata durably. Raises ``OSError``."""
-        async with self._writing:
-            notes = msgspec.structs.replace(self.notes, **changes)
-            await asyncio.to_thread(self._disks.write_notes, self.name, notes)
-            self.notes = notes
-
-    async def create(self, size_bytes: int) -> None:
-        """Make a sparse file of this size with a durable name, keeping what an old one holds. Raises ``OSError``."""
-
-        def create() -> None:
-            with self.path.open("ab") as file:
-                if file.tell() != size_bytes:
-                    file.truncate(size_bytes)
-            self._disks.sync()
-
-        await asyncio.to_thread(create)
-
-    async def remove(self) -> None:
-        """Delete the disk and its metadata. Raises ``OSError``."""
-        await asyncio.to_thread(self._disks.remove, self.name)
-        self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid)

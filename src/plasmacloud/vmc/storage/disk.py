@@ -1,9 +1,10 @@
 """One disk of a pool: its state, and the execution of the steps that concern it."""
 
 import asyncio
-import os
+import contextlib
+import functools
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Mapping
 from pathlib import Path
 
 from plasmacloud.base.boot_id import boot_id
@@ -11,55 +12,55 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import export_name
-from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage import steps
-from plasmacloud.vmc.storage.daemon import DaemonError, Ended, StorageDaemon
-from plasmacloud.vmc.storage.directory import DiskFiles, DiskMetadata, PoolDirectory, sync_file
+from plasmacloud.vmc.storage.directory import DiskMetadata
+from plasmacloud.vmc.storage.engine.export import DiskExport
+from plasmacloud.vmc.storage.engine.moment import Moment, parse_checkpoint
+from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.images.provisioning import make_disk
-from plasmacloud.vmc.storage.replication.mirrors import Mirrors
+from plasmacloud.vmc.storage.pool import Pool
 from plasmacloud.vmc.storage.replication.replica import Replica
-from plasmacloud.vmc.storage.replication.steps import Adopt, Commit, Share, Step
-from plasmacloud.vmc.storage.snapshot import DiskSnapshot
+from plasmacloud.vmc.storage.replication.state import (
+    Adopt,
+    Commit,
+    Grow,
+    MakeVolume,
+    MirrorState,
+    RemoveVolume,
+    ReplicaState,
+    Restore,
+    Step,
+    StepDown,
+)
 from plasmacloud.vmc.storage.steps import DiskState
+from plasmacloud.vmc.storage.volume_tasks import VolumeTasks
 
 RETRY_S = 2.0
 """The delay before a failed step is retried."""
 _QUICK_S = 0.5
 """A disk that is created within this time is published without a progress report."""
-_DAEMON_S = 5.0
 _BOOT_ID = boot_id()
 
 log = get_logger("pool")
 
 
-class Pool:
-    """What the disks of a pool share. ``changed`` is called with a VM whose disk may need another step."""
-
-    def __init__(self, files: PoolDirectory, qemu: Qemu, daemon: StorageDaemon, changed: Callable[[str], None]) -> None:
-        self.disks: dict[str, Disk] = {}
-        self.files = files
-        self.qemu = qemu
-        self.daemon = daemon
-        self.changed = changed
-        self.mirrors = Mirrors(daemon, lambda disk: changed(disk.rpartition("-")[0]), self._primary_failed)
-
-    def _primary_failed(self, disk: str, on_flush: bool) -> None:
-        self.disks[disk].copy.fail("a flush failed" if on_flush else "a write failed", lost_writes=on_flush)
-
-
 class Disk:
-    """The disk of one VM. Its ``lock`` is held from the choice of a step until that step is done."""
+    """The disk of one VM, whose existing volumes have these ``sizes``.
 
-    def __init__(self, pool: Pool, notes: DiskMetadata) -> None:
+    Its ``lock`` is held from the choice of a step until that step is done.
+    """
+
+    def __init__(self, pool: Pool, notes: DiskMetadata, sizes: Mapping[str, int] | None = None) -> None:
         self.lock = asyncio.Lock()
-        self._files = DiskFiles(pool.files, notes)
+        self.copy = Replica(pool, notes, sizes or {})
+        self._files = self.copy.files
         self.name = self._files.name
-        self._path = self._files.path
         self._vm = notes.vm
         self._uuid = notes.uuid
         self._pool = pool
-        self.copy = Replica(self._files, pool.daemon, pool.mirrors, lambda: pool.changed(notes.vm))
-        self._serving = notes.generation  # the generation to export again if the storage daemon restarts
+        self._tasks = VolumeTasks(pool, self.copy, functools.partial(pool.changed, notes.vm))
+        self._exports: dict[int, DiskExport] = {}  # by generation
         self._opened_ns = 0
         self._closed = 0
         self._closed_ns = 0
@@ -67,15 +68,14 @@ class Disk:
         self._problem = ""
         self._problem_of = 0
         self._retry_at = 0.0
-        self._snapshot: DiskSnapshot | None = None
         self._making: asyncio.Task[None] | None = None
 
     def state(self) -> DiskState:
         """Return the state on which `steps.next_step` decides."""
         return DiskState(
-            exists=self._path.exists(),
+            exists=ROOT in self._files.group.volumes,
             generation=self._files.notes.generation,
-            open=frozenset(self._pool.daemon.exports.get(self.name, ())),
+            open=frozenset(self._exports),
             lost_generation=self._lost_generation(),
             opened_ns=self._opened_ns,
             closed=self._closed,
@@ -85,33 +85,27 @@ class Disk:
             problem_of=self._problem_of,
         )
 
+    def replica_state(self) -> ReplicaState:
+        return self._tasks.add_to(self.copy.state())
+
+    def volumes(self) -> dict[str, Path]:
+        """Return the files of the volumes by name."""
+        return {name: volume.path for name, volume in self._files.group.volumes.items()}
+
     def _lost_generation(self) -> int:
         boot, generation = self._files.notes.unflushed or (_BOOT_ID, 0)
         return 0 if boot == _BOOT_ID and not self.copy.lost_writes else generation
 
-    async def flush(self) -> None:
-        """Sync the disk after its last write, so that its guest need not restart if this machine reboots.
-
-        Raises ``OSError``.
-        """
-        await self.copy.flush()
-        if self._files.notes.unflushed and not self._lost_generation() and self._path.exists():
-            await asyncio.to_thread(sync_file, self._path)
-            await self._files.note(unflushed=None)
-
     async def do(self, step: Step, generation: int) -> None:
         """Execute a step for the owner's ``generation``. A failure is recorded, and the step is retried later."""
         try:
-            if self._snapshot is not None and not isinstance(step, steps.Note | Share):
-                await self._snapshot.end()
             match step:
                 case steps.Note(seen):
                     await self._files.note(generation=seen)
                 case steps.Close(generations, rest):
                     await self._close(generations)
-                    if rest:  # Otherwise the daemon would sync, and block all other disks meanwhile.
-                        await asyncio.to_thread(sync_file, self._path)
-                        await self._release()
+                    if rest:
+                        await self._rest()
                 case steps.Make(image, size_bytes):
                     self._making = asyncio.create_task(self._make(image, size_bytes, generation))
                     await asyncio.wait({self._making}, timeout=_QUICK_S)
@@ -119,7 +113,12 @@ class Disk:
                     await self._open(wanted)
                 case steps.Remove():
                     await self._remove()
+                case StepDown(generations):
+                    await self._step_down(generations)
+                case MakeVolume() | Grow() | RemoveVolume() | Restore():
+                    await self._tasks.start(step)
                 case Adopt():
+                    await self._tasks.abandon()
                     await self.copy.do(step)
                     self._closed, self._closed_ns = step.generation, time.time_ns()
                 case steps.Write() | Commit():
@@ -136,114 +135,113 @@ class Disk:
         that another server may have taken over stays closed until the store has been read.
         """
         async with self.lock:
-            # Otherwise a newer generation is being fenced.
-            was_open = self._serving == self._files.notes.generation > 0
-            if (
-                was_open
-                and not self.copy.shared
-                and not self._lost_generation()
-                and self._path.exists()
-                and not self._pool.daemon.exports.get(self.name)
-            ):
+            notes = self._files.notes
+            if notes.generation and not notes.shared and not self._lost_generation() and self.state().exists:
                 try:
-                    await self._open(self._serving)
-                except (DaemonError, OSError) as error:
+                    await self._open(notes.generation)
+                except OSError as error:
                     log.warning("cannot reopen the NBD export of a disk", disk=self.name, problem=str(error))
 
-    async def copy_to(self, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
-        """Write a point-in-time copy to a new qcow2 file, and return False if that is not possible now.
+    def disconnect_hosts(self) -> None:
+        """Cut the exports at once, so that hosts turn to the new primary while a step still waits for a hung disk."""
+        for export in self._exports.values():
+            export.cut()
 
-        Raises `DaemonError` and `OSError`.
+    async def capture(self, label: str = "", since: str = "") -> Moment:
+        """Return a crash-consistent view of all volumes, with the chunks written ``since`` an earlier checkpoint.
+
+        With a ``label``, the in-sync secondaries capture the same moment. Raises `PlasmaError` if this server is not
+        the primary, or is changing the volumes. The caller must close the moment.
         """
-        if not self._path.exists():
-            return False
-        snapshot = DiskSnapshot(self._pool.daemon, self._path, target)
-        await asyncio.to_thread(sync_file, self._path)
+        state = self.replica_state()
+        if state.copied or state.task or state.failed or ROOT not in state.sizes:
+            raise PlasmaError(f"the disk {self.name} is not ready on this server", hint="try again")
         try:
-            async with self.lock:
-                if self._is_being_copied():
-                    return False
-                self._snapshot = snapshot
-                await snapshot.begin(self.name)
-            await snapshot.copied(alive)
-        finally:
-            async with self.lock:
-                whole = await snapshot.end()
-                self._snapshot = None if self._snapshot is snapshot else self._snapshot
-        return whole
+            await self._files.note()
+            moment = await in_thread(self._files.group.capture, list(state.sizes), label, parse_checkpoint(since))
+        except (OSError, KeyError) as error:
+            raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
+        return moment
 
-    def _is_being_copied(self) -> bool:
-        return self._snapshot is not None or self._pool.mirrors.get(self.name) is not None
+    async def checkpoint(self) -> None:
+        """Record a checkpoint if a secondary would know it, so that its next resync is small."""
+        if any(mirror.state is MirrorState.READY for mirror in self.copy.mirrors.values()):
+            with contextlib.suppress(OSError):  # The replica has been told of the fault.
+                await in_thread(self._files.group.checkpoint, only_if_written=True)
 
-    async def leave(self) -> None:
-        """Cancel the creation of the disk, if it is in progress."""
+    async def stop(self) -> None:
+        """Close and sync the disk, so that its guest need not restart if this machine reboots. Raises ``OSError``."""
+        self.disconnect_hosts()
+        await self._leave()
+        await self.copy.stop()
+        if self._files.notes.unflushed and not self._lost_generation() and self.state().exists:
+            await in_thread(self._files.group.sync)
+            await in_thread(self._files.group.close)
+            await self._files.note(unflushed=None)
+
+    async def _leave(self) -> None:
+        await self._tasks.abandon()
         if self._making is not None:
             await cancel_all(self._making)
 
     def _failed(self, error: Exception, generation: int) -> None:
         before = self._problem, self._problem_of
-        self._problem = f"the pool's disk: {error.strerror}" if isinstance(error, OSError) else str(error)
+        self._problem = f"the pool's disk: {error.strerror or error}" if isinstance(error, OSError) else str(error)
         self._problem_of = generation
         self._retry_at = time.monotonic() + RETRY_S
+        if isinstance(error, OSError):
+            self.copy.cannot_write()
         if before != (self._problem, generation):  # Log it once, not on every retry.
             log.warning("cannot serve a disk", disk=self.name, generation=generation, problem=self._problem)
 
     async def _open(self, generation: int) -> None:
         assert generation == self._files.notes.generation, "an export is opened for the highest generation only"
-        self._serving = generation
-        self.copy.lost_writes = False  # this guest starts from what the file holds now
+        assert not self._exports, "only one generation may be open"
+        await self.copy.use_again()  # This guest starts from what the files hold now.
         # A shared directory is write-through, because another server may take it over.
         shared = self._pool.files.shared
-        await self._files.note(unflushed=None if shared else (_BOOT_ID, generation))
-        export = export_name(self._vm, self._uuid, generation)
-        deadline = time.monotonic() + _DAEMON_S
-        while True:
-            try:
-                async with asyncio.timeout(_DAEMON_S):
-                    await self._pool.daemon.ready.wait()
-            except TimeoutError:
-                raise DaemonError("the storage daemon is not running") from None
-            try:
-                await self._pool.daemon.open(self.name, generation, export, self._path, write_through=shared)
-                break
-            except Ended:
-                if time.monotonic() > deadline:
-                    raise
+        await in_thread(self._prepare, None if shared else (_BOOT_ID, generation))
+        if ROOT not in self._files.group.volumes:
+            return
+        export = DiskExport(export_name(self._vm, self._uuid, generation), self._files.group, write_through=shared)
+        self._exports[generation] = self._pool.exports[export.name] = export
         self._opened_ns = time.time_ns()
         self._problem = ""
 
+    def _prepare(self, unflushed: tuple[str, int] | None) -> None:
+        self._files.write_note(unflushed=unflushed)
+        self._files.notice_missing()
+        for volume in self._files.group.volumes.values():
+            volume.file()
+
     async def _close(self, generations: frozenset[int]) -> None:
-        """Close these exports, and kill the storage daemon if they cannot be closed otherwise."""
-        daemon = self._pool.daemon
-        self._serving = 0
-        try:
-            for generation in generations:
-                await daemon.close(self.name, generation)
-        except DaemonError as error:
-            if self.copy.stalled:
-                return  # A write is waiting for the secondary replica, which must be dropped first.
-            if generations & daemon.exports.get(self.name, {}).keys():
-                log.warning(
-                    "cannot close an NBD export; killing the storage daemon", disk=self.name, problem=str(error)
-                )
-                await daemon.kill()
-        assert not generations & daemon.exports.get(self.name, {}).keys()
-        self._closed, self._closed_ns = max(generations), time.time_ns()
+        """Close these exports, and wait until none of their writes is in flight, for as long as the disk hangs."""
+        for generation in generations:
+            self._exports[generation].cut()
+        await in_thread(self._files.group.barrier)
+        for generation in generations:
+            del self._pool.exports[self._exports.pop(generation).name]
+        self._closed, self._closed_ns = max(generations, default=self._closed), time.time_ns()
+
+    async def _rest(self) -> None:
+        with contextlib.suppress(OSError):  # The replica has been told of the fault.
+            await in_thread(self._files.group.close)
+
+    async def _step_down(self, generations: frozenset[int]) -> None:
+        """Disconnect the hosts first, so that no write that only this server has is acknowledged."""
+        self.disconnect_hosts()
+        await self._leave()
+        await self.copy.remove_mirrors()
+        await self._close(generations)
+        log.warning("another server has taken over as the primary of this disk", disk=self.name)
 
     async def _make(self, image: str, size_bytes: int, generation: int) -> None:
-        self._set_progress(f"creating the disk from the image {image}")
-        files = self._pool.files
+        self._set_progress(f"creating the disk from the image {image}" if image else "creating a blank disk")
+        files, qemu = self._pool.files, self._pool.qemu
         try:
-            await make_disk(
-                self._pool.qemu,
-                files.images,
-                image,
-                size_bytes,
-                self._path,
-                progress=self._set_progress,
-                lock=files.lock,
-            )
-            await asyncio.to_thread(files.sync)
+            target = files.path(self.name)
+            await make_disk(qemu, files.images, image, size_bytes, target, progress=self._set_progress, lock=files.lock)
+            await in_thread(self._files.adopt, ROOT)
         except (PlasmaError, OSError) as error:
             self._failed(error, generation)
         finally:
@@ -255,14 +253,9 @@ class Disk:
             self._progress = progress
             self._pool.changed(self._vm)
 
-    async def _release(self) -> None:
-        self._pool.mirrors.forget_changes(self.name)
-        await self._pool.daemon.release(self.name)
-
     async def _remove(self) -> None:
-        await self.leave()
-        if self._path.exists():
-            os.truncate(self._path, 0)  # Discard dirty pages, so that they are not written first.
-        await self._release()
-        await self._files.remove()
-        log.info("deleted a disk", disk=self.name)
+        await self._leave()
+        await self.copy.remove_mirrors()
+        await in_thread(self._files.remove)
+        self.copy.forget_faults()
+        log.info("deleted a replica of a disk", disk=self.name)

@@ -5,12 +5,14 @@ import contextlib
 import math
 import os
 import re
+import sys
 import tempfile
 from pathlib import Path
 
 import msgspec
 
 from plasmacloud.base.address import Address, parse_address
+from plasmacloud.base.descriptors import raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import run_until_first_ends
@@ -18,9 +20,9 @@ from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.control.directory_identity import claim_in_store
 from plasmacloud.vmc.model.records import DiskServer
-from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.daemon import StorageDaemon
+from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.storage.directory import PoolDirectory
+from plasmacloud.vmc.storage.engine.listener import NbdListener
 from plasmacloud.vmc.storage.images.server import receiving_images
 from plasmacloud.vmc.storage.placement_rebalance import end_finished_rebalances
 from plasmacloud.vmc.storage.server import PoolServer, log
@@ -30,6 +32,9 @@ from plasmacloud.vmc.storage.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_tls
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
+_CLAIM_S = 1.0
+_SWITCH_S = 0.0005
+"""The longest that a guest's request waits for the interpreter while the event loop computes."""
 _EVERYWHERE = ("0.0.0.0", "::")
 DIRECTORIES = "/plasmacloud/vmc/directories/v1/"
 """The key prefix under which the identities of pool directories are remembered."""
@@ -99,32 +104,47 @@ def make_config(
 
 async def run(config: PoolConfig, client: Client) -> None:
     """Serve until a stop signal arrives. Raises `PlasmaError` if the server cannot start."""
-    serving = asyncio.ensure_future(_serve(config, client))
+    serving = asyncio.ensure_future(_verify_and_serve(config, client))
     stop_on_signals(serving.cancel, log=log)
     try:
         await serving
     except asyncio.CancelledError:
         log.info("stopped")
     except BaseExceptionGroup as group:
-        raise group.exceptions[0] from group
+        first: BaseException = group
+        while isinstance(first, BaseExceptionGroup):
+            first = first.exceptions[0]
+        raise first from group
 
 
-async def _serve(config: PoolConfig, client: Client) -> None:
+async def _verify_and_serve(config: PoolConfig, client: Client) -> None:
+    """Serve once the store has confirmed the directory. One that is in use is served during a store outage too."""
     qemu = find_qemu()
     os.umask(0o077)  # Guests' disks are private.
+    sys.setswitchinterval(_SWITCH_S)
+    raise_descriptor_limit()
     machine = config.host or config.advertise.host
-    await claim_in_store(client, DIRECTORIES, machine, config.data_dir, what="pool directory")
+    is_in_use = await asyncio.to_thread((config.data_dir / "server").exists)
+    async with asyncio.TaskGroup() as tasks:
+        claim = tasks.create_task(claim_in_store(client, DIRECTORIES, machine, config.data_dir, what="pool directory"))
+        await asyncio.wait({claim}, timeout=_CLAIM_S if is_in_use else None)
+        if claim.done():
+            claim.result()
+        await _serve(config, client, qemu)
+
+
+async def _serve(config: PoolConfig, client: Client, qemu: Qemu) -> None:
     own = DiskServer(name="", pool=config.name, address=str(config.advertise), host=config.host)
     files = await take_directory(client, config.data_dir, own) if config.shared else PoolDirectory(config.data_dir)
     with contextlib.closing(files), contextlib.ExitStack() as stack:
         private = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.shared else files.directory
         credentials = None if config.files is None else TlsCredentials(config.files, private / "tls")
         tls = PoolTls(credentials, required=config.tls)
-        daemon = StorageDaemon(qemu, config.listen, files.directory / "storage-daemon.log", files.lock, tls)
+        server_tls = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
+        listener = stack.enter_context(contextlib.closing(NbdListener(config.listen, server_tls)))
         server = PoolServer(
-            client, config.name, str(config.advertise), files, qemu, daemon, config.host, config.settings
+            client, config.name, str(config.advertise), files, qemu, listener, tls, config.host, config.settings
         )
-        images = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
         async with receiving_images(
             client,
             config.name,
@@ -132,9 +152,10 @@ async def _serve(config: PoolConfig, client: Client) -> None:
             qemu,
             listen=config.images,
             advertise=config.advertise_images,
-            tls=images,
+            tls=server_tls,
             peer_tls=tls,
             name=files.server_name(),
-            copy_disk=server.copy_disk,
+            snapshots=server.snapshots,
+            copy_disk=server.snapshots.copy_disk,
         ):
             await run_until_first_ends(server.run(), end_finished_rebalances(client, config.name))

@@ -1,10 +1,9 @@
-"""A minimal NBD client that can look up an export, check that its server responds, and flush it.
+"""A minimal NBD client that can look up an export and check that its server responds.
 
 https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
 """
 
 import asyncio
-import os
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,9 +17,7 @@ ANSWER_S: Final = 1.0
 PULSE: Final = "pulse"
 """The name of an export without a disk, which peers and hosts read as a health check."""
 _GRACE_S: Final = 0.05
-_FLUSH_S: Final = 600.0
 _SECTOR: Final = 512
-_FLUSH: Final = 3
 _REQUEST_MAGIC: Final = 0x25609513
 _OPTION: Final = b"IHAVEOPT"
 _EXPORT_NAME: Final = 1
@@ -57,14 +54,6 @@ class NbdReader:
         finally:
             await cancel_all(waiting)
 
-    async def flush(self) -> None:
-        """Make all writes to the export durable. Raises ``OSError`` or ``EOFError``."""
-        self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, _FLUSH, 1, 0, 0))
-        async with asyncio.timeout(_FLUSH_S):
-            _, error, _ = _REPLY.unpack(await self._reader.readexactly(_REPLY.size))
-        if error:
-            raise OSError(error, f"the flush failed: {os.strerror(error)}")
-
 
 @asynccontextmanager
 async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
@@ -75,12 +64,6 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
             writer.write(_OPTION + struct.pack(">II", _EXPORT_NAME, len(name)) + name)
             await reader.readexactly(10 if flags & _NO_ZEROES else 134)
         yield NbdReader(reader, writer)
-
-
-async def flush(address: str, export: str, tls: PoolTls) -> None:
-    """Make durable what any connection has written to an export. Raises ``OSError`` or ``EOFError``."""
-    async with connect(address, export, tls) as connection:
-        await connection.flush()
 
 
 async def describe(address: str, export: str, tls: PoolTls) -> str | None:

@@ -1,54 +1,71 @@
 """Registers a storage server in the store, under a lease.
 
 Each server of a pool has its own record, and works only while that record exists. One server also holds the pool's
-record. Only that server creates the disks of new VMs, so no disk is created twice. A server never replaces another's
+record, which advertises the images and the settings. A server never replaces another's
 record. It recognises a record left from before its own restart by the address.
 """
 
 import asyncio
 import time
+from collections.abc import Callable
+
+import msgspec
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
+from plasmacloud.vmc.model.storage_records import ResyncProgress
 from plasmacloud.vmc.storage.directory import PoolDirectory
+from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.health import DiskHealth
 from plasmacloud.vmc.storage.images.provisioning import default_memory, list_images, minimum_memory
 from plasmacloud.vmc.storage.images.unbootable import UnbootableImages
+from plasmacloud.vmc.storage.settings import PoolSettings
 
 LEASE_S = 3
 _RETRY_S = 0.5
 _UPDATE_S = 1.0
 _STEP_BYTES = 1 << 30
-"""Free space is published in steps of this size, so that the record does not change with every write."""
+"""Free space is published in steps of at most this size, so that the record does not change with every write."""
 
 log = get_logger("pool")
 
 
 class Registration:
-    """Maintains the records of ``server`` in the pool ``name``.
+    """Maintains the records of ``server``, of which the changing fields are filled in here.
 
     ``held`` is set while the server is registered, and ``leads`` is true while it also holds the pool's record.
     """
 
     def __init__(
-        self, client: Client, name: str, server: str, address: str, disks: PoolDirectory, *, tls: bool, host: str
+        self,
+        client: Client,
+        server: DiskServer,
+        files: PoolDirectory,
+        health: DiskHealth,
+        settings: PoolSettings,
+        resyncs: Callable[[], dict[str, ResyncProgress]],
     ) -> None:
-        self._host = host
-        self._tls = tls
         self.held = asyncio.Event()
         self.leads = False
         self._held_since = 0.0
         self._client = client
-        self._name = name
-        self._server = server
-        self._address = address
-        self._disks = disks
-        self._unbootable: dict[str, str] = {}
-        self._isos: tuple[str, ...] = ()
-        self._uefi_only: tuple[str, ...] = ()
+        self._own = server
+        self._name, self._server, self._address = server.pool, server.name, server.address
+        self._images = files.images
+        self._health = health
+        self._resyncs = resyncs
+        self._pool = PoolRecord(
+            name=server.pool,
+            address=server.address,
+            tls=server.tls,
+            replicas=settings.replicas,
+            overcommit=settings.overcommit,
+        )
+        self._list_images()
         self._errors = ErrorThrottle("register with the pool")
 
     @property
@@ -63,12 +80,21 @@ class Registration:
             await self._register()
 
     async def _scan_images(self) -> None:
-        """Find unbootable images in a separate task, so that slow reads do not delay the registration."""
-        images = UnbootableImages(self._disks.images)
+        """Inspect the images in a separate task, so that a slow disk does not delay the registration."""
+        images = UnbootableImages(self._images)
         while True:
-            self._unbootable = await asyncio.to_thread(images.scan)
-            self._isos, self._uefi_only = images.isos, images.uefi_only
-            await asyncio.sleep(_UPDATE_S)
+            unbootable = await in_thread(images.scan)
+            await in_thread(self._list_images, unbootable=unbootable, isos=images.isos, uefi_only=images.uefi_only)
+            await asyncio.sleep(_UPDATE_S / 2)
+
+    def _list_images(self, **findings: object) -> None:
+        self._pool = msgspec.structs.replace(
+            self._pool,
+            images=list_images(self._images),
+            min_memory_mib=minimum_memory(self._images),
+            default_memory_mib=default_memory(self._images),
+            **findings,
+        )
 
     async def _register(self) -> None:
         while True:
@@ -98,7 +124,7 @@ class Registration:
 
     def _registered(self, leads: bool) -> None:
         if leads != self.leads or not self.held.is_set():
-            role = "creates the disks of new VMs" if leads else "holds replicas; another server creates new disks"
+            role = "advertises the pool" if leads else "holds replicas; another server advertises the pool"
             log.info("registered with the pool", pool=self._name, server=self._server, address=self._address, role=role)
         self._errors.succeeded()
         self.leads = leads
@@ -107,23 +133,19 @@ class Registration:
             self.held.set()
 
     def _records(self) -> tuple[DiskServer, PoolRecord]:
-        free = self._disks.free_bytes()
-        free = free if free < _STEP_BYTES else free // _STEP_BYTES * _STEP_BYTES
-        server = DiskServer(
-            name=self._server, pool=self._name, address=self._address, host=self._host, free_bytes=free, tls=self._tls
-        )
-        return server, PoolRecord(
-            name=self._name,
-            address=self._address,
+        health = self._health
+        step = min(_STEP_BYTES, max(1, health.total_bytes // 100))
+        free = health.free_bytes // step * step
+        server = msgspec.structs.replace(
+            self._own,
             free_bytes=free,
-            images=list_images(self._disks.images),
-            unbootable=self._unbootable,
-            isos=self._isos,
-            uefi_only=self._uefi_only,
-            min_memory_mib=minimum_memory(self._disks.images),
-            default_memory_mib=default_memory(self._disks.images),
-            tls=self._tls,
+            total_bytes=health.total_bytes,
+            full=health.is_full,
+            problem=health.problem,
+            resyncs=self._resyncs(),
+            images=self._pool.images,
         )
+        return server, msgspec.structs.replace(self._pool, free_bytes=free)
 
     async def _write(self, key: str, record: DiskServer | PoolRecord, lease: Lease) -> bool:
         """Write a record under the lease, and return False if the key belongs to another server."""

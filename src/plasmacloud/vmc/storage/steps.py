@@ -13,6 +13,8 @@ from its metadata, and the controller continues above that.
 A generation keeps its export for as long as the owner record names a host, because that host may be running the VM.
 """
 
+from collections.abc import Mapping
+
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, VmSpec, disk_name, export_name
@@ -104,14 +106,26 @@ Step = Note | Close | Make | Open | Write | Remove
 
 
 def next_step(
-    vm: Vm, disk: DiskState, *, pool: str, address: str, tls: bool = False, moving: bool = False
+    vm: Vm,
+    disk: DiskState,
+    *,
+    pool: str,
+    address: str,
+    tls: bool = False,
+    moving: bool = False,
+    volumes: Mapping[str, int] | None = None,
+    volume_problem: str = "",
 ) -> Step | None:
-    """Return the next step, or None if there is nothing to do. The keyword arguments describe this server."""
+    """Return the next step, or None if there is nothing to do.
+
+    ``pool``, ``address`` and ``tls`` describe this server. The other keyword arguments are published with an export.
+    """
     owner = vm.owner
     if owner is None or owner.generation < 1:
         return None  # The VM has never been assigned to a host.
+    sizes = dict(volumes or {})
     if owner.generation < disk.generation:
-        return _overtaken(vm, owner, disk, address, tls=tls)
+        return _overtaken(vm, owner, disk, address, sizes, tls=tls)
     spec = vm.spec if vm.spec is not None and vm.spec.uuid == owner.uuid else None
     if not disk.exists and (spec is None or spec.pool != pool):
         return None
@@ -140,10 +154,10 @@ def next_step(
         return Open(owner.generation)
     name = export_name(vm.name, owner.uuid, owner.generation)
     export = _export(vm, owner, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns)
-    return _write(vm, msgspec.structs.replace(export, moving=moving))
+    return _write(vm, msgspec.structs.replace(export, moving=moving, volumes=sizes, volume_problem=volume_problem))
 
 
-def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, *, tls: bool) -> Step | None:
+def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, sizes: dict[str, int], *, tls: bool) -> Step | None:
     """Publish the export of the recorded generation, which is ahead of the owner. The view may just be lagging."""
     if disk.open - {disk.generation}:
         return None  # Rule 1: an older export is still being closed.
@@ -152,7 +166,8 @@ def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, *, tls: bool
         lost = owner.generation == disk.lost_generation
         return _write(vm, msgspec.structs.replace(_export(vm, latest, disk), writes_lost=lost))
     name = export_name(vm.name, owner.uuid, disk.generation)
-    return _write(vm, _export(vm, latest, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns))
+    export = _export(vm, latest, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns)
+    return _write(vm, msgspec.structs.replace(export, volumes=sizes))
 
 
 def _remove(vm: Vm, owner: Owner, disk: DiskState) -> Step | None:
@@ -205,5 +220,5 @@ def _write(vm: Vm, export: Export) -> Write | None:
 
 
 def _substance(export: Export) -> tuple[object, ...]:
-    where = export.name, export.address, export.tls, export.moving
+    where = export.name, export.address, export.tls, export.moving, export.volumes, export.volume_problem
     return (export.uuid, export.generation, *where, export.problem, export.disk_removed)

@@ -18,15 +18,16 @@ NO_FLUSH_ON_THE_SECONDARY = """
 import sys
 if "pool" in sys.orig_argv:
     from plasmacloud.vmc.storage import server
-    from plasmacloud.vmc.storage.replication.block_graph import ReplicaGraph
+    from plasmacloud.vmc.storage.engine import wire
+    from plasmacloud.vmc.storage.engine.link import Link
 
-    async def add_without_flushes(self, role, options, add=ReplicaGraph._add):
-        if role == "guard":  # its flushes stop before the secondary, and a second child reports success
-            lossy = {"driver": "blkdebug", "image": self.far, "inject-error": [{"event": "none", "iotype": "flush"}]}
-            options = {**options, "children": [lossy, {"driver": "null-co", "size": self._size_bytes}]}
-        return await add(self, role, options)
+    def forward_no_flushes(self, waiter, command, flags, *rest, forward=Link.forward):
+        if command == wire.FLUSH:
+            waiter.finish()
+        else:
+            forward(self, waiter, command, 0, *rest)
 
-    ReplicaGraph._add = add_without_flushes
+    Link.forward = forward_no_flushes
     server._FLUSH_S = 3600.0  # or a periodic sync just before the power cut could hide the defect
 """
 

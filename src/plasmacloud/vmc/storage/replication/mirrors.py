@@ -1,269 +1,175 @@
-"""The secondary replicas that this server keeps up to date: their resync, their state, and their removal.
-
-A mirror is `MirrorState.READY` once the secondary has the whole disk on stable storage. From then on a guest's write or
-flush is acknowledged only when both replicas have completed it (see `block_graph`). A secondary that is silent makes
-requests wait, and one that fails makes them fail, until `Mirrors.detach` lets the primary continue alone.
-
-The storage daemon records which blocks are written, so a secondary that was complete once gets only the changes.
-"""
+"""A primary's connection to one secondary replica, for one epoch: its links, its resync, and its state."""
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import Any, Final
+import time
+from collections.abc import Callable
+from typing import Final
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.vmc.storage import nbd
-from plasmacloud.vmc.storage.daemon import DaemonError, Refused, StorageDaemon
-from plasmacloud.vmc.storage.directory import sync_file
-from plasmacloud.vmc.storage.replication.block_graph import ReplicaGraph, clear_bitmaps
-from plasmacloud.vmc.storage.replication.steps import MirrorState
-from plasmacloud.vmc.storage.tls import parse_server
+from plasmacloud.base.units import format_size
+from plasmacloud.vmc.model.records import copy_name
+from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
+from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine.group import VolumeGroup
+from plasmacloud.vmc.storage.engine.link import Answer, Link, NoSuchExport, dial
+from plasmacloud.vmc.storage.engine.volume import Volume
+from plasmacloud.vmc.storage.engine.workers import in_thread, spawn
+from plasmacloud.vmc.storage.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.replication.state import Attach, MirrorState
+from plasmacloud.vmc.storage.tls import PoolTls, parse_server
 
-_CONNECT_S: Final = 1
-_POLL_S: Final = 1.0
-_HEARD_S: Final = 0.1
-"""An event that the daemon sent before an answer is handled within this time after that answer."""
+_OPEN_S: Final = 3.0
+"""How long the secondary may take to open its export, which it does as soon as it sees the record."""
+_RETRY_S: Final = 0.02
 
 log = get_logger("pool")
 
 
 class Mirror:
-    """One disk's link to its secondary replica on the server ``peer``, for one epoch and one storage daemon."""
-
-    def __init__(self, disk: str, epoch: int, peer: str, graph: ReplicaGraph) -> None:
-        self.disk = disk
-        self.epoch = epoch
-        self.peer = peer
-        self.graph = graph
-        self.state = MirrorState.COPYING
-        self.graph_lock = asyncio.Lock()
-        self.job_changed = asyncio.Event()
-        self.tasks: list[asyncio.Task[None]] = []
-
-
-class Mirrors:
-    """All mirrors of one storage daemon. ``changed`` is called with the disk whose mirror has a new state.
-
-    ``primary_failed`` is called with a disk whose local file returned an error, and with whether that was on a flush.
-    """
+    """Keeps a secondary equal to ``group``, from its creation until `close`. ``changed`` follows each new state."""
 
     def __init__(
-        self,
-        daemon: StorageDaemon,
-        changed: Callable[[str], None],
-        primary_failed: Callable[[str, bool], None] = lambda _disk, _flush: None,
+        self, disk: str, group: VolumeGroup, to: Attach, tls: PoolTls, limit: RateLimit, changed: Callable[[], None]
     ) -> None:
-        self._daemon = daemon
-        self._changed = changed
-        self._primary_failed = primary_failed
-        self._count = 0
-        self._mirrors: dict[str, Mirror] = {}  # by disk
-        self._bases: dict[str, tuple[str, set[int]]] = {}  # by disk: see `knows_changes`
-        self._failures: dict[str, tuple[str, int]] = {}  # by disk: see `failures`
-        daemon.on_event = self._on_event
-        daemon.on_end = self._on_end
-
-    def get(self, disk: str) -> Mirror | None:
-        return self._mirrors.get(disk)
+        self.to = to
+        self.progress = Progress()
+        self.is_peers_fault = False
+        """Whether it broke although the peer's server was reachable, for example because its disk is full."""
+        self._disk, self._group, self._tls, self._limit, self._changed = disk, group, tls, limit, changed
+        self._loop = asyncio.get_running_loop()
+        self._links: dict[Volume, Link] = {}
+        self._strict = to.in_sync
+        self._equal: set[Volume] | None = None  # the volumes of the last finished resync
+        self._linked = False
+        self._broken = False
+        self._probing = False
+        self._wake = asyncio.Event()
+        self._task = asyncio.create_task(self._run())
 
     @property
-    def busy(self) -> bool:
-        """Whether any disk has a mirror."""
-        return bool(self._mirrors)
+    def state(self) -> MirrorState:
+        if self._broken:
+            return MirrorState.BROKEN
+        if self._equal is not None and self._equal.issuperset(self._group.volumes.values()):
+            return MirrorState.READY
+        return MirrorState.COPYING if self._linked else MirrorState.CONNECTING
 
-    @property
-    def copying(self) -> int:
-        """How many disks are being resynchronised."""
-        return sum(mirror.state is MirrorState.COPYING for mirror in self._mirrors.values())
+    def volumes_changed(self) -> None:
+        """Replicate new volumes, and delete removed ones on the secondary."""
+        self._wake.set()
 
-    def break_off(self, peer: str) -> None:
-        """Stop waiting for a server that does not answer. Requests fail from now on, until `detach`."""
-        self._failures = {disk: failed for disk, failed in self._failures.items() if failed[0] != peer}
-        for mirror in self._mirrors.values():
-            if mirror.peer == peer:
-                mirror.tasks.append(asyncio.create_task(_disconnect(mirror.graph)))
-                self._break(mirror)
+    def oldest_s(self) -> float:
+        """Return for how long the secondary has owed a reply."""
+        return max((link.oldest_s() for link in self._links.values()), default=0.0)
 
-    def failures(self, disk: str) -> int:
-        """Return how often in a row a reachable secondary could not write this disk, for example because it is full."""
-        return self._failures.get(disk, ("", 0))[1]
+    def probe(self) -> None:
+        """Make the secondary sync, which shows whether its disk keeps up."""
 
-    # -- changed blocks ---------------------------------------------------------------------------------------------
+        def flush(links: list[Link]) -> None:
+            with contextlib.suppress(OSError):
+                for answer in [link.ask(wire.FLUSH) for link in links]:
+                    answer.get()
+            self._probing = False
 
-    def knows_changes(self, disk: str, peer: str, epoch: int, since: int = 0) -> bool:
-        """Return whether the bitmap has every block in which this disk differs from ``peer``'s replica of an epoch.
+        if not self._probing:
+            self._probing, links = True, list(self._links.values())
+            spawn(lambda: flush(links))
 
-        ``since`` is the epoch in which that replica last needed a full resync. It must have had one since.
-        """
-        known_peer, epochs = self._bases.get(disk, ("", set()))
-        return known_peer == peer and epoch in epochs and min(epochs) >= since
+    def break_off(self, problem: str) -> None:
+        """Stop waiting for the secondary. Requests that need it are held until `close`."""
+        if not self._broken:
+            self._broken = self.is_peers_fault = True
+            what = (
+                "secondary replica failed; dropping it" if self._strict else "replica resync failed; it will be retried"
+            )
+            log.warning(what, disk=self._disk, server=self.to.replica, error=problem)
+            self._task.cancel()
+            for link in self._links.values():
+                link.fail(problem)
+            self._changed()
 
-    def begun(self, disk: str, epoch: int) -> None:
-        """Record that a new epoch has begun. The secondary may open an export for it, which changes no data yet."""
-        if disk in self._mirrors:  # its export is about to be closed, which is no failure of the secondary
-            self._mirrors[disk].state = MirrorState.BROKEN
-        if disk in self._bases:
-            self._bases[disk][1].add(epoch)
+    async def close(self) -> None:
+        """Remove the mirror. From now on, requests complete without this secondary, including those that are held."""
+        self._broken = True
+        for volume, link in self._links.items():
+            self._group.unlink(volume, link)
+        await cancel_all(self._task)
 
-    def forget_changes(self, disk: str) -> None:
-        """Make the next resync of this disk a full one."""
-        self._bases.pop(disk, None)
-
-    async def forget_old_changes(self) -> None:
-        """Clear the bitmaps of disks that are in sync, to keep their next resync small. Raises `DaemonError`."""
-        mirrors = tuple(self._mirrors.values())
-        if any(mirror.state is not MirrorState.READY for mirror in mirrors):
-            return  # the daemon would wait for the other server
-        await clear_bitmaps(self._daemon, [self._daemon.nodes[mirror.disk] for mirror in mirrors])
-        await asyncio.sleep(_HEARD_S)
-        for mirror in mirrors:
-            if mirror.state is not MirrorState.READY:  # the secondary may lack a write that was just forgotten
-                self.forget_changes(mirror.disk)
-
-    # -- resync -----------------------------------------------------------------------------------------------------
-
-    async def attach(
-        self, disk: str, path: Path, *, epoch: int, peer: str, address: str, export: str, changes: bool = False
-    ) -> None:
-        """Start a resync of the whole disk, or only of the recorded ``changes``. Raises `DaemonError`.
-
-        No export of the disk may be opened until this returns, because it could miss the mirror job.
-        """
-        assert disk not in self._mirrors
-        size_bytes = (await asyncio.to_thread(path.stat)).st_size
-        server, secure = parse_server(address)
-        credentials = {"tls-creds": await self._daemon.client_credentials()} if secure else {}
-        target = {
-            "driver": "nbd",
-            "server": {"type": "inet", "host": server.host, "port": str(server.port), "keep-alive": True},
-            "export": export,
-            "open-timeout": _CONNECT_S,
-            **credentials,
-        }
-        node = await self._daemon.node(disk, path)
-        self._count += 1
-        graph = ReplicaGraph(self._daemon, f"copy{self._count}", node, target, size_bytes)
-        mirror = self._mirrors[disk] = Mirror(disk, epoch, peer, graph)
-        if not changes:
-            self.forget_changes(disk)
+    async def _run(self) -> None:
         try:
-            await graph.begin_resync(changes_only=changes)
-        except DaemonError:
-            mirror.state = MirrorState.BROKEN
-            raise
-        mirror.tasks.append(asyncio.create_task(self._finish_resync(mirror, path, address, export, changes=changes)))
+            while True:
+                self._wake.clear()
+                await self._catch_up(dict(self._group.volumes))
+                self._changed()
+                await self._wake.wait()
+        except OSError as error:
+            self.break_off(str(error) or "timeout")
+        except Exception as error:
+            log.error("internal error in a resync", disk=self._disk, exc_info=error)
+            self.break_off("internal error")
 
-    async def _finish_resync(self, mirror: Mirror, path: Path, address: str, export: str, *, changes: bool) -> None:
-        """Wait until the secondary is up to date, and make the mirror ready."""
-        graph = mirror.graph
-        try:
-            if changes:
-                await _until(mirror, graph.changes_job, "concluded")
-            await _until(mirror, graph.mirror_job, "ready")
-            await asyncio.to_thread(sync_file, path)  # else the daemon would, and take no command meanwhile
-            async with mirror.graph_lock:
-                if mirror.state is MirrorState.BROKEN:
-                    return
-                await graph.switch_to_quorum()
-            await _until(mirror, graph.mirror_job, "concluded")
-            # The quorum node forwards a flush only after a write of its own, and the jobs used other connections.
-            await nbd.flush(address, export, self._daemon.tls)
-            async with mirror.graph_lock:
-                await graph.end_resync()
-        except (PlasmaError, OSError, EOFError) as error:
-            self._fail(mirror, "replica resync failed; it will be retried", str(error) or type(error).__name__)
-            return
-        if mirror.state is MirrorState.COPYING:
-            mirror.state = MirrorState.READY
-            self._bases[mirror.disk] = (mirror.peer, {mirror.epoch})
-            self._changed(mirror.disk)
+    async def _catch_up(self, volumes: dict[str, Volume]) -> None:
+        for volume in self._links.keys() - set(volumes.values()):
+            self._group.unlink(volume, self._links.pop(volume))
+        new = {name: volume for name, volume in volumes.items() if volume not in self._links}
+        if self.to.legacy and new.keys() - {ROOT}:
+            raise ConnectionError("a server of release 0.2.0 cannot hold further volumes")
+        for name, volume in new.items():
+            await self._connect(name, volume)
+        self._linked = True
+        self._changed()
+        self.progress = progress = Progress()
+        resyncs = [
+            await in_thread(VolumeResync, self._group, volume, self._links[volume], self._limit, progress)
+            for volume in new.values()
+        ]
+        facts = {"disk": self._disk, "server": self.to.replica, "epoch": self.to.epoch}
+        if new:
+            log.info("starting a replica resync", **facts, what="whole disk" if progress.whole else "changes")
+        for resync in resyncs:
+            await in_thread(resync.run)
+        if not self.to.legacy:
+            await in_thread(_ask, lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))))
+        # From here on the secondary may be recorded as in sync. Earlier flushes are covered by the next one.
+        self._strict = True
+        for link in self._links.values():
+            link.strict = link.identical = True
+        for link in self._links.values():
+            await in_thread(_ask, lambda link=link: link.ask(wire.FLUSH))  # type: ignore[misc]
+        if new:
+            await in_thread(self._group.checkpoint)
+            took_s, sent = round(time.monotonic() - progress.began, 2), format_size(progress.sent_bytes)
+            log.info(
+                "finished a replica resync", **facts, compared=format_size(progress.done_bytes), sent=sent, s=took_s
+            )
+        self._equal = set(volumes.values())
 
-    # -- removal ----------------------------------------------------------------------------------------------------
+    def _link_broke(self, volume: Volume, problem: str) -> None:
+        if volume in self._links:  # Otherwise the volume was removed.
+            self.break_off(problem)
 
-    async def interrupt(self, disk: str) -> None:
-        """End the resync, and every request that waits for the secondary. Raises `DaemonError`."""
-        mirror = self._mirrors.get(disk)
-        if mirror is not None:
-            mirror.state = MirrorState.BROKEN
-            await mirror.graph.disconnect()
-            async with mirror.graph_lock:
-                await cancel_all(*mirror.tasks)
-                await mirror.graph.disconnect()  # the resync may have made another connection meanwhile
-                await mirror.graph.cancel_jobs()
+    async def _connect(self, name: str, volume: Volume) -> None:
+        address, secure = parse_server(self.to.address)
+        export = volume_export_name(copy_name(self._disk, self.to.epoch), name)
+        deadline = time.monotonic() + _OPEN_S
+        while True:
+            try:
+                channel = await in_thread(dial, address, export, self._tls.context() if secure else None)
+                break
+            except NoSuchExport:
+                if time.monotonic() > deadline:
+                    raise
+                await asyncio.sleep(_RETRY_S)
 
-    async def detach(self, disk: str) -> None:
-        """Remove the mirror, so that the primary acknowledges requests alone. Raises `DaemonError`."""
-        mirror = self._mirrors.get(disk)
-        if mirror is None:
-            return
-        await self.interrupt(disk)
-        try:
-            await mirror.graph.bypass()
-        except Refused:
-            self._primary_failed(disk, True)
-            if self._daemon.exports.get(disk):
-                raise
-            self.forget_changes(disk)
-            await self._daemon.release(disk)
-        await mirror.graph.remove()
-        await cancel_all(*mirror.tasks)  # `break_off` may have added one
-        self._mirrors.pop(disk, None)
+        def broke(problem: str) -> None:
+            with contextlib.suppress(RuntimeError):  # The event loop has ended.
+                self._loop.call_soon_threadsafe(self._link_broke, volume, problem)
 
-    # -- events of the daemon ---------------------------------------------------------------------------------------
-
-    def _on_event(self, event: str, data: Mapping[str, Any]) -> None:
-        subject = str(data.get("node-name") or data.get("id") or data.get("device"))
-        name = subject.partition(".")[0]
-        mirror = next((mirror for mirror in self._mirrors.values() if mirror.graph.name == name), None)
-        if mirror is None:
-            return
-        if event == "JOB_STATUS_CHANGE":
-            mirror.job_changed.set()
-        elif event == "BLOCK_JOB_ERROR":
-            self._fail(mirror, "replica resync failed; it will be retried", f"a {data['operation']} failed")
-        elif subject == mirror.graph.far:
-            self._fail(mirror, "secondary replica failed; dropping it", f"{data['type']}: {data.get('error')}")
-        elif subject == mirror.graph.local and data["type"] != "read":
-            self._primary_failed(mirror.disk, data["type"] == "flush")
-
-    def _fail(self, mirror: Mirror, message: str, error: str) -> None:
-        if mirror.state is not MirrorState.BROKEN:
-            log.warning(message, disk=mirror.disk, server=mirror.peer, error=error)
-            self._failures[mirror.disk] = (mirror.peer, self.failures(mirror.disk) + 1)
-            self._break(mirror)
-
-    def _break(self, mirror: Mirror) -> None:
-        mirror.state = MirrorState.BROKEN
-        self._changed(mirror.disk)
-
-    def _on_end(self) -> None:
-        """The daemon has ended, and all its nodes, jobs and bitmaps with it."""
-        for mirror in self._mirrors.values():
-            mirror.state = MirrorState.BROKEN
-            for task in mirror.tasks:
-                task.cancel()
-        self._mirrors.clear()
-        self._bases.clear()
+        link = self._links[volume] = Link(channel, broke, strict=self._strict, legacy=self.to.legacy)
+        await in_thread(self._group.link, volume, link)
 
 
-async def _until(mirror: Mirror, job: str, status: str) -> None:
-    """Wait for a job's status. The wait ends with the mirror if the secondary is lost. Raises `DaemonError`."""
-    while True:
-        mirror.job_changed.clear()
-        found = await mirror.graph.job(job)
-        if "error" in found:
-            raise DaemonError(found["error"])
-        if found["status"] == status:
-            return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_POLL_S):
-                await mirror.job_changed.wait()
-
-
-async def _disconnect(graph: ReplicaGraph) -> None:
-    with contextlib.suppress(DaemonError):  # a daemon that has ended has no connections
-        await graph.disconnect()
+def _ask(request: Callable[[], Answer]) -> None:
+    request().get()

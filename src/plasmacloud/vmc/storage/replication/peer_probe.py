@@ -10,8 +10,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.vmc.storage.daemon import PULSE
-from plasmacloud.vmc.storage.nbd import connect
+from plasmacloud.vmc.storage.nbd import PULSE, connect
 from plasmacloud.vmc.storage.tls import PoolTls, TlsMissing
 
 _EVERY_S: Final = 0.25

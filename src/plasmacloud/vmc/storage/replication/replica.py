@@ -1,250 +1,317 @@
 """This server's replica of one disk. It executes the replication steps of a primary or a secondary."""
 
 import asyncio
-import re
+import contextlib
+import functools
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Mapping
+from typing import Final
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.records import Copies, copy_name
-from plasmacloud.vmc.storage.daemon import StorageDaemon
-from plasmacloud.vmc.storage.directory import DiskFiles, sync_file
-from plasmacloud.vmc.storage.nbd import describe
-from plasmacloud.vmc.storage.replication.mirrors import Mirrors
-from plasmacloud.vmc.storage.replication.steps import (
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.directory import DiskMetadata
+from plasmacloud.vmc.storage.disk_files import DiskFiles
+from plasmacloud.vmc.storage.engine.moment import Moment
+from plasmacloud.vmc.storage.engine.volume import Fault
+from plasmacloud.vmc.storage.engine.workers import in_thread, spawn
+from plasmacloud.vmc.storage.pool import Pool
+from plasmacloud.vmc.storage.replication.hangs import HUNG_S, LOCAL, SLOW_S, HangDetector
+from plasmacloud.vmc.storage.replication.membership import secondaries
+from plasmacloud.vmc.storage.replication.mirrors import Mirror
+from plasmacloud.vmc.storage.replication.receiver import Receiver
+from plasmacloud.vmc.storage.replication.state import (
     Adopt,
     Attach,
     CloseIncoming,
     Detach,
     MirrorState,
+    MirrorView,
     OpenIncoming,
     ReplicaState,
     Share,
-    StepDown,
 )
 
-_RETRY_S = 0.2
-"""The retry interval while the secondary opens its export, which it does as soon as it sees the record."""
-_OPEN_S = 3.0
-_PAUSE_S = 1.0
-_LONGEST_PAUSE_S = 60.0
-_BOOT_ID = boot_id()
-_KEPT = re.compile(r"after (\d+)(?: since (\d+))?")
-"""The description of a secondary's export if it has kept its replica. See `Mirrors.knows_changes` for the epochs."""
+_PAUSE_S: Final = 1.0
+_LONGEST_PAUSE_S: Final = 60.0
+_FORGIVE_S: Final = 600.0
+_BOOT_ID: Final = boot_id()
 
 log = get_logger("pool")
 
-ReplicaStep = OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | StepDown
-
 
 class Replica:
-    """The local replica of a disk. ``changed`` is called when it may need another step."""
+    """The local replica of a disk, whose existing volumes have these ``sizes``."""
 
-    def __init__(self, files: DiskFiles, daemon: StorageDaemon, mirrors: Mirrors, changed: Callable[[], None]) -> None:
-        self._files = files
-        self._daemon = daemon
-        self._mirrors = mirrors
-        self._changed = changed
-        self._shared = files.notes.shared
-        self._failed = files.notes.failed
-        self._noting: set[asyncio.Task[None]] = set()
+    def __init__(self, pool: Pool, notes: DiskMetadata, sizes: Mapping[str, int]) -> None:
+        self.files = DiskFiles(pool.files, notes, sizes, self._on_fault)
+        self.mirrors: dict[str, Mirror] = {}
         self.lost_writes = False
-        """A sync of the primary replica has failed, so writes that a guest has not flushed may be gone."""
-        self._fresh = 0
-        self._fresh_until = 0.0
+        """A sync has failed, so writes that a guest has not flushed may be gone."""
+        self._pool = pool
+        self._changed = functools.partial(pool.changed, notes.vm)
+        self._loop = asyncio.get_running_loop()
+        self._incoming: dict[int, Receiver] = {}
+        self._failed = notes.failed
+        self._cannot_write = False
+        self._hangs = False
+        self._is_syncing = False
+        self._detector = HangDetector()
+        self._term: int | None = None
+        self._fresh: dict[str, int] = {}
+        self._failures: dict[str, tuple[int, float]] = {}  # by server: failures in a row, and when to try it again
         self._again_at = 0.0
         self._problem = ""  # the last logged error
 
-    @property
-    def shared(self) -> bool:
-        """Whether another server may have taken over, so that the store must be read before an export is opened."""
-        return self._shared
-
-    @property
-    def stalled(self) -> bool:
-        """Whether writes are waiting for an unresponsive secondary."""
-        mirror = self._mirrors.get(self._files.name)
-        return mirror is not None and mirror.state is MirrorState.BROKEN
-
     def state(self) -> ReplicaState:
-        """Return the state on which `steps.next_step` decides."""
-        notes, path = self._files.notes, self._files.path
-        mirror = self._mirrors.get(self._files.name)
+        """Return the state on which `steps.next_step` decides, without that of the volumes' tasks."""
+        notes, now = self.files.notes, time.monotonic()
         return ReplicaState(
-            size_bytes=path.stat().st_size if path.exists() else 0,
-            incoming=frozenset(self._daemon.incoming.get(self._files.name, ())),
+            sizes=self.files.sizes,
+            incoming=frozenset(self._incoming),
             epoch=notes.epoch,
             copied=notes.copied,
             intact=notes.boot_id in ("", _BOOT_ID),
             failed=self._failed,
-            shared=self._shared,
-            noted_shared=notes.shared,
-            mirror=MirrorState.NONE if mirror is None else mirror.state,
-            mirror_epoch=0 if mirror is None else mirror.epoch,
+            ailing=self._cannot_write or self._hangs,
+            shared=notes.shared,
+            term=self._term,
+            mirrors={name: MirrorView(mirror.to.epoch, mirror.state) for name, mirror in self.mirrors.items()},
             fresh=self._fresh,
-            pausing=time.monotonic() < self._again_at,
+            avoided=frozenset(name for name, (_, retry_at) in self._failures.items() if now < retry_at),
+            pausing=now < self._again_at,
         )
 
-    def committed(self, copies: Copies, *, mine: bool) -> None:
-        """Record that this server's write of ``copies`` is confirmed. ``mine`` means that it is the primary."""
-        if mine and not copies.in_sync:
-            self._shared = False
-            self._mirrors.begun(self._files.name, copies.epoch)
-            self._fresh, self._fresh_until = copies.epoch, time.monotonic() + _OPEN_S
+    def committed(self, before: Copies | None, copies: Copies) -> None:
+        """Record that this server has committed ``copies``, in which it is the primary."""
+        if before is None or copies.term != before.term:
+            self._term, self._fresh = copies.term, {}
+        new = (name for name in secondaries(copies) if before is None or copies.link_epoch(name) > before.epoch)
+        self._fresh = self._fresh | {name: copies.link_epoch(name) for name in new}
 
-    async def flush(self) -> None:
-        """Sync a secondary replica, so that a takeover has little left to sync. A failure marks it as failed."""
-        if self._files.notes.copied and self._files.notes.boot_id and self._files.path.exists():
-            try:
-                await asyncio.to_thread(sync_file, self._files.path)
-            except FileNotFoundError:
-                pass  # the VM was deleted meanwhile
-            except OSError as error:
-                self.fail(f"sync: {error.strerror}")
+    # -- faults -----------------------------------------------------------------------------------------------------
 
-    def fail(self, error: str, *, lost_writes: bool = False) -> None:
-        """Mark the local file as failed.
+    def watch_for_hangs(self) -> None:
+        """Compare the progress of the replicas. Call this every `hangs.TICK_S`."""
+        working = {name: each for name, each in self.mirrors.items() if each.state is not MirrorState.BROKEN}
+        waiting_s = {LOCAL: self.files.group.activity.oldest_s()} | {n: it.oldest_s() for n, it in working.items()}
+        if max(waiting_s.values()) >= SLOW_S:  # Give the others the same work, in case all disks are slow.
+            self.sync_in_background()
+            for mirror in working.values():
+                mirror.probe()
+        hung = self._detector.observe(waiting_s)
+        for name in hung & working.keys():
+            working[name].break_off(f"its disk has not responded for {HUNG_S:g} s")
+        if self._hangs != (LOCAL in hung):
+            self._hangs = LOCAL in hung
+            if self._hangs:
+                log.warning("the local replica of a disk does not respond", disk=self.files.name, for_s=HUNG_S)
+            self._changed()
 
-        With ``lost_writes``, a running guest must be restarted before it uses the file.
-        """
-        if not self._failed:
-            log.error("the local replica of a disk has failed", disk=self._files.name, error=error)
-        elif not lost_writes or self.lost_writes:
-            return
-        self._failed = True
-        self.lost_writes |= lost_writes
-        task = asyncio.create_task(self._note_failure())
-        self._noting.add(task)
-        task.add_done_callback(self._noting.discard)
-        self._changed()
+    def sync_in_background(self) -> None:
+        """Start to sync, so that a takeover has little left to sync and a failing disk is noticed."""
 
-    async def _note_failure(self) -> None:
-        unflushed = self._files.notes.unflushed
+        def sync() -> None:
+            for volume in self.files.group.volumes.values():
+                volume.sync_quietly()
+            self._is_syncing = False
+
+        if not self._is_syncing and any(volume.is_dirty for volume in self.files.group.volumes.values()):
+            self._is_syncing = True
+            spawn(sync)
+
+    def _on_fault(self, fault: Fault, error: OSError) -> None:
+        """Note a fault of the local disk. This runs in the thread that met it, before a client learns of it."""
+        is_new = not self._cannot_write if fault is Fault.WRITE else not self._failed
+        if is_new:
+            problem = f"{fault.value}: {error.strerror or error}"
+            log.error("the local replica of a disk has failed", disk=self.files.name, error=problem)
+        if fault is Fault.WRITE:
+            self._cannot_write = True
+        elif is_new or (fault is Fault.SYNC and not self.lost_writes):
+            self._failed = True
+            self.lost_writes |= fault is Fault.SYNC
+            spawn(self._note_failure)
+        with contextlib.suppress(RuntimeError):  # The event loop has ended.
+            self._loop.call_soon_threadsafe(self._changed)
+
+    def _note_failure(self) -> None:
+        unflushed = self.files.notes.unflushed
         lost = {"unflushed": ("", unflushed[1])} if self.lost_writes and unflushed else {}  # as after a power cut
         try:
-            await self._files.note(failed=True, **lost)
+            self.files.write_note(failed=True, **lost)
         except OSError as error:
-            log.error("the failure of a replica cannot be recorded beside it", disk=self._files.name, error=str(error))
+            log.error("the failure of a replica cannot be recorded beside it", disk=self.files.name, error=str(error))
 
-    async def do(self, step: ReplicaStep) -> None:
-        """Execute a step. A failed step is retried, and the storage daemon is killed if fencing depends on the step."""
-        disk, process = self._files.name, self._daemon.pid
+    def cannot_write(self) -> None:
+        """Note that a step has failed on the local disk, which is a reason to let another replica take over."""
+        self._cannot_write = True
+
+    def forget_faults(self) -> None:
+        """Start afresh, because the files were deleted or are about to be resynced."""
+        self._failed = self.lost_writes = self._cannot_write = False
+
+    async def use_again(self) -> None:
+        """Let a new guest start from what the files hold after a failed sync. Raises ``OSError``."""
+        if self.lost_writes:
+            await in_thread(self.files.group.reset)
+            self.lost_writes = False
+
+    # -- steps ------------------------------------------------------------------------------------------------------
+
+    async def do(self, step: OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach) -> None:
+        """Execute a step. A failed step is retried."""
         try:
-            match step:
-                case Share(shared):
-                    await self._files.note(shared=shared)
-                    self._shared = shared
-                case OpenIncoming(epoch, size_bytes):
-                    await self._open_incoming(epoch, size_bytes)
-                case Attach(epoch, replica, address):
-                    await self._attach(epoch, replica, address)
-                case CloseIncoming(epochs):
-                    for epoch in epochs:
-                        await self._daemon.close_incoming(disk, epoch)
-                case Adopt():
-                    await self._adopt(step)
-                case Detach():
-                    await self._detach()
-                    self._pause(min(_PAUSE_S * 2 ** self._mirrors.failures(disk), _LONGEST_PAUSE_S))
-                    log.info("removed the secondary replica; the disk has one replica", disk=disk)
-                case StepDown(generations):
-                    await self._give_up(generations)
+            await self._do(step)
             self._problem = ""
         except (PlasmaError, OSError) as error:
-            self._pause(_PAUSE_S)
+            self._again_at = self._remind(_PAUSE_S)
+            if isinstance(step, Share) and step.shared:
+                for mirror in self.mirrors.values():  # Only the joining secondary has one.
+                    mirror.break_off(f"cannot write the disk's metadata: {error}")
+            if isinstance(step, Adopt):
+                self._cannot_write = True
             if str(error) != self._problem:
-                self._problem = str(error)
-                log.warning(
-                    "a replication step failed; retrying", disk=disk, step=type(step).__name__, problem=str(error)
-                )
-            if isinstance(step, CloseIncoming | Adopt | Detach | StepDown) and self._daemon.pid == process:
-                await self._daemon.kill()
+                self._problem, name = str(error), type(step).__name__
+                log.warning("a replication step failed; retrying", disk=self.files.name, step=name, problem=str(error))
 
-    async def _check_secondary(self) -> None:
-        """Sync the replica, and mark it as failed if that or any earlier sync has failed."""
-        await self.flush()
-        if await self._daemon.has_lost_writes(self._files.name):
-            self.fail("a sync has failed in the storage daemon")
+    def _do(self, step: OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach) -> Awaitable[None]:
+        match step:
+            case Share(shared):
+                return self.files.note(shared=shared)
+            case OpenIncoming():
+                return self._open_incoming(step)
+            case CloseIncoming(epochs):
+                return self._close_incoming(epochs)
+            case Adopt():
+                return self._adopt(step)
+            case Attach():
+                return self._attach(step)
+            case Detach(replica):
+                return self._detach(replica)
+
+    def break_off(self, server: str) -> None:
+        """Stop waiting for a server that is unreachable. It may be tried again as soon as it returns."""
+        self._failures.pop(server, None)
+        if (mirror := self.mirrors.get(server)) is not None:
+            mirror.break_off("its server does not respond")
+            mirror.is_peers_fault = False
+
+    async def remove_mirrors(self) -> None:
+        """Stop being the primary. The hosts must have been disconnected, because held writes are released."""
+        self._term, self._fresh = None, {}
+        while self.mirrors:
+            await self.mirrors.popitem()[1].close()
+
+    async def stop(self) -> None:
+        """Close everything at shutdown, so that this replica is whole even after a reboot. Raises ``OSError``."""
+        await self.remove_mirrors()
+        await self._close_incoming(frozenset(self._incoming))
+        await in_thread(self.files.group.close)
+        if self.files.notes.boot_id == _BOOT_ID and not self._failed:
+            await self.files.note(boot_id="")
+
+    async def _attach(self, step: Attach) -> None:
+        self._fresh = {name: epoch for name, epoch in self._fresh.items() if name != step.replica}
+        await self.files.note()  # discards the change logs that release 0.2.0 has made invalid
+        if not self.mirrors:
+            self._cannot_write = False  # Nothing has diverged, and the next write will tell.
+            await self.use_again()
+        pool = self._pool
+        self.mirrors[step.replica] = Mirror(
+            self.files.name, self.files.group, step, pool.tls, pool.limit, self._changed
+        )
+
+    async def _detach(self, server: str) -> None:
+        mirror = self.mirrors.pop(server)
+        await mirror.close()
+        count, last_at = self._failures.get(server, (0, 0.0))
+        count = count + 1 if mirror.is_peers_fault and time.monotonic() < last_at + _FORGIVE_S else 0
+        self._failures[server] = count, self._remind(min(_PAUSE_S * 2**count, _LONGEST_PAUSE_S))
+        log.info("removed a secondary replica", disk=self.files.name, server=server, secondaries=len(self.mirrors))
+
+    async def _close_incoming(self, epochs: frozenset[int]) -> None:
+        for epoch in epochs:
+            receiver = self._incoming[epoch]
+            receiver.cut()
+            self._pool.exports.pop(receiver.name, None)
+            await in_thread(receiver.drop_unfinished_moments)  # This also waits for the last write.
+            del self._incoming[epoch]
+        if epochs:
+            spawn(self._recover_quietly)
+
+    def _recover_quietly(self) -> None:
+        with contextlib.suppress(OSError):  # It is repeated before the replica is used.
+            self.files.staged.recover(unless=lambda: bool(self._incoming))
+
+    def _check(self) -> None:
+        """Complete an interrupted resync, and sync. A failed sync marks the replica as failed."""
+        self.files.write_note()
+        self.files.notice_missing()
+        with contextlib.suppress(OSError):
+            self.files.group.sync()
+        if not self._failed:
+            self.files.staged.recover()
 
     async def _adopt(self, step: Adopt) -> None:
-        for epoch in step.epochs:
-            await self._daemon.close_incoming(self._files.name, epoch)
-        await self._check_secondary()
-        if not self._files.path.exists():
-            self.fail("its file is gone")
+        await self._close_incoming(step.epochs)
+        await in_thread(self._check)
+        if self._failed or ROOT not in self.files.sizes:
+            return  # The disk is handed back, or waits for the operator.
+        unflushed = (self.files.notes.boot_id, step.lost_generation) if step.lost_generation else None
+        await self.files.note(epoch=step.epoch, boot_id="", copied=False, unflushed=unflushed)
+        self._cannot_write = False
+
+    async def _open_incoming(self, step: OpenIncoming) -> None:
+        files = self.files
+        await in_thread(self._check)
+        if step.in_sync and (self._failed or ROOT not in files.sizes):
+            return  # It now leaves the in-sync set.
+        notes, exists = files.notes, ROOT in files.sizes
+        intact = notes.boot_id in ("", _BOOT_ID)
+        kept = notes.copied and not self._failed and intact and exists
         if self._failed:
-            self._changed()  # the disk is handed back, or waits for the operator
-            return
-        unflushed = (self._files.notes.boot_id, step.lost_generation) if step.lost_generation else None
-        await self._files.note(epoch=step.epoch, boot_id="", copied=False, unflushed=unflushed)
-
-    async def _open_incoming(self, epoch: int, size_bytes: int) -> None:
-        disk, path = self._files.name, self._files.path
-        await self._check_secondary()
-        await asyncio.gather(*self._noting)
-        notes = self._files.notes
-        kept = notes.copied and not self._failed and notes.boot_id in ("", _BOOT_ID) and path.exists()
-        if self._failed:
-            await self._daemon.release(disk)  # QEMU fails every flush until the file is opened again
-        since = notes.since if kept else epoch
-        await self._files.note(
-            epoch=epoch, boot_id=_BOOT_ID, copied=True, shared=True, unflushed=None, failed=False, since=since
+            await in_thread(files.group.reset)
+            await in_thread(files.staged.recover)
+        staged = step.keep_usable and exists and not notes.partial
+        await files.note(
+            epoch=step.epoch,
+            boot_id=notes.boot_id if step.in_sync and not intact else _BOOT_ID,
+            copied=True,
+            shared=True,
+            unflushed=None,
+            failed=False,
+            since=notes.since if kept else step.epoch,
+            partial=not (step.in_sync or staged or step.from_legacy),
         )
-        self._shared, self._failed, self.lost_writes = True, False, False
-        self._mirrors.forget_changes(disk)
-        await self._files.create(size_bytes)
-        about = f"after {notes.epoch} since {since}" if kept else ""
-        await self._daemon.open_incoming(disk, epoch, copy_name(disk, epoch), path, about)
-
-    async def _attach(self, epoch: int, replica: str, address: str) -> None:
-        disk = self._files.name
-        export = copy_name(disk, epoch)
-        about = await describe(address, export, self._daemon.tls)
-        if about is None:  # Not open yet. The daemon would wait for it, and block all other disks.
-            if time.monotonic() > self._fresh_until:  # It may have been opened and closed permanently.
-                self._fresh = 0
-            self._pause(_RETRY_S)
-            return
-        self._fresh = 0
-        kept = _KEPT.fullmatch(about)
-        changes = kept is not None and self._mirrors.knows_changes(disk, replica, int(kept[1]), int(kept[2] or 0))
-        log.info(
-            "starting a replica resync",
-            disk=disk,
-            server=replica,
-            epoch=epoch,
-            what="changes" if changes else "whole disk",
-        )
-        await self._mirrors.attach(
-            disk, self._files.path, epoch=epoch, peer=replica, address=address, export=export, changes=changes
-        )
-
-    async def _give_up(self, generations: frozenset[int]) -> None:
-        """Step down as primary.
-
-        Hosts are disconnected first, so that no write that only this server has is acknowledged.
-        """
-        disk = self._files.name
-        for generation in generations:
-            await self._daemon.cut(disk, generation)
-        await self._mirrors.interrupt(disk)
-        for generation in generations:
-            await self._daemon.close(disk, generation)
-        await self._detach()
-        log.warning("another server has taken over as the primary of this disk", disk=disk)
-
-    async def _detach(self) -> None:
+        self.forget_faults()
+        self._term, self._fresh = None, {}
+        await in_thread(self._prepare_root, step.size_bytes)
+        # A primary of release 0.2.0 reads from the description whether it may send only its recent changes.
+        about = f"after {notes.epoch} since {files.notes.since}" if kept else ""
+        receiver = Receiver(copy_name(files.name, step.epoch), files, about, self._resynced, self._captured)
+        self._incoming[step.epoch] = receiver
         try:
-            # Otherwise the daemon would sync, and block meanwhile.
-            await asyncio.to_thread(sync_file, self._files.path)
-        except FileNotFoundError:
-            pass  # the disk is being handed over because its file is gone
-        except OSError as error:
-            self.fail(f"sync: {error.strerror}", lost_writes=True)
-        await self._mirrors.detach(self._files.name)
+            if staged:
+                await in_thread(files.staged.begin)
+        except OSError:
+            del self._incoming[step.epoch]
+            raise
+        self._pool.exports[receiver.name] = receiver
 
-    def _pause(self, seconds: float) -> None:
-        self._again_at = time.monotonic() + seconds
-        asyncio.get_running_loop().call_later(seconds + 0.01, self._changed)
+    def _prepare_root(self, size_bytes: int) -> None:
+        with self.files.group.lock:
+            (self.files.group.volumes.get(ROOT) or self.files.create(ROOT, 0)).grow(size_bytes)
+
+    def _resynced(self) -> None:
+        self.files.write_note(partial=False, boot_id=_BOOT_ID)
+
+    def _captured(self, label: str, moment: Moment) -> None:
+        self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, moment)
+
+    def _remind(self, after_s: float) -> float:
+        """Have the disk checked again after a pause, and return the end of that pause."""
+        self._loop.call_later(after_s + 0.01, self._changed)
+        return time.monotonic() + after_s

@@ -1,163 +1,51 @@
 """Decides the next replication step of a storage server for one disk. This is a pure function.
 
-The primary exports the disk to hosts. It forwards each write and flush to the secondary, and acknowledges it when both
-have completed it. The `Copies` record names both; its field ``server`` is the primary and ``replica`` is the secondary.
-The record changes only by compare-and-swap, so of two servers that disagree, one fails. The order of the steps ensures
-that no acknowledged write is lost:
+The primary exports the disk to hosts. It forwards each write and flush to the in-sync secondaries, and acknowledges it
+when all have completed it. The `Copies` record names them. It changes only by compare-and-swap, so of two servers that
+disagree, one fails. The order of the steps ensures that no acknowledged write is lost:
 
-- **Losing the secondary:** the primary commits "not in sync" first, and then removes the mirror. Until then the guest's
-  writes wait or fail. A primary whose commit fails has been replaced, and its writes are never acknowledged.
+- **Losing a secondary:** the primary commits "not in sync" first, and then removes the mirror. Until then the guest's
+  writes wait. A primary whose commit fails has been replaced, and its writes are never acknowledged.
 - **Takeover:** a secondary commits itself as the primary only while it is in sync. It then closes the export that
   receives the old primary's writes, flushes, and exports the disk. A primary may also commit this handover.
+- **Terms:** a primary that has taken over or restarted commits a new term. The other secondaries stay in sync, so it
+  opens no export until each of them has a mirror or has been dropped. The resync of such a mirror only removes the
+  differences that unacknowledged or unflushed writes have left.
 - **In sync** is committed when the resync is complete. Before that, the primary records in the disk's metadata that
   another server may take over, so after a restart it serves the disk only after a commit of its own.
 - **Power cut:** a secondary that lost power still has every flushed write, so it may take over. The guest is restarted,
   because it relies on unflushed writes that are gone.
-- **Disk errors:** a server whose write or sync has failed takes its own file out of the in-sync set, whichever role it
-  has. The file comes back only through a full resync.
-- **Epochs:** each resync uses an export that is named after the record's ``epoch`` and opened only once. So a write
-  that was in flight on a broken connection cannot reach a later replica.
+- **Disk faults:** a server whose disk fails, hangs or is full gives up its replica, whichever role it has, but only to
+  another one that is in sync. The replica comes back through a resync.
+- **Epochs:** each mirror uses an export that is named after an epoch and opened only once. So a write that was in
+  flight on a broken connection cannot reach a later replica.
+- **Moves** add the new replica before they drop the old one.
 
 Once the roles are settled, `plasmacloud.vmc.storage.steps` decides how the disk is exported to hosts.
 """
 
-from collections.abc import Mapping
-from enum import Enum
-
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Phase
+from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage import steps
-from plasmacloud.vmc.storage.replication.relocation import Rank
+from plasmacloud.vmc.storage.replication import membership
+from plasmacloud.vmc.storage.replication.state import (
+    Adopt,
+    Attach,
+    CloseIncoming,
+    Commit,
+    Detach,
+    MirrorState,
+    OpenIncoming,
+    PoolView,
+    ReplicaState,
+    Share,
+    Step,
+    StepDown,
+)
+from plasmacloud.vmc.storage.replication.volume_steps import is_unfinished, next_volume_step, recorded_sizes
 from plasmacloud.vmc.storage.steps import Close, DiskState, Note, Remove, Vm
-
-
-class MirrorState(Enum):
-    """The state of a primary's mirror to its secondary."""
-
-    NONE = "none"
-    COPYING = "copying"
-    READY = "ready"  # each write and flush is completed by both before it is acknowledged
-    BROKEN = "broken"  # the secondary does not respond, or could not write
-
-
-class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
-    """What this server knows about its replica of a disk, apart from the record."""
-
-    size_bytes: int = 0
-    incoming: frozenset[int] = frozenset()
-    """The epochs whose export for the primary's writes is open."""
-    epoch: int = 0
-    """The last epoch in which this replica was opened as a secondary or took over, from the metadata."""
-    copied: bool = False
-    """Whether it was opened as a secondary in that epoch, so that it may hold unsynced writes."""
-    intact: bool = True
-    """Whether this machine has stayed up since then. A reboot would have lost unflushed writes."""
-    failed: bool = False
-    """A write or a sync of this server's file has failed since its last full resync."""
-    shared: bool = False
-    """Whether another server may have taken over as the primary."""
-    noted_shared: bool = False
-    """The value of ``shared`` in the disk's metadata, which applies after a restart."""
-    mirror: MirrorState = MirrorState.NONE
-    mirror_epoch: int = 0
-    fresh: int = 0
-    """An epoch that this process has committed, and whose resync has not started."""
-    pausing: bool = False
-    """Whether a resync failed to start, and it is too early to retry."""
-
-
-class PoolView(msgspec.Struct, frozen=True, kw_only=True):
-    """The server that decides, and its view of the other servers."""
-
-    name: str
-    pool: str
-    address: str
-    tls: bool = False
-    """Whether ``address`` requires TLS."""
-    leads: bool = True
-    """Whether this server creates the disks of new VMs."""
-    alive: Mapping[str, str] = {}
-    """The addresses of the other servers that hold a lease, by name."""
-    linked: frozenset[str] = frozenset()
-    """The live servers that respond to this server's probes."""
-    settled: bool = True
-    """Whether this server has been up for so long that peers which started with it would have registered."""
-    copying: bool = False
-    """Whether the limit of concurrent resyncs is reached."""
-    ranks: Mapping[str, Rank] = {}
-    """The rank of each server for this disk."""
-    may_move: bool = False
-    """Whether it is this disk's turn to move to better servers."""
-    guest_is_idle: bool = True
-    """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
-
-    def rank(self, name: str) -> Rank:
-        return self.ranks.get(name, Rank.ANY)
-
-
-class Commit(msgspec.Struct, frozen=True):
-    """Write the record if it is unchanged since it was read. A record without holders is deleted.
-
-    With ``takes_over``, the owner record must be unchanged too. Otherwise the previous primary may have opened the disk
-    for a higher generation, and this one would reopen it for a lower one.
-    """
-
-    copies: Copies
-    takes_over: bool = False
-
-
-class OpenIncoming(msgspec.Struct, frozen=True):
-    """Record the epoch, create the replica's file, and open the export for the primary's writes."""
-
-    epoch: int
-    size_bytes: int
-
-
-class CloseIncoming(msgspec.Struct, frozen=True):
-    """Close the exports of these epochs. The step is complete only when none of their writes is in flight."""
-
-    epochs: frozenset[int]
-
-
-class Adopt(msgspec.Struct, frozen=True):
-    """Promote a secondary: close the exports of these epochs, sync the file, and record the new role.
-
-    ``epoch`` is that of the record that makes it the primary. This fences ``generation`` on the old primary. The guest
-    of ``lost_generation`` must be restarted, because a power cut has lost its unflushed writes.
-    """
-
-    epochs: frozenset[int]
-    epoch: int
-    generation: int = 0
-    lost_generation: int = 0
-
-
-class Share(msgspec.Struct, frozen=True):
-    """Record durably whether another server may take over from now on."""
-
-    shared: bool
-
-
-class Attach(msgspec.Struct, frozen=True):
-    """Start the resync to this secondary, and mirror each new write to it."""
-
-    epoch: int
-    replica: str
-    address: str
-
-
-class Detach(msgspec.Struct, frozen=True):
-    """Remove the mirror. From then on, this server acknowledges writes alone."""
-
-
-class StepDown(msgspec.Struct, frozen=True):
-    """Close these generations' exports and remove the mirror, without acknowledging the writes that wait for it."""
-
-    generations: frozenset[int]
-
-
-Step = steps.Step | Commit | OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | StepDown
 
 
 def next_step(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
@@ -169,10 +57,12 @@ def next_step(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> 
         return None
     if copies is None:
         return _first(vm, disk, copy, server)
+    if disk.exists and copies.volumes.keys() - copy.sizes.keys() and not copies.deleted:
+        disk = msgspec.structs.replace(disk, exists=False)  # A disk that lacks a volume is as good as lost.
     if copies.server == server.name:
         return _serve(vm, copies, disk, copy, server)
     if vm.spec is not None and vm.spec.deleted and not vm.owner.host and _is_lost(copies, server) and server.leads:
-        return Commit(_delete(msgspec.structs.replace(copies, server=server.name)), takes_over=True)
+        return Commit(membership.deleted(msgspec.structs.replace(copies, server=server.name)), takes_over=True)
     return _stand_by(copies, disk, copy, server)
 
 
@@ -184,54 +74,85 @@ def _first(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Ste
     if told is not None and (told.disk_removed or (told.name and told.address != server.address and not disk.exists)):
         return None  # The disk was deleted, or another server has it.
     here = spec is not None and spec.uuid == owner.uuid and spec.pool == server.pool
-    if not server.leads or not (here or disk.exists):
+    chosen = server.order[0] == server.name if server.order else server.leads
+    if not ((here and chosen) or (disk.exists and (server.leads or not copy.copied))):
         return None
-    return Commit(
-        Copies(
-            vm=vm.name,
-            uuid=owner.uuid,
-            pool=server.pool,
-            epoch=copy.epoch + 1,
-            server=server.name,
-            holders=(server.name,),
-        )
-    )
+    epoch, volumes = copy.epoch + 1, {name: size for name, size in copy.sizes.items() if name != ROOT}
+    claim = Copies(vm=vm.name, uuid=owner.uuid, pool=server.pool, epoch=epoch, term=epoch, server=server.name)
+    return Commit(msgspec.structs.replace(claim, volumes=volumes, holders=(server.name,)))
+
+
+# -- the primary ----------------------------------------------------------------------------------------------------
 
 
 def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    """Return the next step of the primary."""
+    assert vm.owner is not None
     if copies.deleted and copy.incoming:
         return CloseIncoming(copy.incoming)
+    if copy.copied and copies.epoch < copy.epoch and not copies.deleted:
+        return None  # The store was restored to a time before this server was replaced.
+    if handover := _give_up(copies, disk, copy, server):
+        return handover
     if copy.copied and not copies.deleted:
-        if copies.epoch < copy.epoch:
-            return None  # The store was restored to a time before this server was replaced.
-        return _adopt(vm, copies, copy) if _has_flushed_writes(copies, copy) else _hand_back(copies)
-    if copies.in_sync and (copy.failed or not disk.exists):
-        return Commit(_take_over(copies, copies.replica), takes_over=True)  # the file is bad here, not there
-    mirrored = copy.mirror not in (MirrorState.NONE, MirrorState.BROKEN) and copy.mirror_epoch == copies.epoch
-    if (copy.shared or copies.in_sync) and not mirrored:
-        return Commit(_begin_copy(copies, copy, server))
-    if copy.mirror is not MirrorState.NONE and not mirrored:
-        return Detach()
+        return _adopt(vm, copies, copy) if disk.exists and _has_flushed_writes(copies, copy) else _hand_back(copies)
+    if server.holds and not (vm.owner.host or disk.open) and not server.linked.issuperset(copies.synced):
+        return None
+    if repair := _settle_mirrors(copies, disk, copy, server):
+        return repair
     told = vm.export
     if told is not None and disk.exists and told.uuid == copies.uuid and told.generation > disk.generation:
         return Note(told.generation)  # The previous primary has fenced all lower generations.
     move = _move(copies, copy, server)
-    moving = move is not None and (not server.guest_is_idle or (told is not None and told.moving))
-    step = steps.next_step(vm, disk, pool=server.pool, address=server.address, tls=server.tls, moving=moving)
+    hands_over = isinstance(move, Commit) and move.takes_over
+    step = steps.next_step(
+        vm,
+        disk,
+        pool=server.pool,
+        address=server.address,
+        tls=server.tls,
+        moving=hands_over and (not server.guest_is_idle or (told is not None and told.moving)),
+        volumes=recorded_sizes(copies),
+        volume_problem=copy.task_problem,
+    )
     if isinstance(step, Remove) and not copies.deleted:
-        return Commit(_delete(copies))
+        return Commit(membership.deleted(copies))
     if isinstance(step, steps.Make) and copies.size_bytes:
         # The disk has existed. A new one would be blank, and its resync would overwrite the secondary replica too.
         missing = f"the disk's file is missing on {server.name}; put it back, or delete the VM and restore a backup"
         return steps.report_problem(vm, missing)
-    if isinstance(step, Close) and mirrored:
-        return Close(step.generations)  # The mirror continues, so the file stays open.
-    if step is not None or copies.deleted or not disk.exists:
+    if isinstance(step, Close) and copy.mirrors:
+        return Close(step.generations)  # The mirrors continue, so the files stay open.
+    if (step is not None and not isinstance(step, steps.Open)) or copies.deleted or not disk.exists:
         return step
-    if move is not None and server.guest_is_idle:
+    # A generation that lost writes has been ended by now, so a resync cannot take them from under its guest.
+    if attach := _attach(copies, copy, server):
+        return attach
+    if any(copy.mirrors[name].state is MirrorState.CONNECTING for name in copies.synced):
+        return None
+    spec = vm.spec if vm.spec is not None and vm.spec.uuid == copies.uuid and not vm.spec.deleted else None
+    has_run = bool(disk.open or (vm.owner.host and vm.owner.phase is not Phase.FENCING))
+    if volume_step := next_volume_step(spec, copies, copy, server, guest_has_run=has_run):
+        return volume_step
+    if step is not None and not has_run and is_unfinished(spec, copies, copy):
+        return steps.report_problem(vm, copy.task or copy.task_problem or "replicating the volumes")
+    if step is not None:
+        return step
+    if move is not None and (server.guest_is_idle or not hands_over):
         return move
     return _replicate(copies, copy, server)
+
+
+def _give_up(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Commit | None:
+    """Hand the disk to an in-sync secondary if the local disk is in trouble."""
+    has_lost_data = copy.failed or not disk.exists
+    if not (has_lost_data or copy.ailing or server.name in server.failing):
+        return None
+    broken = {name for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.BROKEN}
+    healthy = [name for name in copies.synced if name in server.linked - server.failing - broken]
+    for name in _best_first(healthy or (list(copies.synced) if has_lost_data else []), server):
+        handed = membership.handed_to(copies, name)
+        return Commit(msgspec.structs.replace(handed, before=copies.before) if copy.copied else handed, takes_over=True)
+    return None
 
 
 def _has_flushed_writes(copies: Copies, copy: ReplicaState) -> bool:
@@ -239,7 +160,7 @@ def _has_flushed_writes(copies: Copies, copy: ReplicaState) -> bool:
     return not copy.failed and (copy.intact or copies.durable)
 
 
-def _adopt(vm: Vm, copies: Copies, copy: ReplicaState) -> Adopt:
+def _adopt(vm: Vm, copies: Copies, copy: ReplicaState) -> Adopt | None:
     """Return the promotion step. A generation that is still being fenced has no unflushed writes to lose.
 
     It has either written nothing, or belongs to a migrating guest that has flushed.
@@ -247,105 +168,8 @@ def _adopt(vm: Vm, copies: Copies, copy: ReplicaState) -> Adopt:
     assert vm.owner is not None
     cut_off = vm.export.generation if vm.export is not None and vm.export.name else 0
     may_go_on = copy.intact or vm.owner.phase is Phase.FENCING
-    return Adopt(copy.incoming, copies.epoch, cut_off, 0 if may_go_on else vm.owner.generation)
-
-
-def _move(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
-    """Make the best peer the secondary, and then the primary if it ranks better than this server."""
-    if not (server.may_move and copies.in_sync and copies.replica in server.linked):
-        return None
-    if min(map(server.rank, server.linked)) < server.rank(copies.replica):
-        return Commit(_begin_copy(copies, copy, server))
-    if server.rank(copies.replica) < server.rank(server.name):
-        return Commit(_take_over(copies, copies.replica), takes_over=True)
-    return None
-
-
-def _delete(copies: Copies) -> Copies:
-    return msgspec.structs.replace(copies, epoch=copies.epoch + 1, in_sync=False, deleted=True)
-
-
-def _remove(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    """Remove this server's replica of a deleted VM, even if the server was down at the deletion."""
-    if server.name not in copies.holders:
-        return None
-    if disk.open or copy.mirror is not MirrorState.NONE:
-        return StepDown(disk.open)
-    if copy.incoming:
-        return CloseIncoming(copy.incoming)
-    if disk.exists or disk.generation or copy.epoch:
-        return Remove()
-    left = tuple(name for name in copies.holders if name != server.name)
-    return Commit(msgspec.structs.replace(copies, holders=left))
-
-
-def _replicate(copies: Copies, copy: ReplicaState, server: PoolView) -> Step | None:
-    """Return the next step towards an in-sync secondary, for a disk that is already exported."""
-    if copy.noted_shared and not copy.shared:
-        return Share(shared=False)
-    match copy.mirror:
-        case MirrorState.READY if not copy.shared:
-            return Share(shared=True)
-        case MirrorState.READY if not copies.in_sync:
-            return Commit(msgspec.structs.replace(copies, in_sync=True, durable=True))
-        case MirrorState.NONE if server.linked and not copy.pausing and not server.copying:
-            if copy.fresh == copies.epoch and copies.replica in server.linked:
-                return Attach(copies.epoch, copies.replica, server.alive[copies.replica])
-            return Commit(_begin_copy(copies, copy, server))
-        case _:
-            return None
-
-
-def _begin_copy(copies: Copies, copy: ReplicaState, server: PoolView) -> Copies:
-    """Return the record of a new epoch without an in-sync secondary. Among equals, the previous one is chosen."""
-    others = sorted(server.linked, key=lambda name: (server.rank(name), name != copies.replica, name))
-    replica = others[0] if others else ""
-    return msgspec.structs.replace(
-        copies,
-        epoch=copies.epoch + 1,
-        replica=replica,
-        in_sync=False,
-        durable=False,
-        before="",
-        size_bytes=copy.size_bytes or copies.size_bytes,  # the secondary is truncated to this size
-        holders=tuple(sorted({*copies.holders, server.name, *others[:1]})),
-    )
-
-
-def _stand_by(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    """Return the next step of a server that is not the primary."""
-    if copy.epoch > copies.epoch and not copy.copied:  # The store was restored to a time before this server took over.
-        again = _take_over(copies, server.name)
-        return Commit(msgspec.structs.replace(again, epoch=copy.epoch + 1, before=""), takes_over=True)
-    if disk.open or copy.mirror is not MirrorState.NONE:
-        return StepDown(disk.open)
-    mine = copies.replica == server.name and not copies.deleted
-    outdated = copy.incoming - ({copies.epoch} if mine else set())
-    if outdated:
-        return CloseIncoming(outdated)
-    if not mine:
-        return None
-    if copies.in_sync:
-        if copy.failed:
-            return Commit(msgspec.structs.replace(copies, epoch=copies.epoch + 1, replica="", in_sync=False))
-        complete = disk.exists and copy.epoch == copies.epoch and _has_flushed_writes(copies, copy)
-        if complete and _is_lost(copies, server):
-            return Commit(_take_over(copies, server.name), takes_over=True)
-        return None
-    if copies.epoch > copy.epoch and not copy.pausing:
-        return OpenIncoming(copies.epoch, copies.size_bytes)
-    return None
-
-
-def _is_lost(copies: Copies, server: PoolView) -> bool:
-    """Return whether the primary has lost its lease and has had time to register."""
-    return server.settled and copies.server not in server.alive
-
-
-def _take_over(copies: Copies, name: str) -> Copies:
-    return msgspec.structs.replace(
-        copies, epoch=copies.epoch + 1, server=name, replica="", in_sync=False, before=copies.server
-    )
+    step = Adopt(copy.incoming, copies.epoch, cut_off, 0 if may_go_on else vm.owner.generation)
+    return None if copy.pausing else step
 
 
 def _hand_back(copies: Copies) -> Commit | None:
@@ -355,5 +179,155 @@ def _hand_back(copies: Copies) -> Commit | None:
     """
     if not copies.before:
         return None
-    before = msgspec.structs.replace(copies, epoch=copies.epoch + 1, server=copies.before, before="")
-    return Commit(before, takes_over=True)
+    back = membership.in_new_term(copies, copies.before, copies.synced)
+    return Commit(msgspec.structs.replace(back, before=""), takes_over=True)
+
+
+def _settle_mirrors(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Drop the secondaries that have no working mirror and will get none, and then remove the mirrors of those."""
+    if copy.term != copies.term and (copy.shared or copies.replica) and not copies.deleted:
+        # In any other case the record may be from a restored store, and call a secondary in sync that is not.
+        has_been_silent = copy.shared and not disk.open and not copy.mirrors
+        return Commit(membership.in_new_term(copies, server.name, copies.synced if has_been_silent else ()))
+    epochs = {name: copies.link_epoch(name) for name in membership.secondaries(copies)}
+
+    def is_kept(name: str) -> bool:
+        mirror = copy.mirrors.get(name)
+        if mirror is not None and mirror.epoch == epochs[name]:
+            return mirror.state is not MirrorState.BROKEN
+        is_reachable = name in server.alive and not (name in server.legacy and name in copies.synced)
+        return is_reachable and copy.fresh.get(name) == epochs[name]
+
+    if lost := [name for name in epochs if not is_kept(name)]:
+        return Commit(membership.without(copies, lost))
+    return next((Detach(name) for name, mirror in copy.mirrors.items() if mirror.epoch != epochs.get(name)), None)
+
+
+def _attach(copies: Copies, copy: ReplicaState, server: PoolView) -> Attach | None:
+    for name in membership.secondaries(copies):
+        if name not in copy.mirrors:
+            return Attach(
+                copies.link_epoch(name), name, server.alive[name], name in copies.synced, name in server.legacy
+            )
+    return None
+
+
+def _replicate(copies: Copies, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Return the next step towards the wanted number of replicas, for a disk that is already exported."""
+    if copies.joining:
+        if copy.mirrors[copies.joining].state is not MirrorState.READY:
+            return None
+        return Commit(membership.with_joining_in_sync(copies)) if copy.shared else Share(shared=True)
+    if len(copies.complete) < server.wanted:
+        for name in server.order:
+            if step := _add(name, copies, copy, server):
+                return step
+    if copies.before:
+        return Commit(msgspec.structs.replace(copies, before=""))
+    return Share(shared=False) if copy.shared and not copies.synced and not copy.pausing else None
+
+
+def _add(name: str, copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
+    """Return the commit that begins a resync to a server, or None if that server cannot join now."""
+    is_free = name in server.linked - server.failing - copy.avoided and name not in copies.complete
+    if not is_free or server.copying or _excludes_legacy(name, copies, server):
+        return None
+    if (name in server.legacy and copies.volumes) or (server.holds and name not in copies.holders):
+        return None
+    base = copies if copy.term == copies.term else membership.in_new_term(copies, server.name, ())
+    size_bytes = copies.size_bytes if copies.synced else copy.sizes.get(ROOT, copies.size_bytes)
+    return Commit(msgspec.structs.replace(membership.with_joining(base, name), size_bytes=size_bytes, before=""))
+
+
+def _excludes_legacy(name: str, copies: Copies, server: PoolView) -> bool:
+    return bool(copies.synced and server.legacy.intersection((name, *copies.synced)))
+
+
+def _move(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
+    """Return the next step towards the best servers: add them, hand over to the first, and drop the others."""
+    best = server.order[: server.wanted]
+    ready = [name for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.READY]
+    if not (server.may_move and best) or copies.joining or copy.task or not set(copies.synced) <= set(ready):
+        return None
+    missing = [name for name in best if name not in copies.complete]
+    if missing and not _excludes_legacy(missing[0], copies, server):
+        return _add(missing[0], copies, copy, server)
+    surplus = [name for name in copies.synced if name not in best]
+    if surplus and (not missing or missing[0] in server.linked):
+        return Commit(membership.without(copies, surplus))
+    for name in best:
+        if name == server.name:
+            break
+        if name in copies.synced and name in server.linked - server.failing:
+            return Commit(membership.handed_to(copies, name), takes_over=True)
+    return None
+
+
+def _best_first(names: list[str], server: PoolView) -> list[str]:
+    return sorted(names, key=lambda name: (*server.order, name).index(name))
+
+
+# -- the other servers ----------------------------------------------------------------------------------------------
+
+
+def _stand_by(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    if copy.epoch > copies.epoch and not copy.copied:  # The store was restored to a time before this server took over.
+        again = membership.in_new_term(msgspec.structs.replace(copies, epoch=copy.epoch), server.name, ())
+        return Commit(msgspec.structs.replace(again, before=""), takes_over=True)
+    if disk.open or copy.mirrors or copy.task:
+        return StepDown(disk.open)
+    name, in_sync = server.name, server.name in copies.synced
+    if in_sync and _is_unfit(copies, disk, copy, server):
+        return Commit(membership.without(copies, [name]))
+    epoch = copies.link_epoch(name) if name in membership.secondaries(copies) else 0
+    if outdated := copy.incoming - {epoch}:
+        return CloseIncoming(outdated)
+    if not epoch:
+        return _leave(copies, disk, copy, server)
+    if in_sync and _is_lost(copies, server):
+        is_complete = copy.epoch <= copies.epoch and _has_flushed_writes(copies, copy)
+        return Commit(membership.handed_to(copies, name), takes_over=True) if is_complete else None
+    if epoch > copy.epoch and not copy.pausing:
+        legacy = copies.server in server.legacy or not copies.term
+        return OpenIncoming(epoch, copies.size_bytes, in_sync, not (copies.synced or legacy), legacy)
+    return None
+
+
+def _is_unfit(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> bool:
+    """Return whether a secondary that the record calls in sync has lost data, or should leave to a healthy primary."""
+    if copy.failed or not (disk.exists and copy.copied) or copy.epoch < copies.joined_in(server.name):
+        return True
+    return server.name in server.failing and copies.server in server.linked - server.failing
+
+
+def _leave(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Delete a replica that the disk no longer needs, once it has enough others."""
+    if not (server.may_discard and is_surplus(copies, copy, server)):
+        return None
+    return _remove(copies, disk, copy, server)
+
+
+def is_surplus(copies: Copies, copy: ReplicaState, server: PoolView) -> bool:
+    """Return whether this server holds an outdated replica of a disk that has all its replicas on live servers."""
+    is_whole = len(copies.complete) >= server.wanted and server.linked.issuperset(copies.complete)
+    is_settled = not copies.before and not copies.joining and copies.epoch > copy.epoch
+    return server.name in copies.holders and is_whole and is_settled
+
+
+def _remove(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Remove this server's replica. For a deleted VM this also happens if the server was down at the deletion."""
+    if server.name not in copies.holders:
+        return None
+    if disk.open or copy.mirrors or copy.task:
+        return StepDown(disk.open)
+    if copy.incoming:
+        return CloseIncoming(copy.incoming)
+    if copy.sizes or disk.exists or disk.generation or copy.epoch:
+        return None if disk.problem else Remove()
+    left = tuple(name for name in copies.holders if name != server.name)
+    return Commit(msgspec.structs.replace(copies, holders=left))
+
+
+def _is_lost(copies: Copies, server: PoolView) -> bool:
+    """Return whether the primary has lost its lease and has had time to register."""
+    return server.settled and not server.holds and copies.server not in server.alive

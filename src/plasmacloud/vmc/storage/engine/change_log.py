@@ -1,0 +1,162 @@
+"""Records which chunks of a volume were written since each checkpoint, in a file that survives power cuts.
+
+A *checkpoint* is a random ID for a point in the stream of writes at which the replicas that know it were identical.
+Two replicas can therefore differ only in the chunks that one of them has written since a common checkpoint.
+
+Time is divided into numbered *periods*; each checkpoint begins one. Every chunk of 64 KiB and every region of 64 MiB
+carries the period of its last write. A region's stamp is synced before the first write to it in a period, so it is
+never too old. Chunk stamps are saved only when a period ends. After a crash, all chunks of the regions with a newer
+stamp count as written::
+
+    0             the header: a CRC-32, a length, and `_Header` as MessagePack
+    8 KiB         a 32-bit stamp for each region
+    8 KiB + 4 MiB for each region, a page with a 32-bit stamp for each chunk
+
+The log only saves work. Without it, a resync compares the whole volume, so on any error the file is deleted.
+"""
+
+import io
+import os
+import struct
+import threading
+import zlib
+from array import array
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.vmc.storage.engine.chunks import REGION_BYTES, REGION_CHUNKS, chunks_of, read_at, write_at
+
+_HEADER_BYTES: Final = 8192
+_MAX_REGIONS: Final = 1 << 20
+_PAGES_AT: Final = _HEADER_BYTES + 4 * _MAX_REGIONS
+_PAGE_BYTES: Final = 4 * REGION_CHUNKS
+_PREFIX: Final = struct.Struct("<II")
+_KEPT: Final = 192
+"""How many pinned checkpoints, and how many others, are remembered."""
+
+MAX_VOLUME_BYTES: Final = _MAX_REGIONS * REGION_BYTES
+
+
+class _Header(msgspec.Struct, frozen=True, array_like=True):
+    inode: int = 0
+    """The volume's file, in case an operator replaces it."""
+    modified_ns: int = 0
+    """The file's modification time if the log was closed cleanly, in case another program writes to it."""
+    saved_below: int = 1
+    """The chunk stamps of all earlier periods are durable."""
+    checkpoints: tuple[tuple[int, int, bool], ...] = ()
+    """The ID and first period of each checkpoint, and whether it is pinned. The oldest comes first."""
+
+
+class ChangeLog:
+    """The log of one volume, whose file has the status ``volume``. Methods raise ``OSError``.
+
+    `mark`, `end_period` and `close` must be serialised with the volume's writes. The others may run in any thread.
+    """
+
+    def __init__(self, path: Path, volume: os.stat_result) -> None:
+        self._file = io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+")
+        self._pages: dict[int, array[int]] = {}  # the regions written in this period
+        self._saving = threading.Lock()
+        header = self._read_header()
+        if header.inode != volume.st_ino or header.modified_ns not in (0, volume.st_mtime_ns):
+            header = _Header(inode=volume.st_ino)
+            self._file.truncate(0)
+            sync_directory(path.parent)
+        self._header = header
+        if header.modified_ns:
+            self._save(msgspec.structs.replace(header, modified_ns=0))
+        count = -(-volume.st_size // REGION_BYTES)
+        self._regions = array("I", read_at(self._file.fileno(), _HEADER_BYTES, 4 * count))
+        self._period = max(header.saved_below, *self._regions, 1)
+        for region, stamp in enumerate(self._regions):
+            if stamp >= header.saved_below:
+                self._pages[region] = array("I", [stamp]) * REGION_CHUNKS
+
+    def checkpoints(self) -> list[int]:
+        """Return the IDs of the known checkpoints, oldest first."""
+        return [each[0] for each in self._header.checkpoints]
+
+    def regions_since(self, checkpoint: int) -> list[int]:
+        """Return the regions that may have been written since a known checkpoint."""
+        period = self._period_of(checkpoint)
+        return [region for region, stamp in enumerate(self._regions) if stamp >= period]
+
+    def chunks_since(self, checkpoint: int, region: int) -> list[int]:
+        """Return the chunks of a region that may have been written since a known checkpoint."""
+        period = self._period_of(checkpoint)
+        page = self._pages.get(region) or self._read_page(region)
+        return [chunk for chunk, stamp in enumerate(page, region * REGION_CHUNKS) if stamp >= period]
+
+    def _period_of(self, checkpoint: int) -> int:
+        """Return the first period of a checkpoint. For one that was forgotten meanwhile, everything counts."""
+        return next((period for found, period, _ in self._header.checkpoints if found == checkpoint), 0)
+
+    def mark(self, offset: int, length: int) -> None:
+        """Record that a range is about to be written."""
+        chunks, period = chunks_of(offset, length), self._period
+        regions = range(chunks[0] // REGION_CHUNKS, chunks[-1] // REGION_CHUNKS + 1)
+        if len(self._regions) < regions.stop:
+            self._regions.extend([0] * (regions.stop - len(self._regions)))
+        if min(self._regions[regions.start : regions.stop]) != period:
+            stamps = array("I", [period]) * len(regions)
+            self._write(_HEADER_BYTES + 4 * regions.start, stamps.tobytes())
+            os.fdatasync(self._file.fileno())
+            self._regions[regions.start : regions.stop] = stamps
+        for region in regions:
+            page = self._pages.get(region)
+            if page is None:
+                page = self._pages[region] = self._read_page(region)
+            base = region * REGION_CHUNKS
+            first, stop = max(chunks.start - base, 0), min(chunks.stop - base, REGION_CHUNKS)
+            page[first:stop] = array("I", [period]) * (stop - first)
+
+    def end_period(self) -> int:
+        """Write the chunk stamps without syncing them, and return the number of the new period."""
+        for region, page in self._pages.items():
+            self._write(_PAGES_AT + region * _PAGE_BYTES, page.tobytes())
+        self._pages = {}
+        self._period += 1
+        return self._period
+
+    def record(self, checkpoint: int, period: int, *, pinned: bool) -> None:
+        """Record a checkpoint durably. The volume's writes before ``period`` must have been synced."""
+        with self._saving:
+            if self._header.modified_ns:
+                return  # The log was closed, and another one may be using the file.
+            known = sorted([*self._header.checkpoints, (checkpoint, period, pinned)], key=lambda each: each[1])
+            too_old = [each for each in known if each[2] == pinned][:-_KEPT]
+            kept = tuple(each for each in known if each not in too_old)
+            os.fdatasync(self._file.fileno())
+            self._save(_Header(self._header.inode, 0, max(period, self._header.saved_below), kept))
+
+    def close(self, volume: os.stat_result) -> None:
+        """Save everything. The volume must have been synced. The file closes when the last reader drops the log."""
+        period = self.end_period()
+        with self._saving:
+            os.fdatasync(self._file.fileno())
+            self._save(_Header(self._header.inode, volume.st_mtime_ns, period, self._header.checkpoints))
+
+    def _read_page(self, region: int) -> "array[int]":
+        return array("I", read_at(self._file.fileno(), _PAGES_AT + region * _PAGE_BYTES, _PAGE_BYTES))
+
+    def _read_header(self) -> _Header:
+        data = read_at(self._file.fileno(), 0, _HEADER_BYTES)
+        checksum, length = _PREFIX.unpack_from(data)
+        body = data[_PREFIX.size : _PREFIX.size + length]
+        try:
+            return msgspec.msgpack.decode(body, type=_Header) if zlib.crc32(body) == checksum else _Header()
+        except msgspec.MsgspecError:
+            return _Header()
+
+    def _save(self, header: _Header) -> None:
+        body = msgspec.msgpack.encode(header)
+        self._write(0, _PREFIX.pack(zlib.crc32(body), len(body)) + body)
+        os.fdatasync(self._file.fileno())
+        self._header = header
+
+    def _write(self, offset: int, data: bytes) -> None:
+        write_at(self._file.fileno(), offset, len(data), data)

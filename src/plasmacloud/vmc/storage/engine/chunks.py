@@ -1,0 +1,111 @@
+"""The units in which changes are tracked, and operations on ranges of sparse files."""
+
+import errno
+import hashlib
+import os
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from plasmacloud.base.files.sparse_files import punch_hole
+
+CHUNK_BYTES: Final = 64 << 10
+REGION_CHUNKS: Final = 1024
+REGION_BYTES: Final = CHUNK_BYTES * REGION_CHUNKS
+RUN_CHUNKS: Final = 16
+"""The most chunks that are copied at once, which bounds how long a guest's write waits for a copy."""
+
+_ZEROS: Final = bytes(CHUNK_BYTES * RUN_CHUNKS)
+
+Range = tuple[int, int]
+"""An offset and a length in bytes."""
+
+
+def chunks_of(offset: int, length: int) -> range:
+    """Return the numbers of the chunks that a non-empty range touches."""
+    return range(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES + 1)
+
+
+def runs(chunks: Iterable[int], size_bytes: int) -> Iterator[Range]:
+    """Merge ascending chunk numbers into ranges of at most `RUN_CHUNKS` chunks that end within ``size_bytes``."""
+    first = count = 0
+    for chunk in chunks:
+        if chunk * CHUNK_BYTES >= size_bytes:
+            break
+        if count and (chunk != first + count or count == RUN_CHUNKS):
+            yield first * CHUNK_BYTES, count * CHUNK_BYTES
+            count = 0
+        first, count = first if count else chunk, count + 1
+    if count:
+        yield first * CHUNK_BYTES, min(count * CHUNK_BYTES, size_bytes - first * CHUNK_BYTES)
+
+
+def marked(marks: bytearray, start: int = 0, end: int | None = None) -> Iterator[int]:
+    """Yield the indexes at which ``marks`` is 1."""
+    while (start := marks.find(1, start, end)) >= 0:
+        yield start
+        start += 1
+
+
+def is_zero(data: bytes) -> bool:
+    """Return whether a run of chunks holds only zeros."""
+    return _ZEROS.startswith(data)
+
+
+def digest(data: bytes) -> bytes:
+    """Return a chunk's SHA-256, or nothing for zeros. A guest chooses the data, so a weaker hash would not do."""
+    return b"" if is_zero(data) else hashlib.sha256(data).digest()
+
+
+def extents(descriptor: int, start: int, end: int) -> Iterator[Range]:
+    """Yield the allocated ranges of a file between two offsets."""
+    while start < end:
+        try:
+            start = os.lseek(descriptor, start, os.SEEK_DATA)
+            stop = min(end, os.lseek(descriptor, start, os.SEEK_HOLE))
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # The rest of the file is a hole.
+                return
+            raise
+        if start < stop:
+            yield start, stop - start
+        start = max(stop, start)
+
+
+def read_at(descriptor: int, offset: int, length: int) -> bytes:
+    """Read a range. Bytes past the end of the file are zeros."""
+    data = os.pread(descriptor, length, offset)
+    while len(data) < length:
+        data += os.pread(descriptor, length - len(data), offset + len(data)) or bytes(length - len(data))
+    return data
+
+
+def write_at(descriptor: int, offset: int, length: int, data: bytes | None) -> None:
+    """Write a range. Without ``data`` it becomes zeros, and its space is freed if the file system can do that."""
+    if data is None:
+        _erase(descriptor, offset, length)
+        return
+    written = os.pwrite(descriptor, data, offset)
+    while written < length:
+        written += os.pwrite(descriptor, data[written:], offset + written)
+
+
+def _erase(descriptor: int, offset: int, length: int) -> None:
+    try:
+        punch_hole(descriptor, offset, length)
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        for start, count in list(extents(descriptor, offset, offset + length)):
+            for at in range(start, start + count, len(_ZEROS)):
+                part = _ZEROS[: start + count - at]
+                write_at(descriptor, at, len(part), part)
+
+
+def sparse_parts(offset: int, data: bytes) -> Iterator[tuple[int, int, bytes | None]]:
+    """Split a run of chunks into arguments for `write_at` that leave its chunks of zeros unallocated."""
+    start, empty = 0, is_zero(data[:CHUNK_BYTES])
+    for at in range(CHUNK_BYTES, len(data), CHUNK_BYTES):
+        if is_zero(data[at : at + CHUNK_BYTES]) != empty:
+            yield offset + start, at - start, None if empty else data[start:at]
+            start, empty = at, not empty
+    yield offset + start, len(data) - start, None if empty else data[start:]

@@ -1,0 +1,237 @@
+"""The volumes of one disk on this server, and the replication of their writes.
+
+One lock orders all writes of the disk. Under it, a write is sent to each secondary and then applied locally, and a
+secondary applies writes in the order of their arrival. So overlapping writes have the same result on every replica,
+and whatever else happens under the lock happens at the same point on all of them. A write is acknowledged when every
+replica has it, and a flush when every replica has synced; the replicas sync at the same time.
+"""
+
+import errno
+import itertools
+import secrets
+import threading
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Protocol
+
+from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine.chunks import sparse_parts
+from plasmacloud.vmc.storage.engine.link import ANSWER_S, Answer, Link
+from plasmacloud.vmc.storage.engine.moment import Moment, VolumeView
+from plasmacloud.vmc.storage.engine.volume import Activity, Fault, Volume
+from plasmacloud.vmc.storage.engine.workers import spawn
+
+
+class Writer(Protocol):
+    """The origin of a write. Once it is ``closed``, none of its writes begins."""
+
+    @property
+    def closed(self) -> bool: ...
+
+
+class Request:
+    """A request that consists of ``parts``, which finish in any threads. ``reply`` gets an errno, or 0."""
+
+    __slots__ = ("_error", "_finished", "_parts", "_reply")
+
+    def __init__(self, parts: int, reply: Callable[[int], object]) -> None:
+        self._parts = parts
+        self._reply = reply
+        self._error = 0
+        self._finished = itertools.count(1)
+
+    def finish(self, error: int = 0) -> None:
+        if error:
+            self._error = error
+        if next(self._finished) == self._parts:
+            self._reply(self._error)
+
+
+class VolumeGroup:
+    """The open state of a disk. Methods block unless they say otherwise, and raise ``OSError``."""
+
+    def __init__(self, on_fault: Callable[[Fault, OSError], None]) -> None:
+        self.lock = threading.Lock()
+        self.activity = Activity()
+        self.volumes: dict[str, Volume] = {}
+        """The volumes by name. The dictionary is replaced, never changed, so any thread may iterate over it."""
+        self._links: dict[Volume, tuple[Link, ...]] = {}
+        self._linking = threading.Lock()
+        self._on_fault = on_fault
+
+    def add(self, name: str, path: Path, size_bytes: int) -> Volume:
+        """Add an existing file. This does not block."""
+        volume = Volume(path, size_bytes, self.activity, self._on_fault)
+        with self._linking:
+            self.volumes = {**self.volumes, name: volume}
+        return volume
+
+    def retire(self, name: str) -> None:
+        """Take a volume out of the group, and leave its file alone. The caller holds ``lock``."""
+        with self._linking:
+            volume = self.volumes.get(name)
+            self.volumes = {key: each for key, each in self.volumes.items() if key != name}
+        if volume is not None:
+            volume.retire()
+
+    def link(self, volume: Volume, link: Link) -> None:
+        """Forward all later writes of a volume. When this returns, all earlier ones have been applied locally."""
+        with self.lock:
+            if not link.legacy:
+                link.control(wire.Resize(volume.size_bytes, first=True))
+            with self._linking:
+                if not link.is_released:
+                    self._links[volume] = (*self._links.get(volume, ()), link)
+
+    def unlink(self, volume: Volume, link: Link) -> None:
+        """Complete requests without this link from now on, including those that wait for it. This does not block."""
+        link.release()
+        with self._linking:
+            if left := tuple(each for each in self._links.pop(volume, ()) if each is not link):
+                self._links[volume] = left
+
+    def copy(self, volume: Volume, link: Link, offset: int, length: int) -> list[tuple[Answer, int]]:
+        """Send a range to one secondary, in order with the guest's writes. Return each answer with its bytes."""
+        with self.lock:
+            return [
+                (link.ask(wire.WRITE, at, count, data), count) if data else (link.ask(wire.WRITE_ZEROES, at, count), 0)
+                for at, count, data in sparse_parts(offset, volume.read(offset, length))
+            ]
+
+    def barrier(self) -> None:
+        """Wait until no write that has already begun is still being applied."""
+        with self.lock:
+            pass
+
+    # -- requests ---------------------------------------------------------------------------------------------------
+
+    def write(
+        self,
+        writer: Writer,
+        volume: Volume,
+        offset: int,
+        length: int,
+        data: bytes | None,
+        reply: Callable[[int], object],
+        *,
+        fua: bool = False,
+    ) -> int:
+        """Write ``data`` or zeros, and return the errno of the local write. ``reply`` is called when all is done."""
+        command, error = wire.WRITE_ZEROES if data is None else wire.WRITE, 0
+        with self.lock:
+            if writer.closed:
+                raise ConnectionAbortedError("the export is closed")
+            links = self._links.get(volume, ())
+            request = Request(len(links) + 1, reply)
+            for link in links:
+                link.forward(request, command, wire.FUA if fua and link.strict else 0, offset, length, data or b"")
+            try:
+                volume.write(offset, length, data)
+            except OSError as problem:
+                error = error_code(problem)
+                for link in links:  # They have a write that this replica lacks.
+                    link.diverge()
+        if fua and not error:
+            spawn(lambda: _sync(volume, request))
+        else:
+            request.finish(error)
+        return error
+
+    def flush(self, volume: Volume, reply: Callable[[int], object]) -> None:
+        """Make all acknowledged writes durable on every replica that may take over."""
+        links = [link for link in self._links.get(volume, ()) if link.strict]
+        request = Request(len(links) + 1, reply)
+        for link in links:
+            link.forward(request, wire.FLUSH, 0, 0, 0)
+        spawn(lambda: _sync(volume, request))
+
+    def grow(self, volume: Volume, size_bytes: int) -> None:
+        """Grow a volume on all replicas, durably."""
+        with self.lock:
+            volume.grow(size_bytes)
+            for link in self._links.get(volume, ()):
+                if link.legacy:
+                    link.fail("a server of release 0.2.0 cannot grow a volume during replication")
+                else:
+                    link.control(wire.Resize(size_bytes))
+        self.flush_and_wait(volume)
+
+    def flush_and_wait(self, volume: Volume) -> None:
+        answer = Answer()
+        self.flush(volume, lambda error: answer.set_result(bytes([error])))
+        if error := answer.result(ANSWER_S)[0]:
+            raise OSError(error, "the disk cannot be flushed")
+
+    # -- checkpoints ------------------------------------------------------------------------------------------------
+
+    def checkpoint(self, *, only_if_written: bool = False) -> None:
+        """Record a checkpoint on all replicas, so that a later resync need not look at earlier writes."""
+        checkpoint = _new_checkpoint()
+        with self.lock:
+            volumes = [each for each in self.volumes.values() if each.is_changed or not only_if_written]
+            finish = [self._begin(volume, wire.Checkpoint(checkpoint)) for volume in volumes]
+        for each in finish:
+            each()
+
+    def capture(self, names: Collection[str], label: str, since: int) -> Moment:
+        """Return a view of these volumes as they are now. With a ``label``, the secondaries capture it too."""
+        message = wire.Checkpoint(_new_checkpoint(), pinned=True, label=label, volumes=list(names))
+        volumes = {name: self.volumes[name] for name in names}
+        for volume in volumes.values():
+            volume.sync()  # A reflink would otherwise do this while writes wait.
+        views: dict[str, VolumeView] = {}
+        try:
+            with self.lock:
+                for name, volume in volumes.items():
+                    views[name] = VolumeView(volume, since)
+                finish = [self._begin(volume, message) for volume in volumes.values()]
+            for each in finish:
+                each()
+        except OSError:
+            for view in views.values():
+                view.close()
+            raise
+        return Moment(message.id, views)
+
+    def _begin(self, volume: Volume, message: wire.Checkpoint) -> Callable[[], None]:
+        for link in self._links.get(volume, ()):
+            if link.identical and not link.diverged and not link.legacy:
+                link.control(message)
+        return volume.begin_checkpoint(message.id, pinned=message.pinned)
+
+    # -- life cycle -------------------------------------------------------------------------------------------------
+
+    def sync(self) -> None:
+        """Sync the local files."""
+        for volume in self.volumes.values():
+            volume.sync()
+
+    def close(self) -> None:
+        """Sync and close the local files. They are opened again when they are needed."""
+        with self.lock:
+            for volume in self.volumes.values():
+                volume.close()
+
+    def reset(self) -> None:
+        """Allow the use of the files again after a fault. See `Volume.reset`."""
+        with self.lock:
+            for volume in self.volumes.values():
+                volume.reset()
+
+
+def error_code(error: OSError) -> int:
+    """Return the NBD error for a failed file operation."""
+    return errno.ENOSPC if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else errno.EIO
+
+
+def _sync(volume: Volume, request: Request) -> None:
+    try:
+        volume.sync()
+    except OSError as error:
+        request.finish(error_code(error))
+    else:
+        request.finish()
+
+
+def _new_checkpoint() -> int:
+    return secrets.randbits(63) + 1

@@ -1,0 +1,199 @@
+"""The primary's NBD connection to one volume of a secondary replica."""
+
+import concurrent.futures
+import errno
+import itertools
+import socket
+import ssl
+import struct
+import threading
+import time
+from collections.abc import Callable
+from typing import Final, Protocol
+
+import msgspec
+
+from plasmacloud.base.address import Address
+from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine.channel import Channel
+from plasmacloud.vmc.storage.engine.workers import spawn
+
+_HANDSHAKE_S: Final = 3.0
+ANSWER_S: Final = 600.0
+"""The deadline of a request that no guest waits for, such as hashing a region."""
+
+
+class NoSuchExport(ConnectionError):
+    """The secondary has not opened its export yet, or has closed it."""
+
+
+class Waiter(Protocol):
+    def finish(self, error: int = 0) -> None: ...
+
+
+class Answer(concurrent.futures.Future[bytes]):
+    """The reply to a request of the server itself. It fails as soon as the link breaks."""
+
+    def get(self) -> bytes:
+        """Wait for the reply. Raises ``OSError``."""
+        return self.result(ANSWER_S)
+
+
+class Link:
+    """A pipelined connection. ``on_break`` is called once, from any thread, with the reason.
+
+    While the link is ``strict``, the secondary may be recorded as in sync. A guest's request that it has not confirmed
+    is then held, even after a failure, until the primary has recorded the loss and calls `release`.
+    """
+
+    def __init__(self, channel: Channel, on_break: Callable[[str], None], *, strict: bool, legacy: bool) -> None:
+        self.strict = strict
+        self.legacy = legacy
+        """Whether the secondary is of release 0.2.0, and so speaks plain NBD only."""
+        self.identical = False
+        """Whether the resync has ended, so that the secondary takes part in checkpoints."""
+        self.diverged = False
+        """Whether the secondary has a write that has failed on the primary."""
+        self._channel = channel
+        self._on_break = on_break
+        self._lock = threading.Lock()
+        self._handles = itertools.count(1)
+        self._pending: dict[int, tuple[Waiter | Answer, int, float]] = {}
+        self._problem = ""
+        self.is_released = False
+        self._replying = False
+        spawn(self._receive)
+
+    def forward(self, waiter: Waiter, command: int, flags: int, offset: int, length: int, data: bytes = b"") -> None:
+        """Send a guest's request. ``waiter`` is finished when it no longer depends on this secondary."""
+        with self._lock:
+            handle = 0 if self.is_released else next(self._handles)
+            if handle:
+                self._pending[handle] = waiter, command, time.monotonic()
+        if handle:
+            self._send(wire.REQUEST.pack(wire.REQUEST_MAGIC, flags, command, handle, offset, length), data)
+        else:
+            waiter.finish()
+
+    def ask(self, command: int, offset: int = 0, length: int = 0, data: bytes = b"") -> Answer:
+        """Send a request of the server itself."""
+        answer = Answer()
+        with self._lock:
+            if self._problem:
+                answer.set_exception(ConnectionError(self._problem))
+                return answer
+            handle = next(self._handles)
+            self._pending[handle] = answer, command, time.monotonic()
+        self._send(wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, command, handle, offset, length), data)
+        return answer
+
+    def control(self, message: wire.Control) -> Answer:
+        data = msgspec.msgpack.encode(message)
+        return self.ask(wire.CONTROL, 0, len(data), data)
+
+    def oldest_s(self) -> float:
+        """Return for how long the secondary has owed the reply to a write or a flush."""
+        now = time.monotonic()
+        with self._lock:
+            if self._replying or self._problem:  # A host that does not read its replies is no fault of the secondary.
+                return 0.0
+            return now - next((at for _, command, at in self._pending.values() if command != wire.CONTROL), now)
+
+    def diverge(self) -> None:
+        """Note a failed write on the primary. A strict secondary stays connected, because it will take over."""
+        self.diverged = True
+        if not self.strict:
+            self.fail("a write has failed on the primary")
+
+    def fail(self, problem: str) -> None:
+        """Break the connection. This never blocks."""
+        with self._lock:
+            if self._problem:
+                return
+            self._problem = problem
+            own = {handle: each for handle, (each, *_) in self._pending.items() if isinstance(each, Answer)}
+            self._pending = {handle: each for handle, each in self._pending.items() if handle not in own}
+        self._channel.shut_down()
+        for answer in own.values():
+            answer.set_exception(ConnectionError(problem))
+        if not self.strict:
+            self.release()
+        self._on_break(problem)
+
+    def release(self) -> None:
+        """Let all current and future requests complete without this secondary. This never blocks."""
+        self.fail("the replica was removed")
+        with self._lock:
+            self.is_released = True
+            held, self._pending = self._pending, {}
+
+        def finish() -> None:
+            for waiter, _, _ in held.values():
+                assert not isinstance(waiter, Answer)
+                waiter.finish()
+
+        if held:
+            spawn(finish)
+
+    def _send(self, header: bytes, data: bytes) -> None:
+        try:
+            self._channel.send(header, data)
+        except OSError as error:
+            self.fail(str(error))
+
+    def _receive(self) -> None:
+        try:
+            while True:
+                self._receive_one()
+        except OSError as error:
+            self.fail(str(error))
+        finally:
+            self.fail("internal error")
+            self._channel.close()
+
+    def _receive_one(self) -> None:
+        magic, error, handle = wire.REPLY.unpack(self._channel.read(wire.REPLY.size))
+        found = self._pending.get(handle)
+        if magic != wire.REPLY_MAGIC or found is None:
+            raise ConnectionError("the secondary sent an unexpected reply")
+        if error:
+            raise OSError(error, "its disk is full" if error == errno.ENOSPC else "its disk has failed")
+        data = self._channel.read(int.from_bytes(self._channel.read(4))) if found[1] == wire.CONTROL else b""
+        with self._lock:
+            if self._pending.pop(handle, None) is None:
+                return
+        if isinstance(found[0], Answer):
+            found[0].set_result(data)
+        else:
+            self._replying = True
+            found[0].finish()
+            self._replying = False
+
+
+def dial(address: Address, export: str, tls: ssl.SSLContext | None) -> Channel:
+    """Connect to an export. Raises `NoSuchExport` and ``OSError``."""
+    channel = Channel(socket.create_connection((address.host, address.port), _HANDSHAKE_S), _HANDSHAKE_S)
+    try:
+        channel.read(wire.GREETING.size)
+        channel.send(struct.pack(">I", wire.FIXED_NEWSTYLE))
+        if tls is not None:
+            if not _negotiate(channel, wire.OPT_STARTTLS, b""):
+                raise ConnectionError("the NBD server does not support TLS")
+            channel.start_tls(tls, address.host)
+        name = export.encode()
+        if not _negotiate(channel, wire.OPT_GO, struct.pack(">I", len(name)) + name + bytes(2)):
+            raise NoSuchExport(f"the secondary has not opened the export {export}")
+    except OSError:
+        channel.close()
+        raise
+    channel.end_handshake()
+    return channel
+
+
+def _negotiate(channel: Channel, option: int, data: bytes) -> bool:
+    channel.send(wire.OPTION.pack(wire.OPTION_MAGIC, option, len(data)), data)
+    while True:
+        _, _, kind, length = wire.OPTION_REPLY.unpack(channel.read(wire.OPTION_REPLY.size))
+        channel.read(min(length, wire.MAX_PAYLOAD_BYTES))
+        if kind != wire.REP_INFO:
+            return bool(kind == wire.REP_ACK)

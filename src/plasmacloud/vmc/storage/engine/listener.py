@@ -1,0 +1,159 @@
+"""Accepts NBD connections, negotiates TLS and an export, and hands each connection to its export."""
+
+import contextlib
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import ServerTls
+from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine.channel import Channel
+from plasmacloud.vmc.storage.engine.export import Connection, DiskExport
+from plasmacloud.vmc.storage.engine.volume import Volume
+from plasmacloud.vmc.storage.engine.workers import spawn
+from plasmacloud.vmc.storage.nbd import PULSE
+
+_HANDSHAKE_S: Final = 10.0
+_HANDSHAKES: Final = 256
+"""The limit on connections that have not chosen an export yet, and so may not have authenticated."""
+_MAX_OPTIONS: Final = 32
+_MAX_OPTION_BYTES: Final = 64 << 10
+_PULSE_BYTES: Final = 512
+
+log = get_logger("pool")
+_Found = tuple[DiskExport, str, Volume]
+
+
+class NbdListener:
+    """An NBD server. With ``tls``, clients must present a certificate. Raises `ConfigError` if it cannot listen."""
+
+    def __init__(self, address: Address, tls: ServerTls | None = None) -> None:
+        self.exports: dict[str, DiskExport] = {}
+        self.options: dict[int, Callable[[bytes], bytes]] = {}
+        """Handlers of private NBD options. Their result is sent as one reply whose type is the option's number."""
+        self._tls = tls
+        self._handshakes = threading.BoundedSemaphore(_HANDSHAKES)
+        self._channels: set[Channel] = set()
+        self._closed = False
+        try:
+            family, _, _, _, place = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
+            self._socket = socket.create_server(place, family=family, backlog=socket.SOMAXCONN)
+        except OSError as error:
+            raise ConfigError(f"cannot serve disks on {address}: {error.strerror or error}") from error
+        spawn(self._accept)
+
+    def close(self) -> None:
+        """Stop listening, and disconnect all clients."""
+        self._closed = True
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        for export in self.exports.values():
+            export.cut()
+        for channel in self._channels.copy():
+            channel.shut_down()
+
+    def _accept(self) -> None:
+        with self._socket:
+            while not self._closed:
+                try:
+                    connection, _ = self._socket.accept()
+                except OSError:
+                    time.sleep(0.01)  # closed, or out of descriptors
+                    continue
+                if self._handshakes.acquire(blocking=False):
+                    spawn(lambda connection=connection: self._serve(connection))  # type: ignore[misc]
+                else:
+                    connection.close()
+
+    def _serve(self, connection: socket.socket) -> None:
+        channel = None
+        try:
+            try:
+                channel = Channel(connection, _HANDSHAKE_S)
+                self._channels.add(channel)
+                found = self._negotiate(channel)
+            finally:
+                self._handshakes.release()
+            channel.end_handshake()
+            if found is None:
+                _serve_pulse(channel)
+            else:
+                Connection(channel, *found).serve()
+        except OSError as error:
+            log.debug("an NBD connection has ended", problem=str(error))
+        finally:
+            self._channels.discard(channel)
+            (channel or connection).close()
+
+    def _negotiate(self, channel: Channel) -> _Found | None:
+        """Return the volume that the client has chosen, or None for `PULSE`. Raises ``OSError``."""
+        channel.send(wire.GREETING.pack(wire.SERVER_MAGIC, wire.OPTION_MAGIC, wire.FIXED_NEWSTYLE | wire.NO_ZEROES))
+        flags = int.from_bytes(channel.read(4))
+        for _ in range(_MAX_OPTIONS):
+            magic, option, length = wire.OPTION.unpack(channel.read(wire.OPTION.size))
+            if magic != wire.OPTION_MAGIC or length > _MAX_OPTION_BYTES or option == wire.OPT_ABORT:
+                break
+            data = channel.read(length)
+            if option == wire.OPT_STARTTLS:
+                usable = self._tls is not None and not channel.is_encrypted
+                _answer(channel, option, wire.REP_ACK if usable else wire.ERR_POLICY)
+                if self._tls is not None and usable:
+                    channel.start_tls(self._tls.latest())
+            elif self._tls is not None and not channel.is_encrypted:
+                if option == wire.OPT_EXPORT_NAME:
+                    break
+                _answer(channel, option, wire.ERR_TLS_REQUIRED, b"this server requires TLS")
+            elif option in (wire.OPT_EXPORT_NAME, wire.OPT_INFO, wire.OPT_GO):
+                name = data if option == wire.OPT_EXPORT_NAME else data[4 : 4 + int.from_bytes(data[:4])]
+                found = self._find(name.decode(errors="replace"))
+                if found is None and name != PULSE.encode():
+                    if option == wire.OPT_EXPORT_NAME:
+                        break
+                    _answer(channel, option, wire.ERR_UNKNOWN, b"the export is not open")
+                    continue
+                _describe(channel, option, flags, found)
+                if option != wire.OPT_INFO:
+                    return found
+            elif option in self.options:
+                _answer(channel, option, option, self.options[option](data))
+            else:
+                _answer(channel, option, wire.ERR_UNSUPPORTED)
+        raise ConnectionAbortedError("the client chose no open export")
+
+    def _find(self, name: str) -> _Found | None:
+        root, _, volume_name = (name, "", "") if name in self.exports else name.rpartition(".")
+        export = self.exports.get(root)
+        volume = None if export is None or export.closed else export.find(volume_name)
+        return None if export is None or volume is None else (export, volume_name, volume)
+
+
+def _describe(channel: Channel, option: int, client_flags: int, found: _Found | None) -> None:
+    export = struct.pack(">QH", _PULSE_BYTES if found is None else found[2].size_bytes, wire.TRANSMISSION_FLAGS)
+    if option == wire.OPT_EXPORT_NAME:
+        channel.send(export, b"" if client_flags & wire.NO_ZEROES else bytes(124))
+        return
+    facts = {wire.INFO_EXPORT: export, wire.INFO_BLOCK_SIZE: struct.pack(">III", 1, 4096, wire.MAX_PAYLOAD_BYTES)}
+    if found is not None and found[0].description:
+        facts[wire.INFO_DESCRIPTION] = found[0].description.encode()
+    for kind, fact in facts.items():
+        _answer(channel, option, wire.REP_INFO, kind.to_bytes(2) + fact)
+    _answer(channel, option, wire.REP_ACK)
+
+
+def _answer(channel: Channel, option: int, kind: int, data: bytes = b"") -> None:
+    channel.send(wire.OPTION_REPLY.pack(wire.OPTION_REPLY_MAGIC, option, kind, len(data)), data)
+
+
+def _serve_pulse(channel: Channel) -> None:
+    """Answer reads with zeros, which shows that the server is alive without touching a disk."""
+    while True:
+        magic, _, command, handle, _, length = wire.REQUEST.unpack(channel.read(wire.REQUEST.size))
+        if magic != wire.REQUEST_MAGIC or command != wire.READ or length > _PULSE_BYTES:
+            return
+        channel.send(wire.REPLY.pack(wire.REPLY_MAGIC, 0, handle), bytes(length))

@@ -1,0 +1,91 @@
+"""The NBD protocol's constants, and the control messages that storage servers add to it.
+
+https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
+
+A control message travels as the private command `CONTROL`, in order with the writes of its connection. Its payload is
+MessagePack. A successful reply is followed by a 32-bit length and that many bytes of MessagePack.
+"""
+
+import struct
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+GREETING: Final = struct.Struct(">8s8sH")
+OPTION: Final = struct.Struct(">8sII")
+OPTION_REPLY: Final = struct.Struct(">QIII")
+REQUEST: Final = struct.Struct(">IHHQQI")
+REPLY: Final = struct.Struct(">IIQ")
+
+SERVER_MAGIC: Final = b"NBDMAGIC"
+OPTION_MAGIC: Final = b"IHAVEOPT"
+OPTION_REPLY_MAGIC: Final = 0x3E889045565A9
+REQUEST_MAGIC: Final = 0x25609513
+REPLY_MAGIC: Final = 0x67446698
+
+FIXED_NEWSTYLE, NO_ZEROES = 1, 2
+OPT_EXPORT_NAME, OPT_ABORT, OPT_STARTTLS, OPT_INFO, OPT_GO = 1, 2, 5, 6, 7
+REP_ACK, REP_INFO = 1, 3
+ERR_UNSUPPORTED, ERR_POLICY, ERR_INVALID, ERR_TLS_REQUIRED, ERR_UNKNOWN = (1 << 31 | code for code in (1, 2, 3, 5, 6))
+INFO_EXPORT, INFO_DESCRIPTION, INFO_BLOCK_SIZE = 0, 2, 3
+
+READ, WRITE, DISCONNECT, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 2, 3, 4, 6
+CONTROL: Final = 0x5043
+FUA: Final = 1
+
+TRANSMISSION_FLAGS: Final = 1 | 4 | 8 | 32 | 64 | 256
+"""HAS_FLAGS, SEND_FLUSH, SEND_FUA, SEND_TRIM, SEND_WRITE_ZEROES and CAN_MULTI_CONN."""
+MAX_PAYLOAD_BYTES: Final = 32 << 20
+
+
+class Resize(msgspec.Struct, frozen=True, tag=True):
+    """Grow the volume to at least this size. With ``first``, earlier connections to the volume are closed."""
+
+    size_bytes: int
+    first: bool = False
+
+
+class Survey(msgspec.Struct, frozen=True, tag=True):
+    """Ask where the replica may differ from the primary, whose checkpoints these are. The reply is `Surveyed`."""
+
+    checkpoints: list[int]
+
+
+class Surveyed(msgspec.Struct, frozen=True):
+    """The newest common checkpoint and the regions written since, or 0 and all regions that hold data."""
+
+    checkpoint: int
+    regions: list[int]
+
+
+class Hash(msgspec.Struct, frozen=True, tag=True):
+    """Ask for the digests of these chunks, and of the others in the region that `Survey` has found on the replica.
+
+    The reply maps chunk numbers to digests.
+    """
+
+    region: int
+    checkpoint: int
+    chunks: list[int]
+
+
+class Finish(msgspec.Struct, frozen=True, tag=True):
+    """End a resync. The replica applies what it has staged, and deletes all volumes but these."""
+
+    volumes: list[str]
+
+
+class Checkpoint(msgspec.Struct, frozen=True, tag=True):
+    """Record that both replicas are identical here. With a ``label``, also capture these ``volumes`` as a moment."""
+
+    id: int
+    pinned: bool = False
+    label: str = ""
+    volumes: list[str] = []
+
+
+Control = Resize | Survey | Hash | Finish | Checkpoint
+
+encode = msgspec.msgpack.Encoder().encode
+decode_control: Callable[[bytes], Control] = msgspec.msgpack.Decoder(Control).decode

@@ -1,0 +1,33 @@
+"""What the disks of a storage server share."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.directory import PoolDirectory
+from plasmacloud.vmc.storage.engine.export import DiskExport
+from plasmacloud.vmc.storage.engine.moment import Moment
+from plasmacloud.vmc.storage.replication.resync import RateLimit
+from plasmacloud.vmc.storage.tls import PoolTls
+
+
+async def _no_snapshots(_disk: str, _rollback: str) -> tuple[Mapping[str, Path], str]:
+    raise PlasmaError("this server has no snapshots")
+
+
+@dataclass(kw_only=True)
+class Pool:
+    files: PoolDirectory
+    qemu: Qemu
+    changed: Callable[[str], None]
+    """Called with a VM whose disk may need another step."""
+    exports: dict[str, DiskExport] = field(default_factory=dict)
+    """The open exports by name, which the listener reads."""
+    tls: PoolTls = field(default_factory=PoolTls)
+    limit: RateLimit = field(default_factory=lambda: RateLimit(0))
+    captured: Callable[[str, str, Moment], None] = lambda _disk, _label, moment: moment.close()
+    """Called on a secondary with a disk, the label of its primary's capture, and the moment, which it must close."""
+    snapshot_source: Callable[[str, str], Awaitable[tuple[Mapping[str, Path], str]]] = _no_snapshots
+    """Returns the volumes and the checkpoint of the snapshot that a disk's rollback names. Raises `PlasmaError`."""

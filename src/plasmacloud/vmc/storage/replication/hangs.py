@@ -1,0 +1,27 @@
+"""Decides which replicas of a disk hang. It does no I/O.
+
+No timeout can tell a hung disk from a busy one, but a comparison can: a replica hangs if it stays slow while another
+replica of the same disk keeps up. If all are slow, none is dropped, because that would help nobody. Time is counted in
+observations, so a server that was itself frozen accuses no peer.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+LOCAL: Final = ""
+"""The name of this server's own replica."""
+TICK_S: Final = 0.25
+SLOW_S: Final = 1.0
+HUNG_S: Final = 5.0
+
+
+class HangDetector:
+    def __init__(self) -> None:
+        self._ticks: dict[str, int] = {}
+
+    def observe(self, waiting_s: Mapping[str, float]) -> frozenset[str]:
+        """Return the replicas that hang, given the age of each one's oldest request. Call it every `TICK_S`."""
+        slow = {name for name, age_s in waiting_s.items() if age_s >= SLOW_S}
+        has_reference = len(slow) < len(waiting_s) or len(waiting_s) == 1
+        self._ticks = {name: self._ticks.get(name, 0) + 1 for name in slow if has_reference}
+        return frozenset(name for name, ticks in self._ticks.items() if SLOW_S + ticks * TICK_S >= HUNG_S)

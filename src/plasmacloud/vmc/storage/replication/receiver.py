@@ -1,0 +1,125 @@
+"""The export through which a secondary replica receives its primary's writes and control messages."""
+
+import contextlib
+import functools
+from collections.abc import Callable
+
+import msgspec
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.storage.disk_files import DiskFiles
+from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, digest
+from plasmacloud.vmc.storage.engine.export import Connection, DiskExport
+from plasmacloud.vmc.storage.engine.moment import Moment, VolumeView
+from plasmacloud.vmc.storage.engine.volume import Volume
+
+_UNREADABLE = b"?"
+
+log = get_logger("pool")
+
+
+class Receiver(DiskExport):
+    """The incoming export of one epoch. The callbacks run in the connections' threads.
+
+    ``resynced`` is called when the replica equals the primary. ``captured`` is given a labelled moment to close.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        files: DiskFiles,
+        description: str,
+        resynced: Callable[[], None],
+        captured: Callable[[str, Moment], None],
+    ) -> None:
+        super().__init__(name, files.group, description=description)
+        self._files = files
+        self._resynced = resynced
+        self._captured = captured
+        self._views: dict[int, dict[str, VolumeView]] = {}  # by checkpoint: moments that still lack a volume
+
+    def find(self, volume: str) -> Volume | None:
+        """Return a volume, and create it if it is new. The primary then sets its size."""
+        with self.group.lock:
+            return None if self.closed else self.group.volumes.get(volume) or self._files.create(volume, 0)
+
+    def failed(self, connection: Connection) -> None:
+        """Accept nothing after a failed write, so that no later checkpoint calls the replicas identical."""
+        connection.cut()
+
+    def drop_unfinished_moments(self) -> None:
+        with self.group.lock:
+            unfinished, self._views = self._views, {}
+        for checkpoint, views in unfinished.items():
+            Moment(checkpoint, views).close()
+
+    def control(self, connection: Connection, payload: bytes) -> Callable[[], object]:
+        try:
+            message = wire.decode_control(payload)
+        except msgspec.MsgspecError as error:
+            raise ConnectionError(f"invalid control message: {error}") from error
+        volume = connection.volume
+        match message:
+            case wire.Resize(size_bytes, first):
+                with self.group.lock:
+                    _check_open(connection)
+                    for other in self.connections.copy():
+                        if first and other is not connection and other.volume is volume:
+                            other.cut()
+                    volume.grow(size_bytes)
+                return lambda: None
+            case wire.Checkpoint():
+                with self.group.lock:
+                    _check_open(connection)
+                    if message.label:
+                        self._capture(connection, message)
+                    return volume.begin_checkpoint(message.id, pinned=message.pinned)
+            case wire.Survey(checkpoints):
+                return functools.partial(_survey, volume, checkpoints)
+            case wire.Hash():
+                return functools.partial(_hash, connection, message)
+        return functools.partial(self._finish, connection, message.volumes)
+
+    def _capture(self, connection: Connection, message: wire.Checkpoint) -> None:
+        try:
+            view = VolumeView(connection.volume)
+        except OSError as error:
+            log.warning("cannot capture a snapshot on this replica", disk=self._files.name, problem=str(error))
+            return
+        views = self._views.setdefault(message.id, {})
+        views[connection.name] = view
+        if views.keys() == set(message.volumes):
+            self._captured(message.label, Moment(message.id, self._views.pop(message.id)))
+
+    def _finish(self, connection: Connection, volumes: list[str]) -> None:
+        self._files.staged.apply(connection)
+        for name in self.group.volumes.keys() - set(volumes):
+            self._files.remove_volume(name, connection)
+        self.group.sync()
+        _check_open(connection)
+        self._resynced()
+
+
+def _check_open(connection: Connection) -> None:
+    if connection.closed:
+        raise ConnectionAbortedError("the export is closed")
+
+
+def _survey(volume: Volume, checkpoints: list[int]) -> wire.Surveyed:
+    known = set(volume.checkpoints())
+    common = next((each for each in reversed(checkpoints) if each in known), 0)
+    return wire.Surveyed(common, volume.regions(common))
+
+
+def _hash(connection: Connection, message: wire.Hash) -> dict[int, bytes]:
+    volume = connection.volume
+    allocated = set(volume.chunks(0, message.region))
+    digests = dict.fromkeys(sorted({*message.chunks, *volume.chunks(message.checkpoint, message.region)}), b"")
+    for chunk in sorted(allocated & digests.keys()):
+        _check_open(connection)
+        digests[chunk] = _UNREADABLE  # The primary then sends the chunk, which repairs a bad sector.
+        with contextlib.suppress(OSError):
+            length = min(CHUNK_BYTES, volume.size_bytes - chunk * CHUNK_BYTES)
+            digests[chunk] = digest(volume.read(chunk * CHUNK_BYTES, length, report=False))
+    return digests
