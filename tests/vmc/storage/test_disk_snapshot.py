@@ -4,12 +4,11 @@ import asyncio
 import itertools
 
 from nbd_client import NbdClient
-from pool_rig import child_of, serving
+from pool_rig import serving
 from test_replicated_pool import two_servers
 
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service.images import image_servers, receive_disk
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.images.provisioning import make_disk
 
 SIZE = 64 << 20
@@ -41,11 +40,11 @@ async def check_one_moment(pool, directory):
     assert 0 < found[0] <= found[-1] < number
 
 
-def test_from_the_second_copy_and_from_the_only_one(store, tmp_path):
+def test_a_copy_is_of_one_moment_with_and_without_a_secondary(store, tmp_path):
     async def main():
         async with two_servers(store, tmp_path, disk_bytes=SIZE) as (first, second):
             await check_one_moment(first, tmp_path)
-            assert "sent a copy of a disk" in second.log()
+            assert "sent a copy of a disk" in first.log()
             second.process.stop()
             await first.copies("web", lambda copies: not copies.in_sync)
             await check_one_moment(first, tmp_path)
@@ -55,23 +54,16 @@ def test_from_the_second_copy_and_from_the_only_one(store, tmp_path):
     asyncio.run(main())
 
 
-def test_a_failover_goes_first(store, tmp_path, monkeypatch):
-    monkeypatch.setattr("plasmacloud.vmc.service.images._PAUSES_S", ())
-
+def test_a_copy_survives_failovers_of_its_vm(store, tmp_path):
     async def main():
         async with serving(store, tmp_path) as pool:
             await pool.spec("web", disk_bytes=SIZE)
-            await pool.owner("web", 1)
+            await pool.owner("web", generation := 1)
             await pool.proof("web", 1)
-            daemon, generation, refusal = child_of(pool.process.pid), 1, None
-            while refusal is None and generation < 200:
-                copying = asyncio.create_task(copy(pool, tmp_path))
-                while not copying.done():
-                    await pool.owner("web", generation := generation + 1)
-                    await pool.proof("web", generation)
-                refusal = copying.exception()
-            assert isinstance(refusal, ImageRefused)
-            assert child_of(pool.process.pid) == daemon, "no other guest has noticed"
-            assert await copy(pool, tmp_path) == pool.disk("web").read_bytes()
+            copying = asyncio.create_task(copy(pool, tmp_path))
+            while not copying.done():
+                await pool.owner("web", generation := generation + 1)
+                await pool.proof("web", generation)
+            assert copying.result() == pool.disk("web").read_bytes()
 
     asyncio.run(main())
