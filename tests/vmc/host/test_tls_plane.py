@@ -14,8 +14,7 @@ from test_host_drain import running
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.guests.ticker import find_flaws, read_disk
-from plasmacloud.vmc.storage.daemon import PULSE
-from plasmacloud.vmc.storage.nbd import describe
+from plasmacloud.vmc.storage.nbd import PULSE, describe
 from plasmacloud.vmc.storage.tls import PoolTls
 
 MACHINES = ("n1", "h1", "h2", "a", "b")
