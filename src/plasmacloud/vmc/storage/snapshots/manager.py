@@ -42,7 +42,7 @@ from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, r
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.snapshots.moments import Moment, using
-from plasmacloud.vmc.storage.snapshots.space import rollback_bytes
+from plasmacloud.vmc.storage.snapshots.space import rollback_bytes, whole_chunks
 from plasmacloud.vmc.storage.tls import PoolTls
 
 _ALIVE_S: Final = 1.0
@@ -224,9 +224,8 @@ class SnapshotManager:
             await live.find_changes()
             for volume in saved.sizes.keys() & live.sizes.keys():
                 changed = await live.extents(volume, changed=True) if volume in live.incremental else None
-                needed += rollback_bytes(
-                    await saved.extents(volume), await live.extents(volume), changed, reflinks=reflinks
-                )
+                data = await asyncio.to_thread(whole_chunks, await saved.extents(volume), saved.sizes[volume])
+                needed += rollback_bytes(data, await live.extents(volume), changed, reflinks=reflinks)
         return needed
 
     def _has_reflinks(self, snapshot_id: str) -> bool:

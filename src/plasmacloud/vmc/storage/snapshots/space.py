@@ -2,7 +2,13 @@
 
 from collections.abc import Sequence
 
+from plasmacloud.vmc.storage.engine.chunks import chunks_of, runs
 from plasmacloud.vmc.storage.images.protocol import Extent
+
+
+def whole_chunks(extents: Sequence[Extent], size_bytes: int) -> list[Extent]:
+    """Extend sorted extents to whole chunks, which a rollback writes as units."""
+    return list(runs(sorted({chunk for extent in extents for chunk in chunks_of(*extent)}), size_bytes))
 
 
 def rollback_bytes(

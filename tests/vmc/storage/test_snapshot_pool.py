@@ -1,0 +1,314 @@
+"""Snapshots, rollbacks, clones, images and exports on real storage servers, with an NBD client as the guest."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import aiohttp
+import msgspec
+import pytest
+from nbd_client import NbdClient
+from pool_rig import serving, wait_for
+
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.vmc.model.records import (
+    IMAGE_SERVERS,
+    OWNERS,
+    VMS,
+    Owner,
+    Phase,
+    VmSpec,
+    Volume,
+    decode_record,
+    encode_record,
+)
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS
+from plasmacloud.vmc.service.disk_reader import open_disk
+from plasmacloud.vmc.service.snapshots import copies, operations, rollback
+from plasmacloud.vmc.service.vms import VmError
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
+
+SIZE = 16 << 20
+DATA = Volume(name="data", size_bytes=SIZE)
+pytestmark = pytest.mark.extended
+
+
+@contextlib.asynccontextmanager
+async def replicated(store, directory, size_bytes=SIZE):
+    """Yield two servers with the two volumes of the VM ``web`` in sync. The first is the primary."""
+    async with serving(store, directory) as first:
+        await first.spec("web", disk_bytes=size_bytes, volumes=(Volume(name="data", size_bytes=size_bytes),))
+        await first.owner("web", 1)
+        await first.proof("web", 1)
+        second = first.second()
+        second.process.start()
+        try:
+            await first.copies("web", lambda copies: copies.in_sync)
+
+            async def both_registered():
+                return (await first.client.get(IMAGE_SERVERS, prefix=True)).count == 2
+
+            await wait_for(both_registered, second.log)
+            yield first, second
+        finally:
+            second.process.stop()
+            print(first.log(), second.log(), sep="\n---\n")
+
+
+@contextlib.asynccontextmanager
+async def guest(pool, vm="web", generation=1):
+    """Yield connections to the root and the data volume of a VM."""
+    export = await pool.export(vm, lambda export: export.generation == generation and export.name)
+    async with NbdClient(export.address, export.name) as root, NbdClient(export.address, f"{export.name}.data") as data:
+        yield root, data
+
+
+async def set_owner(pool, vm, generation, *, running):
+    """Do what the controller does when a VM starts or stops."""
+    spec = decode_record((await pool.client.get(VMS + vm)).first.value, VmSpec)
+    await pool.client.put(VMS + vm, encode_record(msgspec.structs.replace(spec, running=running)))
+    phase, host = (Phase.FENCING, "h1") if running else (Phase.STOPPED, "")
+    await pool.client.put(
+        OWNERS + vm, encode_record(Owner(uuid=spec.uuid, generation=generation, phase=phase, host=host))
+    )
+
+
+async def plasma(pool, *arguments):
+    argv = [sys.executable, "-m", "plasmacloud", *map(str, arguments), "--endpoints", pool.client.endpoints[0]]
+    return await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True, timeout=60, check=False)
+
+
+def saved(pool):
+    """Return the contents of a server's snapshot files."""
+    directory = pool.directory / "pool" / "snapshots"
+    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.glob("*/*.raw")}
+
+
+async def until(condition, pool):
+    async def look():
+        with contextlib.suppress(FileNotFoundError):  # A file was renamed meanwhile.
+            return condition()
+
+    await wait_for(look, pool.log)
+
+
+def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store, tmp_path):
+    async def main():
+        async with replicated(store, tmp_path) as (first, second):
+            client = first.client
+            async with guest(first) as volumes:
+                taking = None
+                for number in itertools.count(1):
+                    for volume in volumes:
+                        await volume.write(9000, number.to_bytes(8))
+                    taking = taking or asyncio.create_task(operations.create_snapshot(client, "web", "one", None))
+                    if taking.done():
+                        break
+                for volume in volumes:
+                    await volume.write(9000, b"later")
+                    await volume.write(20000, b"later")
+            assert (taking.result().state, taking.result().disks) == ("ready", {"root": SIZE, "data": SIZE})
+            assert saved(first) == saved(second)
+            assert "copied a snapshot" not in second.log(), "the secondary saves its own replica"
+            root, data = (int.from_bytes(file[9000 * 512 :][:8]) for _, file in sorted(saved(first).items()))
+            assert (0 < data < number, root - data in (0, 1)) == (True, True)
+            with pytest.raises(VmError, match="already has a snapshot 'one'"):
+                await operations.create_snapshot(client, "web", "one", None)
+            with pytest.raises(VmError, match="web is running"):
+                await rollback.request_rollback(client, "web", "one", None)
+
+            first.process.kill()
+            await operations.create_snapshot(client, "web", "two", None)  # It waits for the failover.
+            await set_owner(first, "web", 2, running=False)
+            done = await plasma(first, "vm", "snapshot", "rollback", "web", "one")
+            assert done.stdout.startswith("web is rolled back to one and stopped"), done.stderr
+            await set_owner(first, "web", 3, running=True)
+            async with guest(first, generation=3) as volumes:
+                assert [int.from_bytes((await volume.read(9000))[:8]) for volume in volumes] == [root, data]
+                assert [await volume.read(20000) for volume in volumes] == [bytes(512)] * 2
+
+            third = second.second()
+            third.process.start()
+            try:
+                await first.copies("web", lambda copies: copies.synced and copies.synced[0] == third.server_name())
+                await until(lambda: len(saved(third)) == 4 and saved(third) == saved(second), third)
+                assert (await plasma(first, "vm", "snapshot", "delete", "web", "one")).returncode == 0
+                listed = json.loads((await plasma(first, "vm", "snapshot", "list", "web", "-o", "json")).stdout)
+                assert [(each["name"], each["state"]) for each in listed] == [("two", "ready")]
+                await until(lambda: len(saved(third)) == len(saved(second)) == 2, third)
+            finally:
+                third.process.stop()
+
+    asyncio.run(main())
+
+
+def test_clones_images_and_exports(store, tmp_path):
+    async def main():
+        async with replicated(store, tmp_path) as (first, second):
+            client = first.client
+            async with guest(first) as (root, data):
+                await data.write(0, b"QFI\xfb is not a header here")
+                await root.write(100, b"old")
+                assert (await plasma(first, "vm", "snapshot", "create", "web", "old")).returncode == 0
+                await root.write(100, b"new")
+            done = await plasma(first, "vm", "clone", "web", "now", "--stopped")
+            assert done.stdout.startswith("now is stopped"), done.stderr
+            await copies.clone_vm(client, "web", "then", None, snapshot="old", running=False)
+            assert [each.name for each in await operations.list_snapshots(client, "web")] == ["old"]
+
+            done = await plasma(first, "image", "create", "base", "--from-vm", "web", "--disk", "data")
+            assert done.stdout.startswith("base: raw, 16.0 MiB"), done.stderr
+            await until((second.directory / "pool" / "images" / "base.volume").exists, second)
+            done = await plasma(first, "vm", "export-disk", "web", tmp_path / "out.qcow2")
+            assert done.returncode == 0, done.stderr
+            compare = ["qemu-img", "compare", "-F", "raw", tmp_path / "out.qcow2", first.disk("web")]
+            assert (await asyncio.to_thread(subprocess.run, compare, check=False)).returncode == 0
+            refused = await plasma(first, "vm", "export-disk", "web", tmp_path / "x.raw", "--disk", "nope")
+            assert "web has no disk 'nope'\nhint: it has root, data" in refused.stderr
+            assert not list(tmp_path.glob(".*.part"))
+
+            await first.spec("web", deleted=True, running=False)
+            await first.owner("web", 2, "", Phase.STOPPED)
+            await first.export("web", lambda export: export.disk_removed)
+            for clone, text in (("now", b"new"), ("then", b"old")):
+                await set_owner(first, clone, 1, running=True)
+                async with guest(first, clone) as (root, data):
+                    assert (await root.read(100)).startswith(text)
+                    assert (await data.read(0)).startswith(b"QFI\xfb")
+
+            async def all_gone():
+                return not (await client.get(SNAPSHOTS, prefix=True)).count
+
+            await wait_for(all_gone, first.log)
+            assert saved(first) == saved(second) == {}
+
+    asyncio.run(main())
+
+
+def test_changes_are_known_after_a_failover(store, tmp_path):
+    async def main():
+        async with replicated(store, tmp_path) as (first, _):
+            spec, _ = await operations.read_spec(first.client, "web")
+            async with guest(first) as (_, data):
+                await data.write(128, b"first")
+                async with open_disk(first.client, spec, None) as disk:
+                    await data.write(128, b"during")
+                    assert (await disk.read("data", 65536, 6), disk.incremental) == (b"first\0", frozenset())
+                    with pytest.raises(ImageRefused, match="cannot be read"):
+                        await disk.read("data", SIZE, 1)
+                await data.write(1280, b"afterwards")
+            first.process.kill()
+            async with open_disk(first.client, spec, None, since=disk.checkpoint) as later:
+                assert later.incremental == {"", "data"}
+                assert await later.extents("", changed=True) == []
+                assert await later.extents("data", changed=True) == [(65536, 65536), (655360, 65536)]
+                assert await later.read("data", 65536, 6) == b"during"
+
+    asyncio.run(main())
+
+
+def test_the_http_api(store, tmp_path):
+    async def main():
+        port = free_ports(1)[0]
+        argv = [
+            sys.executable,
+            "-m",
+            "plasmacloud",
+            "vm",
+            "serve",
+            "--listen",
+            f"127.0.0.1:{port}",
+            "--endpoints",
+            store,
+        ]
+        api = ManagedProcess("api", argv, log_path=tmp_path / "api.log")
+        async with replicated(store, tmp_path) as (first, _), aiohttp.ClientSession(f"http://127.0.0.1:{port}") as http:
+
+            async def call(method, path, body=None):
+                async with http.request(method, f"/v1/vms/web/{path}", json=body) as response:
+                    is_json = "json" in response.content_type
+                    return response.status, await (response.json(content_type=None) if is_json else response.read())
+
+            async def is_ready():
+                with contextlib.suppress(aiohttp.ClientError):
+                    return await call("GET", "snapshots") == (200, [])
+
+            api.start()
+            try:
+                await wait_for(is_ready, (tmp_path / "api.log").read_text)
+                before = first.disk("web").read_bytes()
+                status, taken = await call("POST", "snapshots", {"name": "one", "description": "clean"})
+                assert (status, taken["state"], taken["description"]) == (201, "ready", "clean")
+                assert await call("GET", "snapshots/one") == (200, taken)
+                async with guest(first) as (root, _):
+                    await root.write(100, b"later")
+                assert await call("GET", "disks/root/content?snapshot=one") == (200, before)
+                assert await call("GET", "disks/root/content") == (200, first.disk("web").read_bytes())
+                for method, path, body, wanted in [
+                    ("POST", "snapshots", {"name": "one"}, 409),
+                    ("POST", "snapshots", {"name": "a b"}, 400),
+                    ("GET", "snapshots/two", None, 404),
+                    ("GET", "disks/nope/content", None, 409),
+                    ("POST", "snapshots/one/rollback", None, 409),
+                    ("POST", "clone", {"name": "web"}, 409),
+                    ("POST", "clone", {"name": "copy", "snapshot": "one", "running": False}, 200),
+                    ("POST", "image", {"name": "base", "snapshot": "one"}, 201),
+                    ("POST", "image", {"name": "base", "snapshot": "one"}, 409),
+                ]:
+                    status, answer = await call(method, path, body)
+                    assert status == wanted, (path, answer)
+                await set_owner(first, "web", 2, running=False)
+                assert (await call("POST", "snapshots/one/rollback?wait=30s"))[0] == 200
+                assert await call("GET", "disks/root/content") == (200, before)
+                assert (await call("DELETE", "snapshots/one"))[0] == 204
+            finally:
+                api.stop()
+
+    asyncio.run(main())
+
+
+@pytest.fixture
+def xfs(tmp_path):
+    """A small file system with reflinks."""
+    if os.geteuid() or not shutil.which("mkfs.xfs"):
+        pytest.skip("this needs root and mkfs.xfs (xfsprogs)")
+    with (tmp_path / "xfs.img").open("wb") as file:
+        file.truncate(400 << 20)
+    (mounted := tmp_path / "xfs").mkdir()
+    subprocess.run(["mkfs.xfs", "-q", tmp_path / "xfs.img"], check=True)
+    if subprocess.run(["mount", "-o", "loop", tmp_path / "xfs.img", mounted], check=False).returncode:
+        pytest.skip("this kernel cannot mount XFS from a loop device")
+    try:
+        yield mounted
+    finally:
+        subprocess.run(["umount", "--lazy", mounted], check=True)
+
+
+def test_with_reflinks_a_snapshot_takes_no_space_and_a_rollback_without_space_changes_nothing(store, xfs):
+    async def main():
+        async with replicated(store, xfs) as (first, _):
+
+            async def fill(text):
+                async with guest(first) as (_, data):
+                    for sector in range(0, SIZE // 512, 128):
+                        await data.write(sector, text)
+                    await data.flush()
+
+            await fill(b"old")
+            free = shutil.disk_usage(xfs).free  # This is less than the reserve that a copy would have to leave.
+            assert (await operations.create_snapshot(first.client, "web", "one", None)).state == "ready"
+            assert free - shutil.disk_usage(xfs).free < 1 << 20
+            await fill(b"new")
+            await set_owner(first, "web", 2, running=False)
+            with (xfs / "filler").open("wb") as filler:
+                os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(xfs).free - (8 << 20))
+            with pytest.raises(ImageRefused, match=r"the rollback needs 16.0 MiB on .*; .* is free"):
+                await rollback.request_rollback(first.client, "web", "one", None)
+            assert (await operations.read_spec(first.client, "web"))[0].rollback == ""
+
+    asyncio.run(main())
