@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phase, PoolRecord, VmSpec, disk_name
 from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaStatus
+from plasmacloud.vmc.model.snapshots import new_snapshot_id, snapshot_image
 from plasmacloud.vmc.storage.placement import Placement
 from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance
 
@@ -29,7 +30,7 @@ class Pool:
         self.servers[name] = DiskServer(name=name, pool="default", address=f"{name}:1", protocol=2, **fields | changes)
 
     def vm(self, name, on="", host="elsewhere", **changes):
-        spec = VmSpec(name=name, uuid=name, image="os", **{"disk_bytes": GIB} | changes)
+        spec = VmSpec(name=name, uuid=name, **{"image": "os", "disk_bytes": GIB} | changes)
         self.vms[name] = Vm(name=name, spec=spec, owner=Owner(uuid=name, generation=1, phase=Phase.RUNNING, host=host))
         if on:
             self.put(name, on)
@@ -87,6 +88,15 @@ def test_a_new_disk_is_created_on_the_host_of_its_vm_if_the_image_is_there():
     assert pool.best("v")[0] == "c"
     pool.server("c", images=())
     assert pool.best("v") == "ac"
+
+
+def test_a_clone_is_created_on_a_replica_of_the_original():
+    pool = Pool()
+    pool.vm("original", on="ab")
+    pool.vm("clone", host="hc", image=snapshot_image(new_snapshot_id("original"), ""))
+    assert pool.best("clone")[0] in "ab"
+    pool.copies.clear()
+    assert pool.best("clone")[0] == "c"
 
 
 def test_without_the_image_the_holder_of_the_pool_record_reports_it():

@@ -25,6 +25,7 @@ from plasmacloud.vmc.model.records import (
     disk_name,
 )
 from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
+from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
 
 PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, *replica_status.PREFIXES)
@@ -283,7 +284,11 @@ class Placement:
         pool, host = self.inventory.pools.get(vm.spec.pool), vm.owner.host if vm.owner else ""
         leader = [name for name, server in servers.items() if pool and server.address == pool.address]
         images = {vm.spec.image, *(it.image for it in vm.spec.volumes if it.image and not it.deleted)}
+        images = {image for image in images if parse_snapshot_image(image) is None}  # Any server can fetch those.
         able = [name for name in ranked if images.issubset(servers[name].images)]
+        if parse_snapshot_image(vm.spec.image) is not None:  # A replica of the original can clone it by reflink.
+            originals = [it for it in self.places.copies.values() if is_snapshot_of(vm.spec.image, it.uuid)]
+            able = [name for name in able if any(name in it.complete for it in originals)] or able
         if any(server.protocol < 2 for server in servers.values()):
             able = []  # A server of release 0.2.0 that holds the pool's record would create the disk as well.
         best = [name for name in self._apart(ranked)[: self.wanted(vm.name)] if name in able]
