@@ -49,6 +49,7 @@ def test_the_second_server_waits_for_a_frozen_one_and_replaces_a_dead_one(store,
                 await wait_for(lambda: says(f"{second.address} is on standby"), first.log)
                 first.process.signal(signal.SIGSTOP)
                 await wait_for(lambda: says("is waiting for its lock"), first.log)
+                first.process.signal(signal.SIGCONT)
                 async with NbdClient(first.address, export.name) as guest:
                     await guest.write(20, b"still the only server")
                 first.process.kill()
