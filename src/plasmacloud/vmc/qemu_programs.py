@@ -66,7 +66,8 @@ class Qemu(msgspec.Struct, frozen=True, kw_only=True):
         roots = (programs[0].parent, programs[0].parent.parent)
         beside = [root / name for root in roots for name in (*_FIRMWARE, "lib", "lib64")]
         libraries = self.full_environment().get("LD_LIBRARY_PATH", "").split(":")
-        return tuple(dict.fromkeys(str(path) for path in (*programs, *beside, *libraries) if os.path.exists(path)))
+        paths = [*programs, *beside, *(Path(library) for library in libraries if library)]
+        return tuple(dict.fromkeys(str(path) for path in paths if path.exists()))
 
     def confined(
         self, argv: Sequence[str | Path], *, read: Iterable[str | Path] = (), write: Iterable[str | Path] = ()

@@ -27,7 +27,9 @@ class GrantLedger:
         self._name = name
         self._inherited_until_s = promised_until_s
         self._promises: dict[str, tuple[Instance, float]] = {}  # by VM
-        self._proposals: dict[str, dict[str, int]] = {}  # by VM and added server: the revision that the write replaces
+        self._proposals: dict[
+            str, dict[str, int]
+        ] = {}  # by UUID and added server: the revision that the write replaces
 
     def grant(self, instance: Instance, known: Known, started_at: int, now_s: float) -> tuple[str, ...]:
         """Grant an instance and return the servers whose grants it needs, or refuse it and return none.
@@ -37,7 +39,7 @@ class GrantLedger:
         owner, copies, revision = known
         if (owner.uuid, owner.generation, copies.uuid) != (instance.uuid, instance.generation, instance.uuid):
             return ()
-        proposed = self._proposals.get(instance.vm, {})
+        proposed = self._proposals.get(instance.uuid, {})
         needed = {*copies.complete, *(server for server, replaces in proposed.items() if replaces >= revision)}
         if revision <= started_at and copies.server == self._name:
             needed |= {*copies.holders, copies.joining} - {""}  # The previous process may have proposed any of these.
@@ -52,7 +54,7 @@ class GrantLedger:
         added = set(copies.complete) - set(before.complete if before else ())
         if not added:
             return 0.0
-        self._proposals.setdefault(copies.vm, {}).update(dict.fromkeys(added, replaces))
+        self._proposals.setdefault(copies.uuid, {}).update(dict.fromkeys(added, replaces))
         return max(self._inherited_until_s, self._promises[copies.vm][1] if copies.vm in self._promises else 0.0)
 
     def may_fence_at(self, vm: str, export: Export) -> float:
@@ -61,6 +63,6 @@ class GrantLedger:
         same = instance == Instance(vm, export.uuid, export.generation)
         return max(self._inherited_until_s, 0.0 if same else until_s)
 
-    def forget(self, vm: str) -> None:
+    def forget(self, uuid: str) -> None:
         """Drop the proposals for a VM whose disk has been deleted."""
-        self._proposals.pop(vm, None)
+        self._proposals.pop(uuid, None)

@@ -24,6 +24,7 @@ from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Expor
 from plasmacloud.vmc.storage.grant_ledger import PROMISE_S, GrantLedger, Known
 
 _STORE_ANSWERS_S: Final = 0.6
+_REPLY_S: Final = 2.0
 _RECOVERY_S: Final = 10.0
 """How long grants continue after the store has returned, so that hosts can regain their leases without a pause."""
 _MARK_AHEAD_S: Final = 60.0
@@ -34,7 +35,7 @@ Record = TypeVar("Record", Owner, Copies)
 
 
 class GrantServer:
-    """The grants of the storage server ``name``. All methods run in its event loop.
+    """The grants of the storage server ``name``. Its methods run in its event loop.
 
     ``marker`` is a file that tells the server's next process of its promises. It is None for a shared directory, which
     never grants, because a standby on another machine could record a fence under the same name.
@@ -57,6 +58,11 @@ class GrantServer:
         self._view = lambda: mirror.view
         self._started_at = self._started_at or mirror.revision
 
+    def option_handler(self) -> Callable[[bytes], bytes]:
+        """Return a blocking form of `answer` for the threads of the NBD server. It raises `TimeoutError`."""
+        loop = asyncio.get_running_loop()
+        return lambda request: asyncio.run_coroutine_threadsafe(self.answer(request), loop).result(_REPLY_S)
+
     async def answer(self, request: bytes) -> bytes:
         """Return the reply to the data of a `GRANT_OPTION`. It takes at most 1.2 s."""
         try:
@@ -78,7 +84,7 @@ class GrantServer:
         if isinstance(record, Export):
             at_s = self._ledger.may_fence_at(key.removeprefix(EXPORTS), record)
         elif isinstance(record, Copies) and record.deleted:
-            self._ledger.forget(record.vm)
+            self._ledger.forget(record.uuid)
         elif isinstance(record, Copies):
             replaces = next(each.operand for each in compares if each.key == key.encode())
             assert isinstance(replaces, int)

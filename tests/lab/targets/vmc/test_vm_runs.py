@@ -17,7 +17,8 @@ from plasmacloud.lab.targets.vmc.infrastructure_scenarios import (
     VmReplicaFailover,
 )
 from plasmacloud.lab.targets.vmc.migration_scenarios import VmDrain, VmMigrationFaults
-from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath, VmKeeperFreeze, VmQemuKill, VmSecondCopy, VmStoreLost
+from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath, VmKeeperFreeze, VmQemuKill, VmSecondCopy
+from plasmacloud.lab.targets.vmc.store_outage import VmStoreLost
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 import msgspec
 
+from plasmacloud.client.errors import ClientError
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
@@ -20,7 +21,6 @@ from plasmacloud.lab.engine.checks import (
 )
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.suite import WriteCounts
-from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
     check_one_writer,
@@ -51,6 +51,7 @@ _LAST_TICKS_S: Final = 5.0
 _AFTERMATH_S: Final = 6.0
 """A trial continues until the hosts' last grants have run out, so that a late pause or failover is seen."""
 _STOPPED_S: Final = 5.0
+_READ_S: Final = 1.0
 
 
 class LoseStore(HostFault):
@@ -63,23 +64,27 @@ class LoseStore(HostFault):
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         lost = _two_of(host)
-        pids = [rig.hosts.programs[each, MEMBER].pid for each in lost]
+        pids = [pid for each in lost for pid in _member_on(rig, each)]
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
-        for each, pid in zip(lost, pids, strict=True):
-            if rig.trial % 2:
+        if rig.trial % 2:
+            for each in lost:
                 rig.hosts.kill_member(each)
-            else:
+        else:
+            for pid in pids:
                 os.kill(pid, signal.SIGSTOP)
 
-        async def halted() -> bool:
-            if rig.trial % 2:
-                return not any(rig.hosts.programs[each, MEMBER].running for each in lost)
-            return all(all_stopped(thread_states(pid)) for pid in pids)
+        async def refuses_reads() -> bool:
+            try:
+                await rig.client.get("probe", timeout=_READ_S)
+            except ClientError:
+                return True
+            return False
 
-        landed = await rig.happens(halted, timeout=_STOPPED_S)
+        landed = await rig.happens(refuses_reads, timeout=_STOPPED_S)
         evidence = f"{'killed' if rig.trial % 2 else 'froze'} {', '.join(map(str, pids))}"
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        evidence += f"; the store {'answers no' if landed else 'still answers'} reads"
+        rig.record(FaultProof, fault=self.name, landed=landed and len(pids) == len(lost), evidence=evidence)
         return at_ns
 
     async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
@@ -91,7 +96,8 @@ class LoseStore(HostFault):
             if rig.trial % 2:
                 rig.hosts.start_member(each)
             else:
-                rig.hosts.programs[each, MEMBER].signal(signal.SIGCONT)
+                for pid in (*_member_on(rig, each), rig.hosts.programs[each, MEMBER].pid):  # Its launcher stops too.
+                    os.kill(pid, signal.SIGCONT)
         await rig.store_leader()
         began_ns = time.monotonic_ns()
         ok = await rig.ticks(1, timeout=rig.plan.recovery_deadline_s)
@@ -103,6 +109,11 @@ class LoseStore(HostFault):
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         """Do nothing: `is_over` has brought the members back."""
+
+
+def _member_on(rig: VmRig, host: str) -> tuple[int, ...]:
+    """Return the PID of the host's store member, the only program there that knows the port of its peers."""
+    return rig.hosts.running(host, f":{names.PEER_PORT}")
 
 
 def _two_of(host: str) -> tuple[str, ...]:

@@ -132,7 +132,7 @@ class GuestSandbox:
     def _why_no_user(self) -> str:
         if not (can_become(_USERS[0]) and can_become(_USERS[-1])):
             return "the host does not run as root, or runs in a container with few user IDs"
-        if private := _first_private(Path(path) for path in self._qemu.own_files if not os.path.isdir(path)):
+        if private := _first_private(path for path in map(Path, self._qemu.own_files) if not path.is_dir()):
             return f"QEMU is installed below {private}, which other users cannot enter"
         if self._kvm and not _open_to_users(_KVM):
             return f"only root may open {_KVM}; give it to a group such as kvm, with mode 0660"

@@ -63,7 +63,7 @@ def _probe(qemu: Qemu, accelerator: str) -> tuple[str, ...]:
 
 def _ask(qemu: Qemu, accelerator: str, commands: list[tuple[str, dict[str, Any]]]) -> list[Any]:
     """Run QMP commands in a QEMU whose guest never starts, and return their results."""
-    argv = [qemu.system, *qemu.arguments, "-nodefaults", "-no-user-config", "-display", "none", "-S", "-m", "16"]
+    argv = [str(qemu.system), *qemu.arguments, "-nodefaults", "-no-user-config", "-display", "none", "-S", "-m", "16"]
     argv += ["-machine", VERSIONS[NEWEST].machine, "-accel", accelerator, "-qmp", "stdio"]
     script = [("qmp_capabilities", {}), *commands, ("quit", {})]
     lines = b"\n".join(msgspec.json.encode({"execute": name, "arguments": arguments}) for name, arguments in script)
