@@ -67,7 +67,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Copies(msgspec.Struct, frozen=True, kw_only=True):
-    """The replicas of a disk. Only its pool's servers change this record, and only by compare-and-swap.
+    """The replicas of a disk. Its pool's servers change this record, and only by compare-and-swap.
 
     Only the primary (``server``) exports the disk to hosts. Each secondary in `synced` has every acknowledged write,
     so it may take over. If the record is also ``durable``, it may do so even after losing power.
@@ -89,6 +89,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     term: int = 0  # the epoch in which the primary took over or restarted
     durable: bool = False  # the primary forwards each flush; servers of release 0.2.0 do not, and drop this field
     before: str = ""  # the previous primary, whose data is identical until the new one opens the disk
+    forced: bool = False  # an operator has made an outdated replica the primary, and it has not accepted yet
     size_bytes: int = 0  # of the root volume
     volumes: dict[str, int] = {}  # the size of each other volume, by name
     restored: str = ""  # the last `VmSpec.rollback` that was carried out
@@ -143,6 +144,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""  # why there is no export, such as a missing image
     moving: bool = False  # the disk or its replica is about to change servers; the guest must pause until then
     writes_lost: bool = False  # the server lost power, so the previous generation must not continue
+    data_missing: bool = False  # the primary has no usable replica; see ``problem``
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
     volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
     volume_problem: str = ""  # why a volume cannot be created or grown

@@ -75,6 +75,7 @@ class Replica:
             copied=notes.copied,
             intact=notes.boot_id in ("", _BOOT_ID),
             failed=self._failed,
+            partial=notes.partial,
             ailing=self._cannot_write or self._hangs,
             shared=notes.shared,
             term=self._term,
@@ -258,10 +259,14 @@ class Replica:
     async def _adopt(self, step: Adopt) -> None:
         await self._close_incoming(step.epochs)
         await in_thread(self._check)
+        if step.forced and self._failed:
+            await in_thread(self.files.group.reset)
+            await in_thread(self.files.staged.recover)
+            self.forget_faults()
         if self._failed or ROOT not in self.files.sizes:
             return  # The disk is handed back, or waits for the operator.
-        unflushed = (self.files.notes.boot_id, step.lost_generation) if step.lost_generation else None
-        await self.files.note(epoch=step.epoch, boot_id="", copied=False, unflushed=unflushed)
+        unflushed = ("", step.lost_generation) if step.lost_generation else None
+        await self.files.note(epoch=step.epoch, boot_id="", copied=False, failed=False, unflushed=unflushed)
         self._cannot_write = False
 
     async def _open_incoming(self, step: OpenIncoming) -> None:

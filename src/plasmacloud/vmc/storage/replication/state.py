@@ -47,6 +47,8 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this machine has stayed up since then. A reboot would have lost unflushed writes."""
     failed: bool = False
     """A read or a sync has failed since the last resync, so data may be missing here."""
+    partial: bool = False
+    """An unfinished resync has written to the volumes, so they are not a usable disk."""
     ailing: bool = False
     """The local disk hangs or cannot write, but has lost nothing."""
     shared: bool = False
@@ -139,6 +141,8 @@ class Adopt(msgspec.Struct, frozen=True):
     epoch: int
     generation: int = 0
     lost_generation: int = 0
+    forced: bool = False
+    """Whether an operator accepts the replica although it is outdated or has failed."""
 
 
 class Share(msgspec.Struct, frozen=True):

@@ -89,12 +89,17 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     assert vm.owner is not None
     if copies.deleted and copy.incoming:
         return CloseIncoming(copy.incoming)
+    if copies.forced and not copies.deleted:
+        return _accept_promotion(vm, copies, disk, copy, server)
     if copy.copied and copies.epoch < copy.epoch and not copies.deleted:
         return None  # The store was restored to a time before this server was replaced.
     if handover := _give_up(copies, disk, copy, server):
         return handover
     if copy.copied and not copies.deleted:
-        return _adopt(vm, copies, copy) if disk.exists and _has_flushed_writes(copies, copy) else _hand_back(copies)
+        if disk.exists and _has_flushed_writes(copies, copy):
+            return _adopt(vm, copies, copy)
+        damaged = f"the replica on {server.name} has lost data; promote an older replica, or restore a backup"
+        return _hand_back(copies) or _report_loss(vm, copies, damaged)
     if server.holds and not (vm.owner.host or disk.open) and not server.linked.issuperset(copies.synced):
         return None
     if repair := _settle_mirrors(copies, disk, copy, server):
@@ -118,8 +123,10 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         return Commit(membership.deleted(copies))
     if isinstance(step, steps.Make) and copies.size_bytes:
         # The disk has existed. A new one would be blank, and its resync would overwrite the secondary replica too.
-        missing = f"the disk's file is missing on {server.name}; put it back, or delete the VM and restore a backup"
-        return steps.report_problem(vm, missing)
+        missing = (
+            f"the disk's file is missing on {server.name}; put it back, promote an older replica, or restore a backup"
+        )
+        return _report_loss(vm, copies, missing)
     if isinstance(step, Close) and copy.mirrors:
         return Close(step.generations)  # The mirrors continue, so the files stay open.
     if (step is not None and not isinstance(step, steps.Open)) or copies.deleted or not disk.exists:
@@ -140,6 +147,27 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     if move is not None and (server.guest_is_idle or not hands_over):
         return move
     return _replicate(copies, copy, server)
+
+
+def _accept_promotion(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Serve an outdated replica as the operator has ordered. The guest has seen newer data, so it must restart."""
+    assert vm.owner is not None
+    if copy.partial or not disk.exists:
+        return _report_loss(
+            vm, copies, f"the replica on {server.name} is incomplete; promote another, or restore a backup"
+        )
+    if disk.open or copy.mirrors:
+        return StepDown(disk.open)
+    if copy.copied or copy.epoch != copies.epoch:
+        return None if copy.pausing else Adopt(copy.incoming, copies.epoch, 0, vm.owner.generation, forced=True)
+    return Commit(msgspec.structs.replace(copies, forced=False))
+
+
+def _report_loss(vm: Vm, copies: Copies, problem: str) -> Step | None:
+    """Tell the user that the disk cannot be served. Its VM can still be deleted."""
+    if vm.spec is not None and vm.spec.deleted and vm.owner is not None and not vm.owner.host:
+        return Commit(membership.deleted(copies))
+    return steps.report_problem(vm, problem, data_missing=True)
 
 
 def _give_up(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Commit | None:
