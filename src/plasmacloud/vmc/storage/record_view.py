@@ -25,6 +25,7 @@ from plasmacloud.vmc.model.records import (
     disk_name,
     encode_record,
 )
+from plasmacloud.vmc.storage.grant_server import GrantServer
 from plasmacloud.vmc.storage.steps import Vm
 
 RETRY_S: Final = 0.2
@@ -37,7 +38,8 @@ Record = TypeVar("Record", VmSpec, Owner, Export, Copies)
 class RecordView:
     """Reads from ``mirror``, which the server sets whenever it has begun to watch the store."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, grants: GrantServer) -> None:
+        self._grants = grants
         self.mirror: Mirror | None = None
         self._client = client
         self._written: dict[str, tuple[int, Export | Copies | None]] = {}  # by key: the revision and the record
@@ -75,6 +77,7 @@ class RecordView:
 
     async def put(self, key: str, record: Export | Copies | None, *seen: Compare) -> bool:
         """Write or delete a record conditionally. False means that it failed or has an unknown outcome."""
+        await self._grants.before_write(key, record, seen)
         write = delete(key) if record is None else put(key, encode_record(record))
         try:
             answer = await self._client.txn(Txn().when(*seen).then(write))

@@ -19,6 +19,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, DiskServer, Export
 from plasmacloud.vmc.model.replica_status import replica_status_in
@@ -29,6 +30,7 @@ from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk
 from plasmacloud.vmc.storage.engine.listener import NbdListener
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.grant_server import GrantServer
 from plasmacloud.vmc.storage.health import DiskHealth
 from plasmacloud.vmc.storage.pool import Pool
 from plasmacloud.vmc.storage.record_view import RETRY_S, RecordView, vm_of
@@ -92,7 +94,8 @@ class PoolServer:
         self.disks: dict[str, Disk] = {}
         self.snapshots = SnapshotManager(client, name, self._server, files.directory, qemu, tls, self.disks)
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
-        self._records = RecordView(client)
+        self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
+        self._records = RecordView(client, self._grants)
         self._working: dict[str, asyncio.Task[None]] = {}  # by VM
         self._overtaking: dict[str, asyncio.Task[None]] = {}  # by VM: see `_overtake`
         self._due: set[str] = set()  # VMs to check next
@@ -109,6 +112,7 @@ class PoolServer:
 
     async def run(self) -> None:
         """Serve until cancelled. Raises `PlasmaError` if the server cannot start."""
+        self._listener.options[GRANT_OPTION] = self._grants.option_handler()
         files = self._pool.files
         volumes = files.volumes()
         for name, notes in files.notes().items():
@@ -170,6 +174,7 @@ class PoolServer:
             try:
                 async with self._client.mirror([*placement.PREFIXES, EXPORTS, REPLICA_HOLD]) as mirror:
                     self._records.mirror = mirror
+                    self._grants.follow(mirror)
                     self._errors.succeeded()
                     while True:
                         self._wake.clear()
@@ -194,6 +199,8 @@ class PoolServer:
         """Start a task for each VM that needs a step. Changed VMs are checked at once, and all VMs periodically."""
         if not self._registration.held.is_set():
             self._all_at = 0.0
+            # Without the store nothing is learned about the peers, so their grace period must not run out.
+            self._last_seen = {name: (seen[0], time.monotonic()) for name, seen in self._last_seen.items()}
             return
         self._refresh()
         self._survey_peers()
