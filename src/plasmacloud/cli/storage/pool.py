@@ -9,6 +9,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
+from plasmacloud.cli.storage.promote import promote
 
 
 @click.group(
@@ -17,6 +18,9 @@ from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_co
 )
 def pool() -> None:
     """Manage the storage pools that serve VM disks to the hosts."""
+
+
+pool.add_command(promote)
 
 
 @pool.command(
