@@ -5,11 +5,11 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
-from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Move, disk_name
 from plasmacloud.vmc.service.protection import Protection
-from plasmacloud.vmc.service.vm_state import reason_of, state_of
+from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
 _SHOWN = 20
 
@@ -87,7 +87,7 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
                 el("p", el("span", why, "."), cure, class_="why") if why else None,
                 components.figures(_figures(scene, vm)),
             ),
-            "facts": _facts(vm),
+            "facts": _facts(vm, scene.snapshot.inventory),
             "actions": _actions(vm, state),
             "screen": _screen(name) if runs and vm.spec is not None and vm.spec.screen else el("div"),
             "console": _console(name) if runs else el("p", "No console: the VM is not running.", class_="soft"),
@@ -131,13 +131,15 @@ def _copies(scene: PageContext, vm: Vm) -> Copies | None:
     return scene.snapshot.disks.copies.get(disk_name(vm.name, vm.spec.uuid)) if vm.spec is not None else None
 
 
-def _facts(vm: Vm) -> Markup:
+def _facts(vm: Vm, inventory: Inventory) -> Markup:
     spec = vm.spec
     if spec is None:
         return el("p", "This VM is being deleted.", class_="soft")
     facts = [f"{spec.cpus} CPU", components.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
     facts += [f"network {requested_network(spec)}"] if requested_network(spec) != "none" else []
     facts += [f"priority {spec.priority}"] if spec.priority else []
+    facts += [f"guest {health}"] if (health := health_of(vm, inventory)) else []
+    facts += [*vm.guest.addresses, *(f"#{tag}" for tag in spec.tags)]
     return el("p", (el("span", fact) for fact in facts), class_="facts soft")
 
 
