@@ -87,7 +87,10 @@ def _of_ownership(rng: random.Random, mutant: Callable[[], Reconciler] | None) -
 
 def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flushes: bool) -> Walk:
     faults, drains = rng.randint(2, 8), rng.choice((0, 2))
-    world = replication.first_world(faults=faults, moves=1, drains=drains, forwards_flushes=forwards_flushes)
+    servers, replicas = rng.choice(((2, 2), (3, 2), (3, 3))) if forwards_flushes else (2, 2)
+    world = replication.first_world(
+        faults=faults, moves=1, drains=drains, forwards_flushes=forwards_flushes, servers=servers, replicas=replicas
+    )
     scheduler = _Scheduler(rng)
     for _ in range(_CALM_STEPS):
         before, world = world, scheduler.choose(world, replication.successors(world, decide))
