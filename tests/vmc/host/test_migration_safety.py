@@ -50,6 +50,11 @@ class Plane:
         assert bool(done.returncode) is fails, done.stdout + done.stderr
         return done.stderr if fails else done.stdout
 
+    def guest_on(self, host: str) -> int:
+        keeper = self.hosts[host].process.pid
+        children = Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split()
+        return next(int(pid) for pid in children if b"guest=clock" in Path(f"/proc/{pid}/cmdline").read_bytes())
+
     def counter(self) -> int:
         disks = list((self.directory / "pool" / "disks").glob("clock-*.raw"))
         state = read_disk(disks[0]).state if disks else None
@@ -84,6 +89,22 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plane]:
 def test_a_guest_keeps_running_when_the_target_refuses_its_state(plane: Plane) -> None:
     assert "h2" in plane.plasma("vm", "migrate", "clock", "--to", "h2", fails=True)
     assert "migration ended" in plane.hosts["h1"].log.read_text()
+    plane.assert_undisturbed()
+
+
+def test_a_guest_resumes_when_the_target_hangs_after_everything_was_sent(plane: Plane) -> None:
+    log = plane.hosts["h1"].log
+    before = len(log.read_text())
+    source = plane.guest_on("h1")
+    os.kill(source, signal.SIGSTOP)  # so that the target can be stopped before the first byte
+    try:
+        plane.plasma("vm", "migrate", "clock", "--to", "h2", "--no-wait")
+        eventually("the target listens", lambda: "starting live migration" in log.read_text()[before:])
+        os.kill(plane.guest_on("h2"), signal.SIGSTOP)
+    finally:
+        os.kill(source, signal.SIGCONT)
+    eventually("the migration has ended", lambda: "migration ended" in log.read_text()[before:])
+    assert "problem=none" not in log.read_text()[before:]
     plane.assert_undisturbed()
 
 

@@ -1,0 +1,132 @@
+"""The KVM path on a machine without KVM: two hosts run inside an emulated machine whose AMD processor can nest guests.
+
+The test takes several minutes, so it runs only if PLASMA_TEST_KERNEL names a directory with Debian's generic kernel::
+
+    apt-get download linux-image-6.1.0-NN-amd64 && dpkg -x linux-image-*.deb kernel
+    PLASMA_TEST_KERNEL=$PWD/kernel ./dev test tests/vmc/host/test_nested_kvm.py
+
+It says nothing about speed, or about Intel processors.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from host_rig import Store, eventually, qemu_or_skip
+from test_host_drain import running
+
+import plasmacloud
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.client import SyncClient
+from plasmacloud.guests.linux.initrd import _libraries, cpio_archive, find_file, load_order
+from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
+from plasmacloud.vmc.model import records
+
+KERNEL = os.environ.get("PLASMA_TEST_KERNEL", "")
+SLOW_S = 600.0
+
+INIT = """#!/busybox sh
+for applet in $(/busybox --list); do /busybox ln -s /busybox /applets/$applet; done
+export PATH=/applets:/usr/bin
+mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev
+for module in /modules/*; do insmod $module; done
+chgrp 36 /dev/kvm; chmod 660 /dev/kvm
+mount -t 9p -o version=9p2000.L,msize=512000 shared /shared
+{mounts}
+ip link set lo up; ip link set eth0 up; ip address add 10.0.2.15/24 dev eth0
+for port in {ports}; do nc -ll -p $port -e nc 10.0.2.2 $port & done
+host() {{
+    exec {python} -m plasmacloud --endpoints {endpoint} --timeout 30s host run --name $1 --data-dir /$1 \\
+        --listen 127.0.0.1:$2 --lease 30s --memory 256MiB >/shared/$1.log 2>&1
+}}
+host h1 7390 &
+until grep -q "managing VMs" /shared/h1.log; do sleep 2; done
+host h2 7391 &
+keeper=$!
+until [ -e /shared/kill-h2 ]; do sleep 1; done
+grep -h "^Uid\\|^Seccomp:" /proc/$(pidof qemu-system-x86_64)/status >/shared/confined
+kill -9 $keeper
+sleep 3600
+"""
+
+
+def emulated_machine(directory: Path, endpoint: str, pool_port: int) -> ManagedProcess:
+    """Return the machine. It sees this machine's programs, and reaches only the store and the pool."""
+    qemu, busybox = qemu_or_skip(), Path(shutil.which("busybox") or pytest.skip("busybox is missing"))
+    exported = [sys.prefix, str(Path(plasmacloud.__file__).parent.parent), "/usr"]
+    options = "ro,version=9p2000.L,msize=512000,cache=loose"
+    mounts = "\n".join(f"mkdir -p {path}; mount -t 9p -o {options} dir{n} {path}" for n, path in enumerate(exported))
+    mounts += "\nmount --bind /usr/lib /lib; mount --bind /usr/lib64 /lib64"
+    ports = f"{endpoint.rpartition(':')[2]} {pool_port}"
+    init = INIT.format(mounts=mounts, ports=ports, python=sys.executable, endpoint=endpoint)
+    modules = load_order(Path(KERNEL), ["virtio_pci", "virtio_net", "9pnet_virtio", "9p", "kvm_amd"])
+    files = {"init": init.encode(), "busybox": busybox.read_bytes(), **_libraries(Path("/"), busybox)}
+    files |= {f"modules/{number:02}.ko": module for number, module in enumerate(modules.values())}
+    (directory / "initrd").write_bytes(cpio_archive(files, {}, ["proc", "sys", "dev", "tmp", "shared", "applets"]))
+    argv = [str(qemu.system), *qemu.arguments, "-nodefaults", "-display", "none", "-serial", "stdio", "-m", "1536"]
+    argv += ["-accel", "tcg", "-cpu", "max", "-nic", "user,model=virtio-net-pci", "-initrd", str(directory / "initrd")]
+    argv += [
+        "-kernel",
+        str(find_file(Path(KERNEL), ["boot"], "vmlinuz*")),
+        "-append",
+        "console=ttyS0 quiet mitigations=off",
+    ]
+    argv += ["-virtfs", f"local,path={directory},mount_tag=shared,security_model=none"]
+    for number, path in enumerate(exported):
+        argv += ["-virtfs", f"local,path={path},mount_tag=dir{number},security_model=none,readonly=on"]
+    return ManagedProcess("machine", argv, log_path=directory / "machine.log", env=qemu.full_environment())
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(1800)
+@pytest.mark.skipif(not KERNEL, reason="PLASMA_TEST_KERNEL does not name an unpacked Debian kernel")
+def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "plasmacloud", "--endpoints", store.endpoints[0]]
+
+    def plasma(*arguments: str) -> str:
+        done = subprocess.run([*command, *arguments], capture_output=True, text=True, timeout=SLOW_S, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def newest() -> Tick:
+        disks = list((tmp_path / "pool" / "disks").glob("clock-*.raw"))
+        return (read_disk(disks[0]).state if disks else None) or Tick(0, 0)
+
+    def ticks_on(host: str, boot: int) -> None:
+        before = newest().counter
+        eventually(f"it ticks on {host}", lambda: newest().counter > before + 5 and newest().boot == boot, SLOW_S)
+        assert json.loads(plasma("vm", "show", "clock", "-o", "json"))["host"] == host
+
+    (port,) = free_ports(1)
+    serve = [*command, "pool", "serve", "--data-dir", str(tmp_path / "pool"), "--listen", f"127.0.0.1:{port}"]
+    shared = tmp_path / "machine"
+    shared.mkdir()
+    machine = emulated_machine(shared, store.endpoints[0], port)
+    with (
+        running(ManagedProcess("pool", serve, log_path=tmp_path / "pool.log"), machine),
+        SyncClient(store.endpoints) as client,
+    ):
+        eventually(
+            "the hosts are there",
+            lambda: len(client.get(records.HOSTS, prefix=True).kvs) == 2 or not machine.running,
+            SLOW_S,
+        )
+        hosts = [records.decode_record(kv.value, records.HostRecord) for kv in client.get(records.HOSTS, prefix=True)]
+        assert [host.accelerator for host in hosts] == ["kvm", "kvm"], machine.log_path.read_text()
+        assert all(host.cpu_models for host in hosts)
+
+        plasma("vm", "launch", "ticker", "clock", "--within", "5m")
+        ticks_on("h1", boot=1)
+        spec = records.decode_record(client.get(records.VMS + "clock").kvs[0].value, records.VmSpec)
+        assert spec.cpu_model == hosts[0].cpu_models[0]
+        plasma("vm", "migrate", "clock", "--to", "h2", "--within", "5m")
+        ticks_on("h2", boot=1)
+        (shared / "kill-h2").touch()
+        ticks_on("h1", boot=2)
+        assert find_flaws(read_disk(next((tmp_path / "pool" / "disks").glob("clock-*.raw")))) == ()
+        assert "Uid:\t0" not in (shared / "confined").read_text()
+        assert "Seccomp:\t2" in (shared / "confined").read_text()
