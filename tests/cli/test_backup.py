@@ -5,9 +5,11 @@ import json
 from pathlib import Path
 
 import msgspec
+import pytest
 from cli_runner import Plasma
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.operations.backup import mounts
 from plasmacloud.operations.backup.creation import verify_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.folder import Folder
@@ -59,3 +61,34 @@ def test_a_backup_that_lacks_something_is_found_out(kv: Plasma, tmp_path: Path) 
     altered = kv("backup", "restore", str(tmp_path), backup.name, "--name", "r1", "--data-dir", str(tmp_path / "r1"))
     assert altered.exit_code == ExitCode.STORAGE
     assert "checksum mismatch" in altered.stderr
+
+
+def test_an_unmounted_folder_is_not_recreated_on_the_local_disk(kv: Plasma, tmp_path: Path) -> None:
+    nas, run = tmp_path / "nas", ("backup", "run", str(tmp_path / "nas" / "plasma"), "--no-trial", "--machine", "n7")
+    assert kv(*run).exit_code == 0
+    nas.rename(tmp_path / "unmounted")
+    nas.mkdir()
+    refused = kv(*run)
+    assert (refused.exit_code, "not mounted" in refused.stderr, list(nas.iterdir())) == (ExitCode.CONFIG, True, [])
+    assert "n7 cannot back up" in kv("doctor").stdout
+    assert kv("disk", "replaced", str(nas / "plasma")).exit_code == 0
+    assert kv(*run).exit_code == 0
+
+
+def test_a_new_folder_below_an_unmounted_fstab_entry_is_refused(
+    kv: Plasma, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "fstab").write_text(f"# NAS\nnas:/plasma {tmp_path}/my\\040nas nfs defaults 0 0\n")
+    monkeypatch.setattr(mounts, "FSTAB", tmp_path / "fstab")
+    assert "is not mounted" in kv("backup", "run", str(tmp_path / "my nas" / "plasma"), "--machine", "n8").stderr
+    assert not (tmp_path / "my nas").exists()
+    assert kv("kv", "del", "/plasmacloud/backup/v1/reports/n8").exit_code == 0
+
+
+def test_a_run_without_rules_follows_those_of_the_destination(kv: Plasma, tmp_path: Path) -> None:
+    for flags in (("--keep", "2"), (), ()):
+        assert kv("backup", "run", str(tmp_path), "--no-trial", *flags).exit_code == 0
+    assert len(Folder(tmp_path).backups()) == 2
+    assert kv("backup", "key", str(tmp_path / "key")).exit_code == 0
+    key, name = ("--key-file", str(tmp_path / "key")), Folder(tmp_path).backups()[0].name
+    assert "is not encrypted" in kv("backup", "fetch", str(tmp_path), name, "--to", str(tmp_path / "x"), *key).stderr

@@ -16,7 +16,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, missing, put
 from plasmacloud.cluster import records
 from plasmacloud.cluster.join.server import hosts_of
-from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.machine_config import MachineConfig, Roles
 from plasmacloud.cluster.machine_file import render, write_machine
 from plasmacloud.cluster.records import MachineRecord
 
@@ -26,7 +26,7 @@ _RESTORED: Final = "restored"
 _FOUNDS: Final = re.compile(r"^bootstrap = true$", re.MULTILINE)
 
 
-def bootstrap_machine(machine: MachineConfig, roles: Sequence[str], file: Path) -> None:
+def bootstrap_machine(machine: MachineConfig, roles: Sequence[str], file: Path, tables: Roles | None = None) -> None:
     """Write the CA, certificate and configuration that the first machine needs to start. Raises `ConfigError`."""
     directory = Path(machine.pki)
     if not (directory / "ca.crt").exists():
@@ -34,7 +34,8 @@ def bootstrap_machine(machine: MachineConfig, roles: Sequence[str], file: Path) 
     record = describe(machine, roles)
     pki.issue(directory, machine.name, hosts_of(record), replace=True)
     store = {"join": list(machine.endpoints)} if is_being_restored(machine) else {"bootstrap": True}
-    write_machine(file, render(machine, {role: store if role == "store" else {} for role in roles}))
+    flags = {role: {**(tables or {}).get(role, {}), **(store if role == "store" else {})} for role in roles}
+    write_machine(file, render(machine, flags))
 
 
 def describe(machine: MachineConfig, roles: Sequence[str]) -> MachineRecord:

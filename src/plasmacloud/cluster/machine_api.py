@@ -1,6 +1,7 @@
-"""The machine API: health, the merged metrics of all roles, and joining.
+"""The machine API: health, the merged metrics of all roles, joining, and the steps of a cluster shutdown.
 
-Reading needs no authentication. Joining needs a token, and renewing a certificate needs the old certificate.
+Reading needs no authentication. Joining needs a token. Renewing a certificate and halting roles need a certificate
+of the cluster.
 """
 
 import asyncio
@@ -8,7 +9,7 @@ import contextlib
 import time
 from typing import Any, cast
 
-from litestar import Request, Response, get, post
+from litestar import Request, Response, get, post, put
 from litestar.types import Scope
 
 from plasmacloud.base.address import is_loopback
@@ -20,8 +21,16 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.join.admission import JoinAnswer, JoinRequest, Refused
 from plasmacloud.cluster.join.server import JoinService
 from plasmacloud.cluster.machine_metrics import collect
-from plasmacloud.cluster.registration import Machine, keep_certificate, keep_endpoints, keep_registered
-from plasmacloud.cluster.supervisor.machine_state import read_state
+from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.registration import (
+    Machine,
+    keep_certificate,
+    keep_endpoints,
+    keep_registered,
+    keep_releasing_replicas,
+)
+from plasmacloud.cluster.supervisor.halt import Halt, read_halt, write_halt
+from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
 from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, subject_of
@@ -59,10 +68,7 @@ def readyz(machine: Machine) -> Response[str]:
 @get("/metrics", summary="Prometheus metrics of all roles", media_type="text/plain")
 async def get_metrics(machine: Machine) -> Response[bytes]:
     """Return the metrics of all roles, each sample labelled with its role."""
-    state = read_state(machine.run_dir)
-    if state is None:
-        raise Problem(NOT_FOUND, "`plasma server` is not running")
-    return Response(await collect(state, machine.tls), media_type=CONTENT_TYPE)
+    return Response(await collect(_state(machine), machine.tls), media_type=CONTENT_TYPE)
 
 
 @get("/v1/authority", summary="Get the CA certificate", media_type="application/x-pem-file", sync_to_thread=False)
@@ -82,13 +88,41 @@ async def join(data: JoinRequest, gate: JoinService) -> JoinAnswer:
 @post("/v1/certificate", summary="Renew a machine's certificate", media_type="application/x-pem-file")
 async def renew(request: Request[Any, Any, Any], gate: JoinService) -> bytes:
     """Sign the PEM signing request in the body. The caller authenticates with its current certificate."""
+    return await gate.renew(await request.body(), _caller(request))
+
+
+@get("/v1/roles", summary="Get the state of all roles", sync_to_thread=False)
+def get_roles(machine: Machine) -> MachineState:
+    """Return the supervisor's state."""
+    return _state(machine)
+
+
+@put("/v1/halt", summary="Stop or resume roles", status_code=204)
+async def put_halt(request: Request[Any, Any, Any], data: Halt, machine: Machine, client: Client) -> None:
+    """Make the supervisor go to a stage of a cluster shutdown. With TLS, the caller must be one of the machines."""
+    if machine.pki is not None:
+        caller = _caller(request)
+        known = caller in read_halt(machine.run_dir, 0).machines  # the store may already be stopped
+        if not known and caller not in [each.name for each in await list_machines(client)]:
+            raise Problem(UNAUTHENTICATED, f"{caller} is not a machine of the cluster", hint="run the command on one")
+    await asyncio.to_thread(write_halt, machine.run_dir, data, _state(machine).supervisor)
+
+
+def _state(machine: Machine) -> MachineState:
+    state = read_state(machine.run_dir)
+    if state is None:
+        raise Problem(NOT_FOUND, "`plasma server` is not running")
+    return state
+
+
+def _caller(request: Request[Any, Any, Any]) -> str:
     extensions = cast("dict[str, Any]", request.scope.get("extensions") or {})
     name = subject_of(extensions.get(PEER_SCOPE_KEY))
     if not name:
         raise Problem(
             UNAUTHENTICATED, "no client certificate was presented", hint="connect with the machine's certificate"
         )
-    return await gate.renew(await request.body(), name)
+    return name
 
 
 def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool) -> IdentifiedRequests:
@@ -98,9 +132,10 @@ def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool
     app = make_application(
         title="PlasmaCloud machine",
         description="Health and metrics of a machine, and joining its cluster.",
-        routes=[livez, readyz, get_metrics, get_authority, *gate],
+        routes=[livez, readyz, get_metrics, get_authority, get_roles, put_halt, *gate],
         values={
             "machine": machine,
+            "client": client,
             **({"gate": JoinService(client, machine.pki, insecure=insecure)} if machine.pki else {}),
         },
         max_body_bytes=_MAX_BODY_BYTES,
@@ -129,6 +164,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
         beside = [
             asyncio.create_task(keep_registered(client, machine)),
             asyncio.create_task(keep_endpoints(client, machine.run_dir / "endpoints")),
+            asyncio.create_task(keep_releasing_replicas(client, machine)),
             asyncio.create_task(keep_certificate(client, machine)),
         ]
         try:

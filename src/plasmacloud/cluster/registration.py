@@ -23,6 +23,7 @@ from plasmacloud.cluster import records
 from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
 from plasmacloud.cluster.join.server import JoinService, endpoints_of
 from plasmacloud.cluster.records import MachineStatus
+from plasmacloud.cluster.replica_hold import release_when_back
 from plasmacloud.cluster.supervisor.machine_state import read_state
 from plasmacloud.cluster.supervisor.readiness import ask
 
@@ -110,6 +111,13 @@ async def keep_endpoints(client: Client, file: Path) -> None:
             log.info("store endpoints updated", endpoints=",".join(found))
 
     await _persist("cannot list the members of the store", once, _LOOK_S)
+
+
+async def keep_releasing_replicas(client: Client, machine: Machine) -> None:
+    """End the hold on replicas when the cluster is back from a shutdown, until cancelled."""
+    await _persist(
+        "cannot check the hold on replicas", lambda: release_when_back(client, machine.run_dir, machine.tls), _LOOK_S
+    )
 
 
 async def keep_certificate(client: Client, machine: Machine) -> None:

@@ -5,8 +5,11 @@ keep running until systemd restarts a crashed supervisor. ``OOMPolicy=continue``
 the others.
 """
 
+import os
+import re
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +17,10 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 
 UNIT: Final = "plasma.service"
 DIRECTORY: Final = Path("/etc/systemd/system")
+NEEDRESTART: Final = Path("/etc/needrestart/conf.d")
+_NEEDRESTART_TEXT: Final = r"""# Restarting plasma.service would power down all guests. Drain the host first.
+$nrconf{override_rc}{qr(^plasma\.service$)} = 0;
+"""
 _COMMAND_S: Final = 30.0
 
 
@@ -44,19 +51,64 @@ WantedBy=multi-user.target
 """
 
 
+def drop_in_text(data_dirs: Sequence[str], optional_dirs: Sequence[str], *, stops_within_s: float) -> str:
+    """Return the part of the unit that follows the machine's configuration.
+
+    The service needs the mounts of ``data_dirs``. It waits for those of ``optional_dirs``, but can do without them.
+    """
+    points = {point for each in optional_dirs for point in (Path(each), *Path(each).parents[:-1])}
+    units = " ".join(sorted(map(_mount_unit, points)))
+    lines = [f"RequiresMountsFor={_quoted(each)}" for each in data_dirs]
+    lines += [f"Wants={units}", f"After={units}"] if units else []
+    head = "# Written by `plasma server` from its configuration. Put your own settings into another file."
+    return "\n".join([head, "[Unit]", *lines, "", "[Service]", f"TimeoutStopSec={round(stops_within_s) + 10}", ""])
+
+
+def write_extras(drop_in: str) -> bool:
+    """Write the unit's drop-in, and exempt it from needrestart. Return whether it changed. Raises `OSError`."""
+    if NEEDRESTART.parent.is_dir():
+        _write_if_changed(NEEDRESTART / "plasma.conf", _NEEDRESTART_TEXT)
+    return _write_if_changed(DIRECTORY / f"{UNIT}.d" / "10-plasma.conf", drop_in)
+
+
+def is_this_process() -> bool:
+    """Return whether this process is the main process of the unit."""
+    try:
+        inside = f"/{UNIT}" in Path("/proc/self/cgroup").read_text()
+    except OSError:
+        return False
+    return inside and os.getppid() == 1
+
+
+def _write_if_changed(file: Path, text: str) -> bool:
+    if file.exists() and file.read_text() == text:
+        return False
+    file.parent.mkdir(exist_ok=True)
+    file.write_text(text)
+    return True
+
+
+def _mount_unit(point: Path) -> str:
+    """Return the name of a path's mount unit, as ``systemd-escape --path`` does."""
+    raw = os.fsencode(point).strip(b"/")
+    escaped = re.sub(rb"^\.|[^A-Za-z0-9:_./]", lambda found: b"\\x%02x" % found[0][0], raw)
+    return escaped.decode().replace("/", "-") + ".mount"
+
+
 def check_systemd() -> None:
     """Raise `ConfigError` unless systemd is the init system."""
     if shutil.which("systemctl") is None or not Path("/run/systemd/system").is_dir():
         raise ConfigError("systemd is not running on this machine", hint="leave out --systemd")
 
 
-def install_unit(text: str) -> None:
+def install_unit(text: str, drop_in: str) -> None:
     """Write, enable and start the unit. Raises `PlasmaError`."""
     check_systemd()
     try:
         (DIRECTORY / UNIT).write_text(text)
+        write_extras(drop_in)
     except OSError as error:
-        raise ConfigError(f"cannot write {DIRECTORY / UNIT}: {error.strerror}", hint="run it as root") from error
+        raise ConfigError(f"cannot write {error.filename}: {error.strerror}", hint="run it as root") from error
     for words in (["daemon-reload"], ["enable", "--now", UNIT]):
         control(*words)
 

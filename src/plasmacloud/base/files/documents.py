@@ -28,7 +28,7 @@ def load_yaml(text: str, *, as_strings: bool = False) -> Any:
                             raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
                         keys.add(key.value)
                     waiting.append(value)
-        return None if root is None else loader.construct_document(root)  # type: ignore[no-untyped-call]
+        return None if root is None else loader.construct_document(root)
     finally:
         loader.dispose()
 

@@ -1,7 +1,7 @@
 """`plasma backup`: create, schedule and list backups, each verified by a test restore."""
 
 import asyncio
-import fnmatch
+import os
 import socket
 import time
 from collections.abc import Callable
@@ -9,47 +9,63 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cli.backup.options import CREDENTIALS, METRICS_TOKEN, OF, Progress, boot_options
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.operations.backup.records import Backup
     from plasmacloud.operations.backup.schedule import Schedule
-    from plasmacloud.operations.backup.sources import BackupSource
+    from plasmacloud.operations.backup.services.machines import MachineSource
+    from plasmacloud.operations.backup.sources import Source
 
-_FILE = click.Path(dir_okay=False, path_type=Path)
-CREDENTIALS = click.option(
-    "--s3-credentials", type=_FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]"
-)
-OF = click.option(
-    "--of", default="", metavar="WHAT", help="vms/NAME, metrics/TENANT or election.  [default: the store]"
-)
+_RULES = ("daily", "weekly", "monthly")
+_KINDS = ("vms", "buckets", "metrics", "images")
 
 
 def _taking_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    for option in (
-        click.option("--machine", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
-        CREDENTIALS,
-        click.option("--key-file", type=_FILE, help="Encrypt with this key, created by `plasma backup key`."),
+    count = click.IntRange(min=0)
+    options: tuple[Callable[..., Any], ...] = (
+        click.option("--key-file", type=FILE, help="Encrypt with this key, created by `plasma backup key`."),
+        click.option("--vms", multiple=True, metavar="PATTERN", help="Select these VMs; '*' for all."),
+        click.option("--buckets", multiple=True, metavar="PATTERN", help="Select these buckets."),
+        click.option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),
+        click.option("--images", multiple=True, metavar="POOL", help="Select the images of these pools."),
+        click.option("--store-only", is_flag=True, help="Select no VMs, buckets, metrics or images."),
+        click.option("--election", metavar="URL", help="Also back up the election tables in this PostgreSQL."),
         click.option(
             "--keep",
             type=click.IntRange(min=1),
             default=14,
             show_default=True,
-            help="Number of backups to keep per source. The newest verified backup is always kept.",
+            help="Keep this many latest backups per source. The newest verified backup is always kept.",
         ),
-        click.option("--election", metavar="URL", help="Also back up the election tables in this PostgreSQL."),
-        click.option("--metrics-token-file", type=_FILE, help="File with the FlareDB token, if one is required."),
-        click.option("--metrics", multiple=True, metavar="TENANT", help="Also back up this FlareDB tenant."),
-        click.option("--vms", multiple=True, metavar="PATTERN", help="Also back up these VMs, online; '*' for all."),
-    ):
+        *(
+            click.option(f"--keep-{rule}", type=count, help=f"Also keep the last backup of this many {periods}.")
+            for rule, periods in zip(_RULES, ("days", "weeks", "months"), strict=True)
+        ),
+        click.option("--boot", multiple=True, metavar="PATTERN", help="Verify these VMs by booting them, with no NIC."),
+        boot_options,
+        CREDENTIALS,
+        METRICS_TOKEN,
+        click.option("--machine", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
+        click.option(
+            "--machine-config",
+            type=FILE,
+            help="This machine's server.toml. With a key, its directory and the CA are backed up.  "
+            "[default: that of `plasma server`]",
+        ),
+    )
+    for option in reversed(options):
         command = option(command)
     return command
 
@@ -58,41 +74,74 @@ def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any
     from plasmacloud.operations.backup.destinations import open_destination
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.schedule import Schedule
+    from plasmacloud.operations.backup.selection import Selection
 
-    async def subjects(client: "Client") -> "list[BackupSource]":
-        if not (given["election"] or given["metrics"] or given["vms"]):
-            return []
-        from plasmacloud.operations.backup.service_backups import ElectionSource, MetricsSource
-        from plasmacloud.operations.backup.vm_backup import VmSource, names_with_disks
+    key = given["key_file"] and read_key(given["key_file"])
+    named = tuple(f"{kind}/{pattern}" for kind in _KINDS for pattern in given[kind])
+    if named and given["store_only"]:
+        raise click.UsageError("--store-only cannot be combined with --vms, --buckets, --metrics or --images")
+    everything = not (named or given["store_only"] or _is_unconfigured(settings, place))
+    selection = Selection(
+        named=None if everything else named,
+        tls=settings.tls,
+        machine=_own_machine(settings, given["machine_config"]) if key else None,
+        **{name: given[name] for name in ("election", "metrics_token_file", "boot", "boot_expect", "boot_timeout_s")},
+    )
+    keep = {rule: given[f"keep_{rule}"] for rule in _RULES if given[f"keep_{rule}"] is not None}
+    if click.get_current_context().get_parameter_source("keep") is not ParameterSource.DEFAULT:
+        keep["last"] = given["keep"]
+    open_destination(place, given["s3_credentials"])  # fail now if the settings are invalid
+    return Schedule(
+        place=lambda: open_destination(place, given["s3_credentials"]),
+        subjects=selection.sources,
+        machine=given["machine"],
+        key=key,
+        keep=keep,
+        automatic=everything,
+        **more,
+    )
 
-        there = await names_with_disks(client) if given["vms"] else []
-        vms = {name for each in given["vms"] for name in (fnmatch.filter(there, each) if "*" in each else [each])}
-        return [
-            *map(ElectionSource, filter(None, [given["election"]])),
-            *(MetricsSource(each, settings.tls, given["metrics_token_file"]) for each in given["metrics"]),
-            *(VmSource(name, settings.tls) for name in sorted(vms)),
-        ]
 
-    key, where = given["key_file"] and read_key(given["key_file"]), open_destination(place, given["s3_credentials"])
-    return Schedule(place=where, subjects=subjects, machine=given["machine"], key=key, keep=given["keep"], **more)
+def _is_unconfigured(settings: Settings, place: str) -> bool:
+    """Return whether this is the backup role's default directory, which shares its disk with the data."""
+    endpoints_file = Path(settings.endpoints.removeprefix("@"))
+    return settings.endpoints.startswith("@") and Path(place) == endpoints_file.parent.parent / "backup"
+
+
+def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | None":
+    from plasmacloud.cli.common.local_endpoints import VARIABLE
+    from plasmacloud.cluster.machine_config import DEFAULT_FILE, read_machine
+    from plasmacloud.operations.backup.services.machines import MachineSource
+
+    if config is None and not settings.own_cluster:
+        return None
+    config = config or Path(os.environ.get(VARIABLE) or DEFAULT_FILE)
+    machine, _ = read_machine(config, lambda _roles: ())
+    return MachineSource(machine.name, config.absolute(), Path(machine.pki) if machine.pki else None)
 
 
 @click.group(
     cls=LazyGroup,
     lazy={
+        "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
+        "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
+        "include": Lazy("plasmacloud.cli.backup.coverage:include", "Undo an exclusion."),
+        "verify": Lazy("plasmacloud.cli.backup.restore:verify", "Read back a whole backup, and optionally boot it."),
         "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Restore a backup into a new store."),
         "restore-vm": Lazy("plasmacloud.cli.backup.restore:restore_vm", "Restore a backup as a new VM."),
+        "restore-bucket": Lazy("plasmacloud.cli.backup.restore:restore_bucket", "Restore the objects of a bucket."),
+        "restore-all": Lazy("plasmacloud.cli.backup.restore:restore_all", "Restore all data after a disaster."),
         "fetch": Lazy("plasmacloud.cli.backup.restore:fetch", "Write a backup's contents to a file."),
     },
     epilog=examples(
-        "plasma backup run /mnt/nas/plasma --vms '*'     # back up now, with a test restore",
+        "plasma backup run /mnt/nas/plasma               # back up now, with a test restore",
         "plasma backup serve --to s3://offsite/plasma    # every six hours",
         "plasma backup list /mnt/nas/plasma",
         "plasma backup restore /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire",
     ),
 )
 def backup() -> None:
-    """Back up the store and, optionally, VMs, metrics and elections. A PLACE is a directory or s3://BUCKET/PREFIX.
+    """Back up the store, VMs, images, objects and metrics. A PLACE is a directory or s3://BUCKET/PREFIX.
 
     A backup counts only after a test restore has verified it. Anyone who can read a backup can read all its data, so
     use --key-file if the destination is shared.
@@ -112,16 +161,20 @@ def backup() -> None:
 def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None:
     """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
 
-    The test restore runs on this machine and needs three times the size of the largest backup in TMPDIR.
+    Everything that is not excluded is backed up, unless you select sources. The store is always included. Without any
+    --keep option, the rules that PLACE remembers apply.
 
     Exit code 7 means that PLACE is not writable or that a backup could not be restored.
     """
-    schedule, taken = _schedule(settings, place, given, trial=not no_trial), dict[str, dict[str, Any]]()
+    progress, taken = Progress(), dict[str, dict[str, Any]]()
+    schedule = _schedule(
+        settings, place, given, trial=not no_trial, progress=lambda source, read: progress(source.below, read)
+    )
 
-    def tell(subject: "BackupSource", made: "Backup") -> None:
+    def tell(subject: "Source", made: "Backup") -> None:
         taken[subject.below] = _plain(made)
         if settings.output == "table":
-            place = schedule.place.below(subject.below)
+            place = schedule.place().below(subject.below)
             click.echo(f"{place}/{made.name}: {format_size(made.size_bytes)}, {_verification(made)}")
 
     problems = settings.run(lambda client: schedule.take_due(client, tell))
@@ -172,9 +225,10 @@ def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path |
     """List the backups in PLACE, newest first."""
     from plasmacloud.operations.backup.destinations import open_destination
 
-    if "://" not in place and not Path(place, of).is_dir():
-        raise ConfigError(f"directory {Path(place, of)} does not exist", hint="`plasma backup run PLACE` creates it")
-    found = asyncio.run(open_destination(place, s3_credentials).below(of).backups())
+    where = open_destination(place, s3_credentials).below(of)
+    if "://" not in place and not Path(str(where)).is_dir():
+        raise ConfigError(f"directory {where} does not exist", hint="`plasma backup run PLACE` creates it")
+    found = asyncio.run(where.backups())
     if settings.output != "table":
         emit([_plain(each) for each in found], settings.output)
         return
@@ -195,7 +249,7 @@ def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path |
 
 
 @backup.command(epilog=examples("plasma backup key /etc/plasma/backup.key"))
-@click.argument("file", type=_FILE)
+@click.argument("file", type=FILE)
 def key(file: Path) -> None:
     """Generate a backup encryption key. Keep a copy elsewhere: encrypted backups cannot be restored without it."""
     from plasmacloud.operations.backup.encryption import make_key
@@ -209,7 +263,8 @@ def _verification(backup: "Backup") -> str:
         return "not verified"
     if backup.trial.problem:
         return f"cannot be restored: {backup.trial.problem}"
-    return f"restored in {backup.trial.took_s} s"
+    skipped = f"; lacks {backup.skipped} objects that need a client's key" if backup.skipped else ""
+    return f"restored in {backup.trial.took_s} s{skipped}"
 
 
 def _plain(backup: "Backup") -> dict[str, Any]:

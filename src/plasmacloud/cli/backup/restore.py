@@ -1,14 +1,15 @@
-"""`plasma backup restore`, `restore-vm` and `fetch`."""
+"""The commands that read backups: `plasma backup restore` and its variants, `fetch` and `verify`."""
 
 import asyncio
 import shutil
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.backup.commands import CREDENTIALS, OF
+from plasmacloud.base.errors import ConfigError, ExitCode, StorageError
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY, METRICS_TOKEN, OF, Progress, boot_options
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.backup.destinations import BackupDestination
     from plasmacloud.operations.backup.records import Backup
 
-_KEY = click.option("--key-file", type=FILE, help="The key that the backup was encrypted with.")
+_FIRST_START_S = 120.0
 
 
 def find_backup(
@@ -47,7 +48,7 @@ def find_backup(
 @click.option("--name", "member", required=True, help="Name of the store's first member.")
 @click.option("--data-dir", required=True, type=FOLDER, help="Data directory to create; must be empty or absent.")
 @click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
-@_KEY
+@KEY
 @CREDENTIALS
 @cluster_command
 def restore(
@@ -82,8 +83,9 @@ def restore(
 @click.argument("vm")
 @click.argument("name", required=False, metavar="[BACKUP]")
 @click.option("--as", "new_name", metavar="NAME", help="Name of the new VM.  [default: the original name, if unused]")
+@click.option("--pool", help="Pool for the new VM's disks.  [default: the original pool]")
 @click.option("--start", is_flag=True, help="Start the VM after restoring it.")
-@_KEY
+@KEY
 @CREDENTIALS
 @cluster_command
 def restore_vm(
@@ -93,32 +95,100 @@ def restore_vm(
     name: str | None,
     *,
     new_name: str | None,
+    pool: str | None,
     start: bool,
     **files: Path | None,
 ) -> None:
     """Restore BACKUP, or the newest verified backup, as a new VM. Existing VMs are never overwritten.
 
-    The VM gets the backed-up settings, a crash-consistent disk and a new address.
+    The VM gets the backed-up settings, volumes, security groups and cloud-init instance ID. Under its original name it
+    also keeps its MAC addresses, and its IP address if that is still free.
     """
-    from plasmacloud.operations.backup import vm_backup
-    from plasmacloud.operations.backup.creation import fetched
-    from plasmacloud.vmc.service.vms import check_name, read_inventory
+    from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, restore_images_of
+    from plasmacloud.vmc.service.vms import check_name
 
     _, chosen, _ = found = find_backup(place, f"vms/{check_name(vm)}", name, **files)
-    wanted, image = check_name(new_name or vm), f"{vm[:40]}-{chosen.sha256[:12]}"
+    wanted, progress = check_name(new_name or vm), Progress()
 
     async def work(client: "Client") -> None:
-        if wanted in (await read_inventory(client)).vms:
-            raise ConfigError(f"VM {wanted} already exists", hint="delete it, or choose another name with --as NAME")
         errors.say(f"reading {chosen.name}")
-        async with fetched(*found) as file:
-            await vm_backup.restore_vm(client, file, wanted, image, settings.tls, start=start)
+        job = VmRestore(client, settings.tls, errors.say, lambda sent: progress(wanted, sent), pool=pool)
+        spec = await job.run(*found, vm, wanted, start=start)
+        next_step = "" if start else f"; start it with: plasma vm start {wanted}"
+        click.echo(f"restored {wanted} from {chosen.name}{next_step}")
+        if not await finish_restore(client, spec, settings.tls, _FIRST_START_S):
+            commands = "; ".join(f"plasma image delete {image}" for image in restore_images_of(spec))
+            errors.say(f"after the VM's first start, remove its temporary images with: {commands}")
 
     settings.run(work)
-    click.echo(
-        f"restored {wanted} from {chosen.name}" + ("" if start else f"; start it with: plasma vm start {wanted}")
-    )
-    errors.say(f"after the VM's first start, remove the restore image with: plasma image delete {image}")
+
+
+@click.command(epilog=examples("plasma backup restore-bucket /mnt/nas/plasma photos --as photos-of-monday"))
+@click.argument("place")
+@click.argument("bucket")
+@click.argument("name", required=False, metavar="[BACKUP]")
+@click.option("--as", "new_name", metavar="NAME", help="The bucket to restore into.  [default: the original name]")
+@KEY
+@CREDENTIALS
+@cluster_command
+def restore_bucket(
+    settings: Settings, place: str, bucket: str, name: str | None, new_name: str | None, **files: Path | None
+) -> None:
+    """Upload the objects of BACKUP, or of the newest verified backup, that the bucket lacks.
+
+    A missing bucket is created with its owner and settings. Existing objects are never overwritten.
+    """
+    from plasmacloud.operations.backup.reading import open_chunks
+    from plasmacloud.operations.backup.services.buckets import restore_objects
+
+    _, chosen, _ = found = find_backup(place, f"buckets/{bucket}", name, **files)
+
+    async def work(client: "Client") -> int:
+        async with open_chunks(*found, f"buckets/{bucket}") as reader:
+            return await restore_objects(client, reader, new_name or bucket, settings.tls)
+
+    click.echo(f"restored {settings.run(work)} objects of {new_name or bucket} from {chosen.name}")
+
+
+@click.command(epilog=examples("plasma backup restore-all /mnt/nas/plasma --key-file backup.key"))
+@click.argument("place")
+@KEY
+@CREDENTIALS
+@METRICS_TOKEN
+@cluster_command
+def restore_all(
+    settings: Settings, place: str, key_file: Path | None, s3_credentials: Path | None, metrics_token_file: Path | None
+) -> int:
+    """Restore all images, VMs, objects and metrics after `plasma cluster init --from-backup --disks-lost`.
+
+    Join the other machines first. VMs that were running are started. Repeat the command to continue after a failure.
+
+    Exit code 9 means that something was not restored.
+    """
+    from plasmacloud.operations.backup.destinations import open_destination
+    from plasmacloud.operations.backup.encryption import read_key
+    from plasmacloud.operations.backup.recovery import Recovery
+    from plasmacloud.operations.health.verdict import format_elapsed
+
+    where, key = open_destination(place, s3_credentials), None if key_file is None else read_key(key_file)
+
+    async def work(client: "Client") -> Recovery:
+        await (job := Recovery(client, where, key, settings.tls, errors.say, metrics_token_file)).run()
+        return job
+
+    done = settings.run(work)
+    if settings.output != "table":
+        emit({"restored": done.restored, "failed": done.failed}, settings.output)
+    else:
+        for source, taken_ns in done.restored.items():
+            click.echo(f"{source}: restored as of {format_elapsed(time.time_ns() - taken_ns)} ago")
+        for source, why in done.failed.items():
+            click.echo(f"{source}: NOT restored: {why}")
+    if done.failed:
+        errors.say("run this command again, or give up a source with: plasma backup exclude WHAT")
+    elif not done.restored:
+        errors.say("nothing is waiting to be restored")
+    return ExitCode.INCOMPLETE if done.failed else ExitCode.OK
 
 
 @click.command(
@@ -126,24 +196,90 @@ def restore_vm(
         "plasma backup fetch /mnt/nas/plasma --of metrics/default --to all.parquet   # for `plasma flaredb import`",
         "plasma backup fetch /mnt/nas/plasma --of election --to ha.backup            # for `plasma ha backup restore`",
         "plasma backup fetch /mnt/nas/plasma --of vms/web1 --to web1.qcow2",
+        "plasma backup fetch /mnt/nas/plasma --of buckets/photos --item 2026/cat.jpg --to cat.jpg",
     )
 )
 @click.argument("place")
 @click.argument("name", required=False, metavar="[BACKUP]")
 @OF
+@click.option("--item", default="", help="The volume, object, image or file to write.  [default: a VM's root disk]")
 @click.option("--to", "target", type=FILE, required=True, help="The file to write.")
-@_KEY
+@KEY
 @CREDENTIALS
-def fetch(place: str, name: str | None, of: str, target: Path, **files: Path | None) -> None:
-    """Verify and decrypt BACKUP, or the newest verified backup, and write its contents to a file."""
-    from plasmacloud.operations.backup.creation import fetched
+def fetch(place: str, name: str | None, of: str, item: str, target: Path, **files: Path | None) -> None:
+    """Verify and decrypt BACKUP, or the newest verified backup, and write its contents to a file.
 
+    A VM's volume is written in qcow2 format.
+    """
+    from plasmacloud.operations.backup.export import export_item
+    from plasmacloud.operations.backup.reading import fetched, open_chunks
+
+    of = of.strip("/")
     _, chosen, _ = found = find_backup(place, of, name, **files)
 
     async def work() -> None:
+        if chosen.layout:
+            async with open_chunks(*found, of) as reader:
+                with private_file(target) as output:
+                    await export_item(reader, item, output)
+            return
+        if item:
+            raise ConfigError(f"{chosen.name} is a single file", hint="omit --item")
         async with fetched(*found) as file:
             with file.open("rb") as source, private_file(target) as output:
                 shutil.copyfileobj(source, output)
 
     asyncio.run(work())
     errors.say(f"wrote {chosen.name} to {target}")
+
+
+@click.command(epilog=examples("plasma backup verify /mnt/nas/plasma --of vms/web1 --boot"))
+@click.argument("place")
+@click.argument("name", required=False, metavar="[BACKUP]")
+@OF
+@click.option("--boot", is_flag=True, help="Boot the backup as a temporary VM that has no NIC.")
+@boot_options
+@KEY
+@CREDENTIALS
+@cluster_command
+def verify(
+    settings: Settings,
+    place: str,
+    name: str | None,
+    of: str,
+    *,
+    boot: bool,
+    boot_expect: str,
+    boot_timeout_s: float,
+    **files: Path | None,
+) -> None:
+    """Read back all data of BACKUP, or of the newest backup, and record the result.
+
+    Exit code 7 means that it cannot be restored.
+    """
+    import msgspec
+
+    from plasmacloud.operations.backup.creation import verify_backup
+    from plasmacloud.operations.backup.destinations import open_destination
+    from plasmacloud.operations.backup.reading import confirm_key
+    from plasmacloud.operations.backup.selection import Selection
+
+    of = of.strip("/")
+    newest = asyncio.run(open_destination(place, files["s3_credentials"]).below(of).backups())[:1]
+    where, chosen, key = find_backup(place, of, name or next((each.name for each in newest), None), **files)
+    if boot and not (of.startswith("vms/") and chosen.layout):
+        raise ConfigError("only an incremental VM backup can be booted", hint="select one with --of vms/NAME")
+    booted = ("*",) if boot else ()
+    source = Selection(
+        named=(), tls=settings.tls, boot=booted, boot_expect=boot_expect, boot_timeout_s=boot_timeout_s
+    ).source(of)
+
+    async def work(client: "Client") -> "Backup":
+        await confirm_key(where, chosen, key)
+        return await verify_backup(where, source, msgspec.structs.replace(chosen, read_all_ns=0), key, client)
+
+    trial = settings.run(work).trial
+    assert trial is not None
+    if trial.problem:
+        raise StorageError(f"{chosen.name} cannot be restored: {trial.problem}")
+    click.echo(f"{chosen.name}: {'booted' if boot else 'verified'} in {trial.took_s} s")

@@ -17,6 +17,8 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "failover": Lazy(
             "plasmacloud.cli.cluster.failover:failover", "Set how long hosts may be unreachable, or suspend failover."
         ),
+        "shutdown": Lazy("plasmacloud.cli.cluster.power:shutdown", "Stop all VMs and services, in order."),
+        "start": Lazy("plasmacloud.cli.cluster.power:start", "Start the cluster after a shutdown."),
         "leave": Lazy("plasmacloud.cli.cluster.leave:leave", "Remove a machine from the cluster."),
     },
     epilog=examples(

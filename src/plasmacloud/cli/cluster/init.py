@@ -1,12 +1,12 @@
 """`plasma cluster init`: create a cluster on its first machine."""
 
-import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY
 from plasmacloud.cli.cluster.startup import check_machine, connect, machine_options, own_name, parse_roles, start
 from plasmacloud.cli.common.lazy import examples
 
@@ -35,9 +35,14 @@ _LIFETIME_S = 86_400.0
     metavar="PLACE",
     help="Recover a lost cluster from the newest verified backup in this directory or s3:// URL.",
 )
+@click.option("--backup", "backup_name", metavar="NAME", help="The store's backup to use instead of the newest.")
 @click.option(
-    "--key-file", type=click.Path(dir_okay=False, path_type=Path), help="The key that the backup was encrypted with."
+    "--disks-lost",
+    is_flag=True,
+    help="With --from-backup: all data disks are gone, and `plasma backup restore-all` will restore their data.",
 )
+@KEY
+@CREDENTIALS
 def init(
     *,
     name: str | None,
@@ -48,12 +53,17 @@ def init(
     systemd: bool,
     insecure: bool,
     from_backup: str | None,
+    backup_name: str | None,
+    disks_lost: bool,
     key_file: Path | None,
+    s3_credentials: Path | None,
 ) -> None:
     """Create a cluster with this machine as its first member, and start it.
 
     Sets up a certificate authority, the store and the other roles, then prints two join commands, one for each further
     machine. If init is interrupted, run the same command again to finish it.
+
+    From an encrypted backup, the CA and this machine's roles and settings are restored as well.
     """
     from plasmacloud.base.address import Address
     from plasmacloud.cluster.bootstrap import (
@@ -67,7 +77,10 @@ def init(
     from plasmacloud.cluster.join.admission import ALL_ROLES, STORE
     from plasmacloud.cluster.machine_config import MachineConfig, read_machine
     from plasmacloud.cluster.roles import STORE_PORT
+    from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 
+    if from_backup is None and (disks_lost or backup_name):
+        raise click.UsageError("--disks-lost and --backup need --from-backup")
     if config.exists():
         machine, given = read_machine(config, lambda _roles: ())
         if (name or machine.name, address or machine.address) != (machine.name, machine.address):
@@ -82,22 +95,34 @@ def init(
             )
         chosen = tuple(given)
     else:
-        chosen = parse_roles(roles) or ALL_ROLES
+        name, files, settings, tables = name or own_name(), dict[str, bytes](), dict[str, Any](), None
+        if from_backup is not None:
+            from plasmacloud.cli.cluster.from_backup import ClusterBackup, saved_settings, write_files
+
+            backup = ClusterBackup(from_backup, key_file, s3_credentials)
+            files = backup.own_files(name) | backup.authority(name)
+            settings, tables = saved_settings(files)
+        chosen = parse_roles(roles) or (tuple(tables) if tables and STORE in tables else ALL_ROLES)
         if STORE not in chosen:
             raise ConfigError("the first machine must have the store role", hint="add store to --roles")
         check_machine(chosen, (config.parent, data_dir), systemd=systemd)
         address = address or own_address()
         machine = MachineConfig(
-            name=name or own_name(),
+            name=name,
             address=address,
             data_dir=str(data_dir.absolute()),
             pki=str(config.absolute().parent / "pki"),
             endpoints=(str(Address(address, STORE_PORT)),),
-            insecure=insecure,
+            **settings | ({"insecure": True} if insecure else {}),
         )
         if from_backup is not None:
-            _restore(machine, from_backup, key_file)
-        bootstrap_machine(machine, chosen, config)
+            backup.restore_store(machine, backup_name)
+            write_files(config, files, authority=not Path(machine.pki, "ca.crt").exists())
+        bootstrap_machine(machine, chosen, config, tables)
+    if is_being_restored(machine) and not running_supervisor(machine.run_dir):
+        from plasmacloud.cli.cluster.from_backup import adjust_store
+
+        adjust_store(config, disks_lost=disks_lost)
 
     async def when_ready(machine: "MachineConfig") -> None:
         async with connect(machine) as client:
@@ -107,23 +132,6 @@ def init(
         await _invite(machine)
 
     start(config, when_ready, systemd=systemd)
-
-
-def _restore(machine: "MachineConfig", where: str, key_file: Path | None) -> None:
-    """Create the data directory of this machine's store member from a backup."""
-    from plasmacloud.base.address import Address
-    from plasmacloud.cli.backup.restore import find_backup
-    from plasmacloud.cluster.bootstrap import mark_restored
-    from plasmacloud.cluster.roles import PEER_PORT
-    from plasmacloud.operations.backup.restore import restore
-
-    place, chosen, key = find_backup(where, "", None, key_file, None)
-    mark_restored(machine)
-    peer = str(Address(machine.address, PEER_PORT))
-    asyncio.run(
-        restore(place, chosen, key, member=machine.name, data_dir=machine.directory / "store", listen_peer=peer)
-    )
-    click.echo(f"Restored the store from {chosen.name}.")
 
 
 async def _invite(machine: "MachineConfig") -> None:

@@ -2,11 +2,12 @@
 
 import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY
 from plasmacloud.cli.cluster.startup import check_machine, machine_options, own_name, parse_roles, start
 from plasmacloud.cli.common.lazy import examples
 
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
 )
 @click.argument("token")
 @machine_options
+@click.option("--from-backup", metavar="PLACE", help="Restore this machine's roles and settings from its backup.")
+@KEY
+@CREDENTIALS
 def join(
     *,
     token: str,
@@ -32,6 +36,9 @@ def join(
     config: Path,
     data_dir: Path,
     systemd: bool,
+    from_backup: str | None,
+    key_file: Path | None,
+    s3_credentials: Path | None,
 ) -> None:
     """Join this machine to the cluster that issued TOKEN, and start it.
 
@@ -55,6 +62,14 @@ def join(
                 f"{data_dir} contains the store of an earlier cluster", hint="remove it, or choose another --data-dir"
             )
         own, wanted = name or own_name(), parse_roles(roles)
+        files, settings, tables = dict[str, bytes](), dict[str, Any](), dict[str, dict[str, Any]]()
+        if from_backup is not None:
+            from plasmacloud.cli.cluster.from_backup import ClusterBackup, saved_settings, write_files
+
+            if not (files := ClusterBackup(from_backup, key_file, s3_credentials).own_files(own)):
+                raise ConfigError(f"{from_backup} has no backup of {own}", hint="check --name, or omit --from-backup")
+            settings, tables = saved_settings(files)
+            wanted = wanted or tuple(tables)
         check_machine(wanted, (config.parent, data_dir), systemd=systemd)
         newcomer = JoiningMachine(own, address or "", PORTS, directory, wanted)
         answer, found = asyncio.run(ask_to_join(known, newcomer))
@@ -64,10 +79,14 @@ def join(
             data_dir=str(data_dir.absolute()),
             pki=str(directory),
             endpoints=answer.endpoints,
-            insecure=answer.insecure,
+            **settings | {"insecure": answer.insecure},
         )
         joins = {"store": {"join": answer.endpoints}}
-        write_machine(config, render(machine, {role: joins.get(role, {}) for role in answer.roles}))
+        if files:
+            write_files(config, files, authority=False)
+        write_machine(
+            config, render(machine, {role: tables.get(role, {}) | joins.get(role, {}) for role in answer.roles})
+        )
 
     async def when_ready(machine: "MachineConfig") -> None:
         click.echo(f"{machine.name} at {machine.address} has joined the cluster; see: plasma cluster members")

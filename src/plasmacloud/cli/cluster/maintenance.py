@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.maintenance.machine import Site
 
 T = TypeVar("T")
-_CONFIG = click.option(
+CONFIG = click.option(
     "--config",
     envvar=VARIABLE,
     type=click.Path(path_type=Path, dir_okay=False),
@@ -31,7 +31,7 @@ _CONFIG = click.option(
 )
 
 
-def _duration(flag: str, default: str, text: str) -> Callable[[Callable[..., T]], Callable[..., T]]:
+def duration_option(flag: str, default: str, text: str) -> Callable[[Callable[..., T]], Callable[..., T]]:
     return click.option(flag, type=Duration(), default=default, show_default=True, metavar="TIME", help=text)
 
 
@@ -50,10 +50,10 @@ def _duration(flag: str, default: str, text: str) -> Callable[[Callable[..., T]]
     help="The new release: a wheel, or a virtual environment with it installed.",
 )
 @click.option("--dry-run", is_flag=True, help="Install and check the release, and print the plan without switching.")
-@_duration("--within", "10m", "Roll back unless all roles are ready and all disks in sync within this time.")
-@_duration("--steady", "15s", "How long the machine must stay healthy.")
+@duration_option("--within", "10m", "Roll back if the machine is unhealthy, and no resync advances, for this long.")
+@duration_option("--steady", "15s", "How long the machine must stay healthy.")
 @click.option("--again", is_flag=True, help="Retry a release that has failed on a machine.")
-@_CONFIG
+@CONFIG
 def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bool, config: Path) -> None:
     """Upgrade this machine: drain its VMs, start the new release on trial, and move the VMs back.
 
@@ -68,7 +68,7 @@ def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bo
     from plasmacloud.operations.maintenance.upgrade import Upgrade
     from plasmacloud.vmc.controller.drain import departures
 
-    machine = _own_machine(config)
+    machine = own_machine(config)
     errors.say(f"preparing {source.name}")
     release = install(source, machine.directory / "releases")
     check_release(release, config)
@@ -98,10 +98,10 @@ def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bo
 @click.command(epilog=examples("plasma lab drill host-death", "plasma lab drill host-death --max-vms 10 --yes"))
 @click.argument("scenario", type=click.Choice(["host-death"]), expose_value=False)
 @click.option("--max-vms", type=click.IntRange(min=1), default=3, show_default=True, help="Refuse with more VMs here.")
-@_duration("--within", "30s", "Time limit for VM failover; the machine restarts afterwards in any case.")
-@_duration("--rejoin", "10m", "Time limit for the machine to become healthy and all disks to resync.")
+@duration_option("--within", "30s", "Time limit for VM failover; the machine restarts afterwards in any case.")
+@duration_option("--rejoin", "10m", "Time limit for the machine to become healthy and all disks to resync.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
-@_CONFIG
+@CONFIG
 def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -> int:
     """Kill all PlasmaCloud processes on THIS machine, and record how its VMs fail over.
 
@@ -114,7 +114,7 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
     async def check(site: "Site") -> list[str]:
         return check_drill(site, max_vms)
 
-    machine = _own_machine(config)
+    machine = own_machine(config)
     vms = _on_site(machine, check)
     errors.say(safe(f"{machine.name} will be killed, and these VMs with it: {', '.join(vms)}"))
     if not yes:
@@ -129,7 +129,7 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
     return ExitCode.OK
 
 
-def _own_machine(config: Path) -> MachineConfig:
+def own_machine(config: Path) -> MachineConfig:
     """Read this machine's configuration. Raises `ConfigError` if its run directory is not writable."""
     machine, _ = read_machine(config, lambda _roles: ())
     if not os.access(machine.run_dir, os.W_OK):

@@ -1,7 +1,9 @@
 """Validation of role configurations against their commands' flags, and building of the roles' command lines."""
 
+import os
 import sys
-from itertools import chain, starmap
+from collections.abc import Sequence
+from itertools import chain, pairwise, starmap
 from pathlib import Path
 
 import click
@@ -9,11 +11,13 @@ import msgspec
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_arguments, to_environment
 from plasmacloud.cli.common.lazy import Lazy
 from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
 from plasmacloud.cluster.roles import KINDS, ON_EVERY_MACHINE, STORE_PORT, Flags, RoleKind, address_of, url_of
-from plasmacloud.cluster.supervisor.supervisor import Role
+from plasmacloud.cluster.supervisor.supervisor import Role, peer_wait_s
+from plasmacloud.cluster.systemd import drop_in_text
 
 
 def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
@@ -24,6 +28,8 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
     if not machine.endpoints:
         own = given.get("store", {}).get("listen-client") or address_of(machine, STORE_PORT)
         machine = msgspec.structs.replace(machine, endpoints=(own,))
+    if "key-file" in given.get("backup", {}):
+        given = {**given, "backup": {"machine-config": str(file.absolute()), **given["backup"]}}
     return machine, make_roles(machine, {ON_EVERY_MACHINE: {}, **given})
 
 
@@ -52,6 +58,17 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
     return roles
 
 
+def unit_drop_in(roles: Sequence[Role]) -> str:
+    """Return the systemd settings for these roles: the mounts to wait for, and the time to stop."""
+
+    def directories(*flags: str) -> list[str]:
+        given = [value for role in roles for flag, value in pairwise(role.argv) if flag in flags]
+        return [path for path in dict.fromkeys(map(os.path.expanduser, given)) if path.startswith("/")]
+
+    stops_within_s = sum(role.stops_within_s for role in roles) + peer_wait_s(roles)
+    return drop_in_text(directories("--data-dir"), directories("--to"), stops_within_s=stops_within_s)
+
+
 def _find(name: str, given: Flags) -> list[Mistake]:
     """Return the mistakes in one role's table."""
     if name not in KINDS:
@@ -62,6 +79,11 @@ def _find(name: str, given: Flags) -> list[Mistake]:
     there = {key: value for key, value in given.items() if key in known}
     mistakes += [Mistake((name, key), f"{name}: {key}: {what}") for key, what in find_mistakes(command, there)]
     for key, value in there.items():
+        if name == "backup" and key == "to":
+            try:
+                expand_path(str(value))
+            except ConfigError as error:
+                mistakes.append(Mistake((name, key), f"{name}: {key}: {error}"))
         if key.startswith("listen") and isinstance(value, str):
             try:
                 parse_address(value, what=f"{name}: {key}:")

@@ -12,6 +12,7 @@ from plasmacloud.cli.common.log_options import log_options
 
 if TYPE_CHECKING:
     from plasmacloud.cluster.machine_config import MachineConfig
+    from plasmacloud.cluster.supervisor.supervisor import Supervisor
 
 EXAMPLE = """\
 # The roles of this machine. Validate this file with `plasma server --check`.
@@ -36,6 +37,7 @@ bootstrap = true                # create a cluster; or: join = ["10.0.0.2:2379"]
 
 [pool]                          # plasma pool serve
 #name = "default"
+#replicas = 2
 
 [host]                          # plasma host run
 #memory = "48GiB"               # for guests
@@ -58,7 +60,8 @@ bootstrap = true                # create a cluster; or: join = ["10.0.0.2:2379"]
 #iam = true                     # allow remote access; users must sign in
 
 [backup]                        # plasma backup serve
-#to = "/mnt/nas/plasma"         # default: inside data-dir
+#to = "/mnt/nas/plasma"         # all data; by default, only the store is backed up, into data-dir
+#key-file = "/etc/plasma/backup.key"
 #every = "6h"
 
 [notify]                        # plasma notify
@@ -111,12 +114,33 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     import asyncio
 
     from plasmacloud.base.logging import configure_logging
-    from plasmacloud.cluster.supervisor.supervisor import Supervisor
 
     configure_logging(log_level, log_format)
     prepare(machine)
-    supervisor = Supervisor(machine.name, lambda: read_server(file)[1], machine.run_dir, log_bytes=log_bytes(machine))
-    asyncio.run(supervisor.run())
+    asyncio.run(make_supervisor(machine, file).run())
+
+
+def make_supervisor(machine: "MachineConfig", file: Path) -> "Supervisor":
+    """Return the machine's supervisor. Under systemd, it keeps the unit in line with the configuration."""
+    from plasmacloud.base.errors import PlasmaError
+    from plasmacloud.base.logging import get_logger
+    from plasmacloud.cli.cluster.roles import read_server, unit_drop_in
+    from plasmacloud.cluster import systemd
+    from plasmacloud.cluster.supervisor.peer_wait import follow_peers
+    from plasmacloud.cluster.supervisor.supervisor import Role, Supervisor
+
+    def read() -> list[Role]:
+        roles = read_server(file)[1]
+        try:
+            if systemd.is_this_process() and systemd.write_extras(unit_drop_in(roles)):
+                systemd.control("daemon-reload")
+        except (OSError, PlasmaError) as error:
+            get_logger("server").warning("cannot update the systemd unit", reason=str(error))
+        return roles
+
+    return Supervisor(
+        machine.name, read, machine.run_dir, log_bytes=log_bytes(machine), peers=lambda: follow_peers(machine)
+    )
 
 
 def _become_accepted_release(file: Path) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.cli.cluster.server import log_bytes, prepare
+from plasmacloud.cli.cluster.server import make_supervisor, prepare
 from plasmacloud.cluster.systemd import check_systemd, install_unit, unit_text
 
 if TYPE_CHECKING:
@@ -62,19 +62,18 @@ def machine_options(command: Command) -> Command:
 def start(config: Path, when_ready: "Callable[[MachineConfig], Awaitable[None]]", *, systemd: bool) -> None:
     """Run the machine's roles until a stop signal, or start them under systemd and wait until they are ready."""
     from plasmacloud.base.logging import configure_logging
-    from plasmacloud.cli.cluster.roles import read_server
-    from plasmacloud.cluster.supervisor.supervisor import Supervisor
+    from plasmacloud.cli.cluster.roles import read_server, unit_drop_in
 
     machine, roles = read_server(config)
     prepare(machine)
     if systemd:
         command = [sys.executable, "-m", "plasmacloud", "server", "--config", str(config.absolute())]
-        install_unit(unit_text(command, machine.data_dir, stops_within_s=sum(role.stops_within_s for role in roles)))
+        text = unit_text(command, machine.data_dir, stops_within_s=sum(role.stops_within_s for role in roles))
+        install_unit(text, unit_drop_in(roles))
         asyncio.run(_ready_by_systemd(machine, when_ready))
         return
     configure_logging()
-    supervisor = Supervisor(machine.name, lambda: read_server(config)[1], machine.run_dir, log_bytes=log_bytes(machine))
-    asyncio.run(supervisor.run(lambda: when_ready(machine)))
+    asyncio.run(make_supervisor(machine, config).run(lambda: when_ready(machine)))
 
 
 async def _ready_by_systemd(machine: "MachineConfig", when_ready: "Callable[[MachineConfig], Awaitable[None]]") -> None:

@@ -37,6 +37,10 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     supervisor: int
     roles: tuple[RoleReport, ...] = ()
     release: Release = Release()
+    stopping: bool = False
+    """Whether the supervisor is stopping all roles in order to exit."""
+    can_halt: bool = False
+    """Whether it follows `halt` requests. A supervisor stays on its release until it is restarted."""
 
     @property
     def problems(self) -> list[str]:

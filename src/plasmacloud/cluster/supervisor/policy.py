@@ -9,7 +9,7 @@ exceed their stop timeout.
 Times are seconds on a monotonic clock.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -73,6 +73,10 @@ class Supervision:
     def __init__(self, stops_within_s: Mapping[str, float]) -> None:
         self._roles = {name: _Role(seconds) for name, seconds in stops_within_s.items()}
         self._stopping = False
+        self.halted: Collection[str] = ()
+        """Roles to stop and keep stopped, while the others continue."""
+        self.needed: Collection[str] = ()
+        """Roles that other machines still need. A stop does not proceed past them."""
 
     @property
     def stopping(self) -> bool:
@@ -98,7 +102,7 @@ class Supervision:
             if role.asked_at is not None:
                 return RoleState.STOPPING
             return RoleState.READY if role.ready else RoleState.STARTING
-        if self._stopping:
+        if self._stopping or name in self.halted:
             return RoleState.STOPPED
         return RoleState.WAITING if role.first_at is None else RoleState.ENDED
 
@@ -145,10 +149,12 @@ class Supervision:
 
     def next_step(self, now: float) -> Step | None:
         """Return the next step that is due. The caller executes it, reports the result and asks again."""
-        return self._next_stop(now) if self._stopping else self._next_start(now)
+        return self._next_stop(now) or (None if self._stopping else self._next_start(now))
 
     def _next_start(self, now: float) -> Start | None:
         for name, role in self._roles.items():
+            if name in self.halted:
+                continue
             if not role.running and now >= role.start_at:
                 return Start(name)
             if not (role.passed or (role.first_at is not None and now >= role.first_at + START_WAIT_S)):
@@ -157,9 +163,11 @@ class Supervision:
 
     def _next_stop(self, now: float) -> Stop | Kill | None:
         for name, role in reversed(self._roles.items()):
-            if not role.running:
+            if not role.running or not (self._stopping or name in self.halted):
                 continue
             if role.asked_at is None:
+                if name in self.needed:
+                    return None
                 role.asked_at = now
                 return Stop(name)
             if now >= role.asked_at + role.stops_within_s and not role.killed:

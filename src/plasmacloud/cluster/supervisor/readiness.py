@@ -6,6 +6,7 @@ A probe returns an empty string if the role is ready, and otherwise the reason. 
 
 import asyncio
 import base64
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
@@ -13,6 +14,7 @@ import msgspec
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.cluster.supervisor.machine_state import MachineState
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
 
 ANSWER_S = 2.0
@@ -24,6 +26,14 @@ async def ask(method: str, url: str, tls: TlsFiles | None, body: bytes | None = 
     """Send one HTTP request to a server of this cluster. Raises `PlasmaError`."""
     context = client_tls(ca=tls.authority, cert=tls.certificate, key=tls.key) if tls is not None else None
     return await fetch(method, parse_url(url), body=body, timeout_s=ANSWER_S, tls=context)
+
+
+async def ask_state(url: str, tls: TlsFiles | None) -> MachineState | None:
+    """Return the state of another machine's roles, or None if it does not tell."""
+    with contextlib.suppress(PlasmaError, msgspec.MsgspecError):
+        if (answer := await ask("GET", f"{url}/v1/roles", tls)).status == 200:
+            return msgspec.json.decode(answer.body, type=MachineState)
+    return None
 
 
 def answers(url: str, tls: TlsFiles | None) -> Probe:

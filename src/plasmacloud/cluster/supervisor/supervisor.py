@@ -8,7 +8,7 @@ import asyncio
 import fcntl
 import os
 import signal
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -20,6 +20,7 @@ from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
+from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.log_files import last_error, rotate_log
 from plasmacloud.cluster.supervisor.machine_state import (
     FILE,
@@ -29,6 +30,7 @@ from plasmacloud.cluster.supervisor.machine_state import (
     read_state,
     write_state,
 )
+from plasmacloud.cluster.supervisor.peer_wait import EVERYTHING
 from plasmacloud.cluster.supervisor.policy import Kill, RoleState, Start, Stop, Supervision
 from plasmacloud.cluster.supervisor.readiness import Probe
 from plasmacloud.cluster.supervisor.releases import Release, release_in_force
@@ -39,6 +41,7 @@ _LOOK_S = 0.2
 _TEST_S = 0.3
 _TEST_READY_S = 10.0
 _TRIM_S = 10.0
+_LEAST_PEER_WAIT_S = 90.0
 
 log = get_logger("server")
 
@@ -71,10 +74,21 @@ class Supervisor:
 
     ``read`` returns the currently configured roles, or raises `ConfigError`. ``directory`` holds the state files and is
     locked by one supervisor. ``log_bytes`` limits each role's log; with 0, roles inherit this process's output, such as
-    the journal.
+    the journal. ``peers`` yields, during a shutdown, the roles that other machines still need.
     """
 
-    def __init__(self, name: str, read: Callable[[], Sequence[Role]], directory: Path, *, log_bytes: int) -> None:
+    def __init__(
+        self,
+        name: str,
+        read: Callable[[], Sequence[Role]],
+        directory: Path,
+        *,
+        log_bytes: int,
+        peers: Callable[[], AsyncIterator[frozenset[str]]] | None = None,
+    ) -> None:
+        self._peers = peers
+        self._peer_wait: asyncio.Task[None] | None = None
+        self._stage = Stage.RUNNING
         self._name = name
         self._read = read
         self._directory = directory
@@ -108,6 +122,7 @@ class Supervisor:
             self._adopt(roles)
             while self._leaving or not (self._ending and self._supervision.done):
                 self._follow_release()
+                self._follow_halt()
                 self._turn(_now())
                 if first is None and when_ready is not None and self._supervision.ready:
                     first = asyncio.create_task(_say(when_ready))
@@ -119,7 +134,7 @@ class Supervisor:
                 self._wake.clear()
             self._publish()
         finally:
-            tasks = [*self._tests, trimming, *([first] if first is not None else [])]
+            tasks = [*self._tests, trimming, *filter(None, [first, self._peer_wait])]
             await cancel_all(*tasks)
             lock.close()
         log.info("stopped")
@@ -184,6 +199,18 @@ class Supervisor:
         else:
             self._release = wanted
             self._restart_changed()
+
+    def _follow_halt(self) -> None:
+        """Stop the roles that `plasma cluster shutdown` names, and start them again when it no longer does."""
+        stage = read_halt(self._directory, os.getpid()).stage
+        if stage is not self._stage and not self._supervision.stopping:
+            if stage is Stage.RUNNING:
+                if any(self._supervision.runs(name) for name in self._supervision.halted):
+                    return  # finish stopping first
+                self._take_roles([*self._roles.values()])
+            log.info("cluster shutdown stage changed", stage=stage.value)
+            self._stage = stage
+        self._supervision.halted = [name for name in self._roles if self._stage.stops(name)]
 
     def _restart_changed(self) -> None:
         for name, process in self._processes.items():
@@ -266,6 +293,9 @@ class Supervisor:
     def _stop(self) -> None:
         self._ending = True
         self._supervision.stop()
+        if self._peers is not None and self._peer_wait is None:
+            self._supervision.needed = EVERYTHING
+            self._peer_wait = asyncio.create_task(self._wait_for_peers(self._peers()))
         self._wake.set()
 
     def _kill_all(self) -> None:
@@ -298,6 +328,17 @@ class Supervisor:
             while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is probed at once
                 await asyncio.sleep(_TEST_S)
 
+    async def _wait_for_peers(self, needs: AsyncIterator[frozenset[str]]) -> None:
+        """Keep the roles running that other stopping machines need, for at most as long as this machine may take."""
+        try:
+            async with asyncio.timeout(peer_wait_s(self._roles.values())):
+                async for needed in needs:
+                    self._supervision.needed = needed
+        except TimeoutError:
+            log.warning("other machines have not finished stopping; not waiting for them any longer")
+        finally:
+            self._supervision.needed = ()
+
     async def _trim_logs(self) -> None:
         while self._log_bytes:
             await asyncio.sleep(_TRIM_S)
@@ -314,6 +355,8 @@ class Supervisor:
             name=self._name,
             supervisor=os.getpid(),
             release=self._release,
+            stopping=self._ending,
+            can_halt=True,
             roles=tuple(
                 RoleReport(
                     name=name,
@@ -329,6 +372,11 @@ class Supervisor:
         if state != self._written:
             write_state(self._directory, state)
             self._written = state
+
+
+def peer_wait_s(roles: Iterable[Role]) -> float:
+    """Return the longest time that a stopping machine waits for others."""
+    return max(_LEAST_PEER_WAIT_S, sum(role.stops_within_s for role in roles))
 
 
 def _now() -> float:

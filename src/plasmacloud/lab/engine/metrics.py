@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 _WORDS = {
     "rto_ms": "outage (RTO)",
+    "rpo_ms": "age of the VM's backup (RPO)",
     "running_ms": "VM running again",
     "detect_ms": "detected",
     "fence_ms": "fenced",

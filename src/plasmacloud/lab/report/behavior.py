@@ -72,6 +72,12 @@ COMPONENTS: Final = (
         "`plasma host remove`. [More](../concepts/failover-and-fencing.md)",
     ),
     Component(
+        "The whole cluster",
+        ("cluster-shutdown", "cluster-upgrade", "disaster-recovery"),
+        "**Not survived**: if all disks are lost, so is everything written since the last backup.\n\n"
+        "**What to do**: [restore the cluster](../how-to/restore.md).",
+    ),
+    Component(
         "ChainFire (cluster store)",
         (),
         "**Not survived**: loss of quorum. Writes fail until quorum is restored; no acknowledged write is lost.\n\n"

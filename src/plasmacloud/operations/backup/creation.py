@@ -1,14 +1,15 @@
-"""Create a backup: build it locally, store it at its destination, then read it back and verify it by a test restore."""
+"""Create a backup: store it at its destination, verify it by a test restore, and prune old ones."""
 
 import asyncio
+import contextlib
 import hashlib
+import io
 import shutil
 import tempfile
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO, Final, cast
+from typing import Any, BinaryIO, Final, cast
 
 import msgspec
 
@@ -16,14 +17,19 @@ from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
+from plasmacloud.operations.backup.chunks import references
+from plasmacloud.operations.backup.chunks.manifest import LAYOUT, Manifest, encode_manifest
+from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.destinations import BackupDestination
-from plasmacloud.operations.backup.encryption import seal, unseal
+from plasmacloud.operations.backup.encryption import seal
 from plasmacloud.operations.backup.folder import private
+from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import Backup, Trial
-from plasmacloud.operations.backup.retention import find_expired
-from plasmacloud.operations.backup.sources import BackupSource
+from plasmacloud.operations.backup.retention import Retention, find_expired
+from plasmacloud.operations.backup.sources import BackupSource, ChunkedSource, Source
 
 _READ_BYTES: Final = 1 << 20
+_READ_ALL_EVERY_NS: Final = 7 * 86400 * 10**9
 
 log = get_logger("backup")
 
@@ -31,97 +37,154 @@ log = get_logger("backup")
 async def take_backup(
     client: Client,
     place: BackupDestination,
-    subject: BackupSource,
+    subject: Source,
     *,
     machine: str,
     key: bytes | None,
     trial: bool,
-    keep: int,
+    keep: int | Retention,
+    progress: Callable[[int], None] = lambda _: None,
 ) -> Backup:
     """Take a backup, then prune old ones. Raises `PlasmaError`.
 
-    ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result.
+    ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
+    called with the number of bytes read from an incremental source.
     """
     taken_ns = time.time_ns()
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
-        try:  # stage on the local disk, because the data is not encrypted yet
-            with tempfile.NamedTemporaryFile(prefix="plasma-backup-") as plain:
-                facts = await subject.save(client, cast(BinaryIO, plain))
-                plain.flush()
-                size_bytes, digest = await asyncio.to_thread(_copy, Path(plain.name), draft, key)
-        except OSError as error:
-            raise StorageError(
-                f"cannot write to {tempfile.gettempdir()}: {error.strerror}", hint="set TMPDIR to another directory"
-            ) from error
+        facts = None
+        if isinstance(subject, ChunkedSource):
+            facts = await _save_chunks(client, place, subject, name, draft, key, progress)
+        if facts is None:
+            assert isinstance(subject, BackupSource)
+            facts = await _save_file(client, subject, draft, key)
         backup = Backup(
-            name=name,
-            taken_ns=taken_ns,
-            machine=machine,
-            release=__version__,
-            size_bytes=size_bytes,
-            sha256=digest,
-            sealed=key is not None,
-            **facts,
+            name=name, taken_ns=taken_ns, machine=machine, release=__version__, sealed=key is not None, **facts
         )
         await place.finish(backup, draft)
+        if backup.layout:
+            async with place.blobs() as blobs:
+                await references.end(blobs, name)
         if trial:
-            backup = await verify_backup(place, subject, backup, key)
-        for old in find_expired(await place.backups(), keep):
-            await place.remove(old)
-            log.info("removed old backup", backup=old.name)
+            backup = await verify_backup(place, subject, backup, key, client)
+        await _prune(place, keep)
     return backup
 
 
-async def verify_backup(place: BackupDestination, subject: BackupSource, backup: Backup, key: bytes | None) -> Backup:
-    """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`."""
-    began_s, problem = time.monotonic(), ""
+async def verify_backup(
+    place: BackupDestination, subject: Source, backup: Backup, key: bytes | None, client: Client | None = None
+) -> Backup:
+    """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`.
+
+    Chunks that an incremental backup shares with earlier ones are read again only once a week.
+    """
+    began_s, problem, read_all_ns = time.monotonic(), "", 0
     try:
-        async with fetched(place, backup, key) as file:
-            await subject.try_restore(backup, file)
+        if backup.layout:
+            assert isinstance(subject, ChunkedSource)
+            recent = 0 <= time.time_ns() - backup.read_all_ns < _READ_ALL_EVERY_NS
+            async with open_chunks(place, backup, key, subject.below) as reader:
+                await reader.verify(backup.name if recent else "")
+                read_all_ns = backup.read_all_ns if recent else time.time_ns()
+                if client is not None:
+                    await subject.try_use(client, reader)
+        else:
+            assert isinstance(subject, BackupSource)
+            async with fetched(place, backup, key) as file:
+                await subject.try_restore(backup, file)
     except (PlasmaError, OSError) as error:
         problem = str(error) or repr(error)
     trial = Trial(at_ns=time.time_ns(), took_s=round(time.monotonic() - began_s, 1), problem=problem)
-    await place.describe(proven := msgspec.structs.replace(backup, trial=trial))
+    await place.describe(proven := msgspec.structs.replace(backup, trial=trial, read_all_ns=read_all_ns))
     return proven
 
 
-@asynccontextmanager
-async def fetched(place: BackupDestination, backup: Backup, key: bytes | None) -> AsyncIterator[Path]:
-    """Fetch, check and decrypt a backup into a temporary directory, and yield the file. Raises `PlasmaError`."""
-    if backup.sealed and key is None:
-        raise StorageError(f"{backup.name} is encrypted", hint="pass its key with --key-file")
-    with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
-        async with place.opened(backup) as source:
-            await asyncio.to_thread(_open, source, backup, key, target := Path(scratch) / "snapshot")
-        yield target
-
-
-def _open(source: Path, backup: Backup, key: bytes | None, target: Path) -> None:
-    try:
-        with source.open("rb") as data, open(target, "xb", opener=private) as output:
-            if hashlib.file_digest(data, "sha256").hexdigest() != backup.sha256:
-                raise StorageError(
-                    f"{source.name} is corrupt: checksum mismatch", hint="choose another from `plasma backup list`"
-                )
-            data.seek(0)
-            if key is not None and backup.sealed:
-                unseal(data, output, key)
-            else:
-                shutil.copyfileobj(data, output, _READ_BYTES)
+async def _save_file(client: Client, subject: BackupSource, draft: Path, key: bytes | None) -> dict[str, Any]:
+    try:  # stage on the local disk, because the data is not encrypted yet
+        with tempfile.NamedTemporaryFile(prefix="plasma-backup-") as plain:
+            facts = await subject.save(client, cast(BinaryIO, plain))
+            plain.seek(0)
+            return facts | await asyncio.to_thread(_copy, cast(BinaryIO, plain), draft, key)
     except OSError as error:
-        raise StorageError(f"cannot copy {source}: {error.strerror}") from error
+        raise StorageError(
+            f"cannot write to {tempfile.gettempdir()}: {error.strerror}", hint="set TMPDIR to another directory"
+        ) from error
 
 
-def _copy(plain: Path, draft: Path, key: bytes | None) -> tuple[int, str]:
+async def _save_chunks(
+    client: Client,
+    place: BackupDestination,
+    subject: ChunkedSource,
+    name: str,
+    draft: Path,
+    key: bytes | None,
+    progress: Callable[[int], None],
+) -> dict[str, Any] | None:
+    """Store the chunks and write the manifest to ``draft``. Return None if the source cannot be read in chunks."""
+    earlier = await place.backups()
+    committed = {each.name for each in earlier}
+    base = await _base(place, earlier[0], key, subject.below) if earlier else None
+    async with place.blobs() as blobs:
+        await references.remove_unfinished(blobs, committed)
+        await references.begin(blobs, name)
+        writer, facts = ChunkWriter(blobs, name, key, base, progress=progress), None
+        try:
+            if (manifest := await subject.save_chunks(client, writer)) is not None:
+                await references.record(blobs, name, manifest)
+                stored = await asyncio.to_thread(lambda: _copy(io.BytesIO(encode_manifest(manifest)), draft, key))
+                facts = stored | {
+                    "size_bytes": stored["size_bytes"] + writer.stored_bytes,
+                    "layout": LAYOUT,
+                    "identity": manifest.identity,
+                    "keys": len(manifest.files),
+                    "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
+                    "skipped": manifest.skipped,
+                    "read_bytes": writer.read_bytes,
+                    "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
+                }
+        finally:
+            if facts is None:
+                await writer.abort()
+                with contextlib.suppress(PlasmaError):  # otherwise the next backup removes them
+                    await references.remove_unfinished(blobs, committed)
+        return facts
+
+
+async def _base(place: BackupDestination, last: Backup, key: bytes | None, source: str) -> Manifest | None:
+    """Return the manifest to build on, unless the last backup has damaged data, another format or another key."""
+    if last.layout != LAYOUT or last.sealed != (key is not None) or (last.failed and not last.read_all_ns):
+        return None
+    try:
+        async with open_chunks(place, last, key, source) as reader:
+            return reader.manifest
+    except StorageError as error:
+        log.warning("cannot read the previous backup; taking a full one", backup=last.name, reason=str(error))
+        return None
+
+
+async def _prune(place: BackupDestination, keep: int | Retention) -> None:
+    found = await place.backups()
+    expired = find_expired(found, keep, time.time_ns())
+    chunked = [each.name for each in expired if each.layout]
+    async with place.blobs() as blobs:
+        others = [each.name for each in found if each.layout]
+        unused = await references.find_unused(blobs, chunked, others) if chunked else set()
+        for old in expired:
+            await place.remove(old)
+            log.info("removed old backup", backup=old.name)
+        await references.release(blobs, chunked, unused)
+
+
+def _copy(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:
     """Copy ``plain`` to ``draft``, encrypted if there is a key. Return the size and SHA-256 of the copy."""
     try:
-        with plain.open("rb") as source, open(draft, "xb+", opener=private) as output:
+        with open(draft, "xb+", opener=private) as output:
             if key is None:
-                shutil.copyfileobj(source, output, _READ_BYTES)
+                shutil.copyfileobj(plain, output, _READ_BYTES)
             else:
-                seal(source, output, key)
+                seal(plain, output, key)
             size_bytes = output.tell()
             output.seek(0)
-            return size_bytes, hashlib.file_digest(output, "sha256").hexdigest()
+            return {"size_bytes": size_bytes, "sha256": hashlib.file_digest(output, "sha256").hexdigest()}
     except OSError as error:
         raise StorageError(f"cannot write {draft}: {error.strerror}") from error

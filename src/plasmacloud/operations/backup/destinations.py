@@ -9,11 +9,15 @@ from typing import Protocol
 
 import msgspec
 
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LockHeld
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path, find_account, is_s3, parse_path
 from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.operations.backup.chunks.blobs import Blobs, BucketBlobs, FolderBlobs
 from plasmacloud.operations.backup.folder import Busy, Folder, decode_backup
+from plasmacloud.operations.backup.mounts import claim_folder
 from plasmacloud.operations.backup.records import NAME, Backup, name_at
 
 _LOCKS = "/plasmacloud/backup/v1/locks/"
@@ -27,6 +31,12 @@ class BackupDestination(Protocol):
 
     async def backups(self) -> list[Backup]:
         """List the backups, newest first."""
+
+    async def prepare(self, client: Client, machine: str) -> None:
+        """Check that this top-level destination is the one that the machine used before, or set up a new one."""
+
+    def blobs(self) -> contextlib.AbstractAsyncContextManager[Blobs]:
+        """Yield access to the other files at this location."""
 
     def taking(
         self, client: Client, kind: str, now_ns: int
@@ -48,9 +58,11 @@ class BackupDestination(Protocol):
 
 def open_destination(text: str, credentials: Path | None = None) -> BackupDestination:
     """Open a destination given as a path or as ``s3://BUCKET/PREFIX``. Raises `ConfigError`."""
-    return (
-        BucketDestination(find_account(credentials), parse_path(text)) if is_s3(text) else FolderDestination(Path(text))
-    )
+    if is_s3(text):
+        return BucketDestination(find_account(credentials), parse_path(text))
+    if "://" in text:
+        raise ConfigError(f"{text!r} is neither a directory nor s3://BUCKET/PREFIX", hint="mount it as a directory")
+    return FolderDestination(Path(expand_path(text)))
 
 
 class FolderDestination:
@@ -66,7 +78,14 @@ class FolderDestination:
         return FolderDestination(self._folder.path / name)
 
     async def backups(self) -> list[Backup]:
-        return self._folder.backups()
+        return await asyncio.to_thread(self._folder.backups)
+
+    async def prepare(self, client: Client, machine: str) -> None:
+        await claim_folder(client, machine, self._folder.path)
+
+    @contextlib.asynccontextmanager
+    async def blobs(self) -> AsyncIterator[Blobs]:
+        yield FolderBlobs(self._folder.path)
 
     @contextlib.asynccontextmanager
     async def taking(self, client: Client, kind: str, now_ns: int) -> AsyncIterator[tuple[str, Path]]:
@@ -108,11 +127,21 @@ class BucketDestination:
             found = [decode_backup(await s3.ask("GET", self._path.below(name)), f"{self}/{name}") for name in names]
         return sorted(found, key=lambda each: each.taken_ns, reverse=True)
 
+    async def prepare(self, client: Client, machine: str) -> None:
+        """Do nothing: a bucket is never created, so a missing one is an error already."""
+
+    @contextlib.asynccontextmanager
+    async def blobs(self) -> AsyncIterator[Blobs]:
+        async with S3Client(self._account) as s3:
+            yield BucketBlobs(s3, self._path)
+
     @contextlib.asynccontextmanager
     async def taking(self, client: Client, kind: str, now_ns: int) -> AsyncIterator[tuple[str, Path]]:
         try:
             async with client.lock(_LOCKS + str(self).replace("/", "|"), ttl_s=60, timeout=1.0):
                 taken, second = {each.name for each in await self.backups()}, now_ns // 10**9
+                async with self.blobs() as blobs:  # a pruned backup's chunks may still be in use
+                    taken.update(await blobs.names("chunks", folders=True))
                 while name_at(kind, second) in taken:
                     second += 1
                 with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:

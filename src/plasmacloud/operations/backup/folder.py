@@ -52,7 +52,8 @@ class Folder:
     def draft(self, now_ns: int, kind: str = "store") -> tuple[str, Path]:
         """Return the name and draft file of a new backup. Call this inside `taking`, and commit it with `finish`."""
         second = now_ns // 10**9
-        while (self.path / f"{name_at(kind, second)}{_DATA}").exists():
+        # A pruned backup's chunks may still be in use, so its name is taken too.
+        while any((self.path / form.format(name_at(kind, second))).exists() for form in ("{}" + _DATA, "chunks/{}")):
             second += 1
         return name_at(kind, second), self.path / f"{name_at(kind, second)}{_DRAFT}"
 

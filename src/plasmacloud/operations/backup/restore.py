@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.operations.backup.creation import fetched
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.plasma_command import run_plasma_json
+from plasmacloud.operations.backup.reading import fetched
 from plasmacloud.operations.backup.records import Backup
 
 REVISION_BUMP: Final = 1_000_000_000

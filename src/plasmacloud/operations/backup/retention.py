@@ -1,12 +1,44 @@
-"""The backup retention policy."""
+"""The backup retention policy. No I/O."""
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
 
 from plasmacloud.operations.backup.records import Backup
 
+_KEPT_FAILURES: Final = 2
+_CLOCK_NS: Final = 60 * 10**9
 
-def find_expired(backups: Sequence[Backup], keep: int) -> list[Backup]:
-    """Return the backups to delete: all except the newest ``keep`` and the newest verified one."""
-    newest_first = sorted(backups, key=lambda backup: backup.taken_ns, reverse=True)
-    proven = next((backup for backup in newest_first if backup.proven), None)
-    return [backup for backup in newest_first[max(keep, 1) :] if backup is not proven]
+
+class Retention(msgspec.Struct, frozen=True, kw_only=True):
+    """How many backups to keep: the ``last`` ones, and the newest of so many days, weeks and months (in UTC)."""
+
+    last: int = 14
+    daily: int = 0
+    weekly: int = 0
+    monthly: int = 0
+
+
+def find_expired(backups: Sequence[Backup], keep: int | Retention, now_ns: int | None = None) -> list[Backup]:
+    """Return the backups to delete, newest first.
+
+    The rules count only periods that have a backup, so neither an outage nor a wrong clock expires everything. Backups
+    that failed their test restore do not displace others. The newest verified backup is always kept, and so are backups
+    dated after ``now_ns``, and those of an earlier VM, bucket or cluster with the same name.
+    """
+    rules = Retention(last=keep) if isinstance(keep, int) else keep
+    dated = [each for each in backups if now_ns is None or each.taken_ns <= now_ns + _CLOCK_NS]
+    dated.sort(key=lambda each: each.taken_ns, reverse=True)
+    own = [each for each in dated if each.identity in ("", dated[0].identity)]
+    usable = [each for each in own if not each.failed]
+    kept = [*usable[: max(rules.last, 1)], *[each for each in own if each.proven][:1]]
+    kept += [each for each in own[: max(rules.last, 1)] if each.failed][:_KEPT_FAILURES]
+    for count, period in ((rules.daily, "%F"), (rules.weekly, "%G-%V"), (rules.monthly, "%Y-%m")):
+        newest: dict[str, Backup] = {}
+        for each in usable:
+            newest.setdefault(datetime.fromtimestamp(each.taken_ns // 10**9, UTC).strftime(period), each)
+        kept += list(newest.values())[:count]
+    names = {each.name for each in kept}
+    return [each for each in own if each.name not in names]

@@ -1,11 +1,14 @@
 """The interface of backup sources, and the source that every cluster has: its store."""
 
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Protocol
+from typing import Any, BinaryIO, Final, Protocol, runtime_checkable
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.transfer.snapshot_file import receive_snapshot
+from plasmacloud.operations.backup.chunks.manifest import Manifest
+from plasmacloud.operations.backup.chunks.reader import ChunkReader
+from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.plasma_command import run_plasma_json
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.operations.backup.verification import try_restore
@@ -13,8 +16,9 @@ from plasmacloud.operations.backup.verification import try_restore
 _CHECK_S: Final = 600.0
 
 
+@runtime_checkable
 class BackupSource(Protocol):
-    """Something that can be backed up. Methods raise `PlasmaError`.
+    """Something that is backed up as one file. Methods raise `PlasmaError`.
 
     ``kind`` is the prefix of its backups' names, and ``below`` their path within a destination.
     """
@@ -27,6 +31,23 @@ class BackupSource(Protocol):
 
     async def try_restore(self, backup: Backup, file: Path) -> None:
         """Verify that ``file`` can be fully restored. Its directory may be used as scratch space."""
+
+
+@runtime_checkable
+class ChunkedSource(Protocol):
+    """Something that is backed up incrementally. Methods raise `PlasmaError`."""
+
+    kind: str
+    below: str
+
+    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest | None:
+        """Store the data and return its manifest. A source that is also a `BackupSource` may return None instead."""
+
+    async def try_use(self, client: Client, reader: ChunkReader) -> None:
+        """Check more than the integrity of the data, which the caller has verified."""
+
+
+Source = BackupSource | ChunkedSource
 
 
 class StoreSource:
@@ -45,7 +66,8 @@ class StoreSource:
                 continue
             file.flush()
             found = await run_plasma_json(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
-            return {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
+            facts = {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
+            return facts | {"identity": f"{(await client.status(endpoint)).header.cluster_id:x}"}
         assert problem is not None, "a client has at least one endpoint"
         raise problem
 

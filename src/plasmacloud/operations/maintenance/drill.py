@@ -42,7 +42,7 @@ async def run_drill(site: Site, vms: list[str], within_s: float, rejoin_s: float
         with hold(site.run_dir, DOWN):
             drill = await _fail_over(site, drill, vms, within_s)
         site.say(f"restarting {site.name}")
-        unhealthy = await site.wait(site.why_unhealthy, rejoin_s)
+        unhealthy = await site.wait(site.why_unhealthy, rejoin_s, while_resyncing=True)
         if unhealthy and not drill.problem:
             drill = replace(drill, problem=f"{site.name} is still unhealthy after {rejoin_s:g} s: {unhealthy}")
         await site.client.put(key, records.encode(drill))

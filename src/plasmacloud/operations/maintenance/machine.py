@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Final
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
@@ -18,7 +18,7 @@ from plasmacloud.operations.health.risks import Kind, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.operations.health.verdict import unsafe_data
-from plasmacloud.vmc.model.records import HAS_GUEST
+from plasmacloud.vmc.model.records import HAS_GUEST, DiskServer
 
 _LOOK_S: Final = 0.1
 _STALE_S: Final = 10.0
@@ -29,6 +29,19 @@ class NotNow(PlasmaError):
     """A precondition of the upgrade or drill is not met. Nothing was changed."""
 
     exit_code = ExitCode.NOT_EXECUTED
+
+
+class ResyncWatch:
+    """Tells whether any resync has got further than before. One that keeps starting over does not count."""
+
+    def __init__(self) -> None:
+        self._furthest: dict[tuple[str, str], int] = {}
+
+    def has_advanced(self, servers: Iterable[DiskServer]) -> bool:
+        now = {(disk, each.to): each.done_bytes for server in servers for disk, each in server.resyncs.items()}
+        further = {key: done for key, done in now.items() if done > self._furthest.get(key, 0)}
+        self._furthest |= further
+        return bool(further)
 
 
 class Site:
@@ -78,12 +91,19 @@ class Site:
         emptied = host is not None and host.closed and not self.guests()  # its capacity is already excluded
         return self.why_unhealthy() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
 
-    async def wait(self, why_not: Callable[[], str], within_s: float, steady_s: float = 0.0) -> str:
-        """Wait until ``why_not`` has reported no problem for ``steady_s``. After ``within_s``, return its problem."""
+    async def wait(
+        self, why_not: Callable[[], str], within_s: float, steady_s: float = 0.0, *, while_resyncing: bool = False
+    ) -> str:
+        """Wait until ``why_not`` has reported no problem for ``steady_s``. After ``within_s``, return its problem.
+
+        With ``while_resyncing``, the time counts from the last progress of a resync, whose length depends on the data.
+        """
         good_since_s = time.monotonic()
-        deadline_s = good_since_s + within_s
+        deadline_s, resyncs = good_since_s + within_s, ResyncWatch()
         while True:
             problem, now_s = why_not(), time.monotonic()
+            if while_resyncing and problem and resyncs.has_advanced(self.cloud.current().disks.servers.values()):
+                deadline_s = now_s + within_s
             if problem:
                 good_since_s = now_s
             if now_s >= (deadline_s if problem else good_since_s + steady_s):

@@ -77,7 +77,9 @@ class Upgrade:
             if not self.done:
                 await self.check()
                 problem = await self._drain() or await self._try(turn)
-            if unhealthy := await site.wait(site.why_unhealthy, max(self._within_s, _RESTART_S), _SETTLE_S):
+            if unhealthy := await site.wait(
+                site.why_unhealthy, max(self._within_s, _RESTART_S), _SETTLE_S, while_resyncing=True
+            ):
                 hint = f"check its log; once it is healthy, run: plasma host undrain {site.name} --bring-back"
                 raise Unfinished(f"{site.name} is unhealthy: {unhealthy}", hint=hint)
             if not problem:
@@ -104,7 +106,7 @@ class Upgrade:
         late = await site.wait(leaving, _MOVES_S)
         end = progress(site.cloud.current().inventory, site.name, vms)
         stuck = "; ".join(f"{vm}: {why}" for vm, why in (end.staying | end.down).items())
-        return late or stuck or await site.wait(site.why_unhealthy, self._within_s)
+        return late or stuck or await site.wait(site.why_unhealthy, self._within_s, while_resyncing=True)
 
     async def _try(self, turn: Turn) -> str:
         """Run the release on trial. Return why it was rolled back, or "" if it was accepted."""
@@ -112,7 +114,7 @@ class Upgrade:
         await self._reject(turn, "its trial has not finished")
         site.say(f"starting {self.name} on trial")
         with hold(site.run_dir, TRIAL, self._release.environment):
-            problem = await site.wait(site.why_unhealthy, self._within_s, self._steady_s)
+            problem = await site.wait(site.why_unhealthy, self._within_s, self._steady_s, while_resyncing=True)
             if not problem:
                 accept(site.run_dir, self._release)
         site.say(f"rolling back: {problem}" if problem else f"{self.name} is healthy and was accepted")

@@ -89,3 +89,15 @@ class MetricsSource:
         count = await asyncio.to_thread(lambda: sum(len(batch.run.ids) for batch in read_file(file)))
         if count != backup.keys:
             raise StorageError(f"the backup has {count} samples, expected {backup.keys}")
+
+    async def restore(self, client: Client, file: Path) -> int:
+        """Import the samples of a backup into the tenant, and return their number. Raises `PlasmaError`."""
+        need_flaredb()
+        from plasmacloud.flaredb.remote import own_store
+        from plasmacloud.flaredb.sample_files import import_batches, read_file
+
+        async with await own_store(client, *self._where) as remote:
+            count, refusal = await import_batches(remote, read_file(file), lambda _: None)
+        if refusal:
+            raise StorageError(f"FlareDB refused some samples: {refusal}")
+        return count

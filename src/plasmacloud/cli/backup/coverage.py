@@ -1,0 +1,92 @@
+"""`plasma backup status`, `exclude` and `include`: what is backed up, and what has opted out."""
+
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+@click.command(epilog=examples("plasma backup status"))
+@cluster_command
+def status(settings: Settings) -> int:
+    """List each VM, bucket and metrics tenant with its newest verified backup.
+
+    Exit code 1 means that one of them has no recent backup and is not excluded.
+    """
+    from plasmacloud.operations.backup.coverage import find_uncovered, last_verified_ns
+    from plasmacloud.operations.backup.inventory import read_names, read_sources
+    from plasmacloud.operations.backup.records import EXCLUDED, LOST
+    from plasmacloud.operations.health.snapshot_watcher import read_snapshot
+    from plasmacloud.operations.health.verdict import format_elapsed
+
+    async def work(client: "Client") -> list[dict[str, Any]]:
+        sources, reports = await read_sources(client), (await read_snapshot(client)).backups
+        states = dict.fromkeys(sources, "ok")
+        states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
+        states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
+        states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
+        return [
+            {"source": name, "state": state, "verified_ns": last_verified_ns(name, sources.get(name, 0), reports)}
+            for name, state in states.items()
+        ]
+
+    found = settings.run(work)
+    if settings.output != "table":
+        emit(found, settings.output)
+    else:
+        ages = [
+            f"{format_elapsed(time.time_ns() - ns)} ago" if (ns := row["verified_ns"]) else "never" for row in found
+        ]
+        rows = [[row["source"], age, row["state"]] for row, age in zip(found, ages, strict=True)]
+        table(["SOURCE", "VERIFIED BACKUP", "STATE"], rows)
+    return ExitCode.OK if all(row["state"] in ("ok", "excluded") for row in found) else ExitCode.FAILED
+
+
+@click.command(epilog=examples("plasma backup exclude vms/scratch buckets/cache"))
+@click.argument("sources", nargs=-1, required=True, metavar="WHAT...")
+@cluster_command
+def exclude(settings: Settings, sources: tuple[str, ...]) -> None:
+    """Leave vms/NAME, buckets/NAME, metrics/TENANT or images/POOL out of backups, and stop warning about it.
+
+    Existing backups are kept. During a disaster recovery, this also gives up restoring it.
+    """
+    from plasmacloud.operations.backup.records import EXCLUDED, LOST
+
+    async def work(client: "Client") -> None:
+        for source in _checked(sources):
+            await client.put(EXCLUDED + source, b"")
+            await client.delete(LOST + source)
+            click.echo(f"{source} is excluded from backups")
+
+    settings.run(work)
+
+
+@click.command(epilog=examples("plasma backup include vms/scratch"))
+@click.argument("sources", nargs=-1, required=True, metavar="WHAT...")
+@cluster_command
+def include(settings: Settings, sources: tuple[str, ...]) -> None:
+    """Undo `plasma backup exclude`."""
+    from plasmacloud.operations.backup.records import EXCLUDED
+
+    async def work(client: "Client") -> None:
+        for source in _checked(sources):
+            await client.delete(EXCLUDED + source)
+            click.echo(f"{source} is included in backups")
+
+    settings.run(work)
+
+
+def _checked(sources: tuple[str, ...]) -> tuple[str, ...]:
+    for source in sources:
+        kind, _, name = source.partition("/")
+        if kind not in ("vms", "buckets", "metrics", "images") or not name or "*" in name:
+            raise ConfigError(f"{source!r} is not a backup source", hint="use a name from `plasma backup status`")
+    return sources

@@ -1,0 +1,69 @@
+"""Options and progress output that the backup commands share."""
+
+import re
+import time
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.server_options import FILE
+from plasmacloud.cli.common.settings import Duration
+
+_PROGRESS_EVERY_S = 5.0
+
+CREDENTIALS = click.option(
+    "--s3-credentials", type=FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]"
+)
+KEY = click.option("--key-file", type=FILE, help="The key that the backup was encrypted with.")
+METRICS_TOKEN = click.option("--metrics-token-file", type=FILE, help="File with the FlareDB token, if one is required.")
+OF = click.option(
+    "--of",
+    default="",
+    metavar="WHAT",
+    help="vms/NAME, buckets/NAME, metrics/TENANT, images/POOL, machines/NAME or election.  [default: the store]",
+)
+
+
+def _check_pattern(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
+    try:
+        re.compile(value)
+    except re.error as error:
+        raise click.BadParameter(f"invalid regular expression: {error}") from None
+    return value
+
+
+def boot_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``boot_expect`` and ``boot_timeout_s``."""
+    expect = click.option(
+        "--boot-expect",
+        default="login:",
+        show_default=True,
+        metavar="REGEX",
+        callback=_check_pattern,
+        help="What a booted backup must print on its serial console.",
+    )
+    timeout = click.option(
+        "--boot-timeout",
+        "boot_timeout_s",
+        type=Duration(),
+        default="5m",
+        show_default=True,
+        metavar="TIME",
+        help="How long to wait for that.",
+    )
+    return expect(timeout(command))
+
+
+class Progress:
+    """Prints the bytes transferred so far, every few seconds."""
+
+    def __init__(self) -> None:
+        self._told_s = time.monotonic()
+
+    def __call__(self, what: str, done_bytes: int) -> None:
+        if time.monotonic() - self._told_s >= _PROGRESS_EVERY_S:
+            self._told_s = time.monotonic()
+            errors.say(f"{what}: {format_size(done_bytes)} so far")

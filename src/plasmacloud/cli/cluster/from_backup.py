@@ -1,0 +1,122 @@
+"""The ``--from-backup`` option of `plasma cluster init` and `join`."""
+
+import asyncio
+import contextlib
+import time
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.cli.cluster.roles import read_server
+from plasmacloud.cli.cluster.server import prepare
+from plasmacloud.cli.cluster.startup import connect
+from plasmacloud.cli.common import errors
+from plasmacloud.client import ClientError
+from plasmacloud.cluster.bootstrap import mark_restored
+from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.roles import PEER_PORT
+from plasmacloud.operations.backup.coverage import name_sources
+from plasmacloud.operations.backup.destinations import open_destination
+from plasmacloud.operations.backup.encryption import read_key
+from plasmacloud.operations.backup.reading import open_chunks
+from plasmacloud.operations.backup.recovery import declare_disks_lost, forget_directories
+from plasmacloud.operations.backup.restore import choose, restore
+from plasmacloud.operations.backup.services.machines import AUTHORITY, CONFIG, read_machine_files
+
+_STORE_START_S: Final = 120.0
+
+
+class ClusterBackup:
+    """A backup destination from which a machine is set up. Methods raise `PlasmaError`."""
+
+    def __init__(self, where: str, key_file: Path | None, s3_credentials: Path | None) -> None:
+        self._place = open_destination(where, s3_credentials)
+        self._key = None if key_file is None else read_key(key_file)
+
+    def own_files(self, machine: str) -> dict[str, bytes]:
+        """Return the backed-up configuration directory of a machine, or nothing if it has no backup."""
+
+        async def read() -> dict[str, bytes]:
+            place = self._place.below(f"machines/{machine}")
+            if not await place.backups():
+                return {}
+            async with open_chunks(place, await choose(place, None), self._key, f"machines/{machine}") as reader:
+                return await read_machine_files(reader)
+
+        return asyncio.run(read())
+
+    def authority(self, machine: str) -> dict[str, bytes]:
+        """Return the CA's certificate and key from any machine's backup, preferring this one, or nothing."""
+
+        async def machines() -> list[str]:
+            async with self._place.blobs() as blobs:
+                return await blobs.names("machines", folders=True)
+
+        for name in (machine, *asyncio.run(machines())):
+            if (files := self.own_files(name)).keys() >= set(AUTHORITY):
+                return {each: files[each] for each in AUTHORITY}
+        return {}
+
+    def restore_store(self, machine: MachineConfig, name: str | None) -> None:
+        """Create the data directory of this machine's store member."""
+        chosen = asyncio.run(choose(self._place, name))
+        mark_restored(machine)
+        peer, directory = str(Address(machine.address, PEER_PORT)), machine.directory / "store"
+        asyncio.run(restore(self._place, chosen, self._key, member=machine.name, data_dir=directory, listen_peer=peer))
+        click.echo(f"Restored the store from {chosen.name}.")
+
+
+def saved_settings(files: dict[str, bytes]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
+    """Return the top-level settings that carry over, as `MachineConfig` fields, and the role tables."""
+    values = tomllib.loads(decode_text(files.get(CONFIG, b"")))
+    settings = {key.replace("-", "_"): values[key] for key in ("insecure", "logs", "log-size") if key in values}
+    tables = {role: dict(flags) for role, flags in values.items() if isinstance(flags, dict)}
+    for key in ("bootstrap", "join"):
+        tables.get("store", {}).pop(key, None)
+    return settings, tables
+
+
+def write_files(config: Path, files: dict[str, bytes], *, authority: bool) -> None:
+    """Write the backed-up files that belong beside ``config``, keeping any that exist."""
+    for name, data in files.items():
+        target = config.parent / name
+        if name != CONFIG and (authority or name not in AUTHORITY) and not target.exists():
+            try:
+                target.parent.mkdir(parents=True, exist_ok=True)
+                write_durably(target, data)
+            except OSError as error:
+                raise ConfigError(f"cannot write {target}: {error.strerror}") from error
+
+
+def adjust_store(config: Path, *, disks_lost: bool) -> None:
+    """Run the restored store alone, and remove the records that would mislead the other roles."""
+    machine, roles = read_server(config)
+    prepare(machine)
+    argv = next(role.argv for role in roles if role.name == "store")
+    store = ManagedProcess("the restored store", list(argv), log_path=machine.run_dir / "restore.log")
+
+    async def adjust() -> Sequence[str]:
+        deadline_s = time.monotonic() + _STORE_START_S
+        async with connect(machine) as client:
+            while store.running and time.monotonic() < deadline_s:
+                with contextlib.suppress(ClientError):
+                    await forget_directories(client)
+                    return await declare_disks_lost(client) if disks_lost else ()
+                await asyncio.sleep(0.2)
+        raise PlasmaError("the restored store did not start", hint=f"see {store.log_path}")
+
+    store.start()
+    try:
+        lost = asyncio.run(adjust())
+    finally:
+        store.stop(30.0)
+    if lost:
+        errors.say(f"After the other machines have joined, `plasma backup restore-all` restores {name_sources(lost)}.")

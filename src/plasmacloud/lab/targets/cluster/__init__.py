@@ -1,0 +1,1 @@
+"""The lab target for whole clusters: three machines that are set up and operated with `plasma cluster`."""

@@ -1,0 +1,53 @@
+"""Virtual environments with the previous and the current release, between which `plasma upgrade` switches."""
+
+import io
+import site
+import subprocess
+import tarfile
+import venv
+from pathlib import Path
+from typing import Final
+
+import plasmacloud
+from plasmacloud.base.errors import ConfigError
+
+COMMIT: Final = "efec9cf3a7ef2a44bd4b34f8a1d941e651209e7d"
+"""Release 0.2.0, the first with `plasma upgrade`."""
+_SOURCE: Final = Path(plasmacloud.__file__).parent.parent
+
+
+def why_no_history() -> str | None:
+    """Return why the previous release cannot be taken from Git, or None if it can."""
+    try:
+        _git("cat-file", "-e", COMMIT)
+    except ConfigError as error:
+        return str(error)
+    return None
+
+
+def current_environment(folder: Path) -> Path:
+    """Create an environment that runs this program."""
+    return _environment(folder, _SOURCE)
+
+
+def previous_environment(folder: Path) -> Path:
+    """Create an environment that runs the previous release with the current libraries. Raises `ConfigError`."""
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", COMMIT, "src/plasmacloud"))) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
+        archive.extractall(folder)
+    return _environment(folder, folder / "src")
+
+
+def _environment(folder: Path, source: Path) -> Path:
+    venv.create(folder, symlinks=True)
+    (packages,) = folder.glob("lib/python*/site-packages")
+    libraries = "".join(f"; site.addsitedir({each!r})" for each in site.getsitepackages())
+    (packages / "release.pth").write_text(f"import site, sys; sys.path.insert(0, {str(source)!r}){libraries}\n")
+    return folder
+
+
+def _git(*words: str) -> bytes:
+    try:
+        return subprocess.run(["git", "-C", _SOURCE.parent, *words], check=True, capture_output=True, timeout=60).stdout
+    except (OSError, subprocess.SubprocessError):
+        raise ConfigError(f"the Git history of plasmacloud with commit {COMMIT[:7]} is not available") from None

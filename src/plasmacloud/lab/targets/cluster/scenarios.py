@@ -1,0 +1,144 @@
+"""The suites for events that affect a whole cluster: shutdown, disaster recovery and upgrade."""
+
+from abc import abstractmethod
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar
+
+import msgspec
+
+from plasmacloud import __version__
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.engine.checks import Case, check_completed
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
+from plasmacloud.lab.sandbox.network.machines import machines_problem
+from plasmacloud.lab.targets.chainfire.target import ChainFire
+from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
+from plasmacloud.lab.targets.cluster.releases import why_no_history
+from plasmacloud.lab.targets.cluster.rig import MEASUREMENTS, NAMES, ClusterRig, Measurements
+from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
+from plasmacloud.lab.targets.cluster.upgrade_steps import drive_upgrade
+from plasmacloud.lab.targets.vmc.scenarios import find_qemu
+from plasmacloud.verify.checks import Check, Verdict, shorten
+from plasmacloud.verify.events import Observed
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import ScenarioResult
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+_DEADLINE_S = 180.0
+
+
+class _ClusterSuite(Suite):
+    """A sequence of operator's steps. Each name in ``checks`` needs at least one observation, and no bad one."""
+
+    target = "cluster"
+    target_is = "three machines, set up with `plasma cluster init` and `join`"
+    default_trials = 1
+    of_vms = True
+    outage_ends = "the VM ticked again"
+    thresholds: ClassVar[dict[str, float]] = {}
+    checks: ClassVar[tuple[str, ...]]
+
+    @abstractmethod
+    async def steps(self, rig: ClusterRig) -> None: ...
+
+    def missing(self) -> str | None:
+        return machines_problem() or find_qemu()[1]
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        if (problem := self.missing()) is not None:
+            raise ConfigError(f"{self.name} cannot run here: {problem}")
+        return ScenarioPlan(
+            target=self.target,
+            target_version=__version__,
+            traits=ChainFire().traits(),
+            scenario=self.name,
+            trials=1,
+            nodes=len(NAMES),
+            clients=1,
+            rate_per_s=18,
+            seed=request.seed,
+            thresholds={},
+            recovery_deadline_s=_DEADLINE_S,
+        )
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        return ClusterRig(plan, data, recorder)
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, ClusterRig)
+        rig.machines.open()
+        await self.steps(rig)
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        checks = []
+        for name in self.checks:
+            seen = [event for event in case.record.events if isinstance(event, Observed) and event.what == name]
+            wrong = [event.text for event in seen if not event.ok]
+            verdict = Verdict.FAIL if wrong else Verdict.PASS if seen else Verdict.INCONCLUSIVE
+            said = f"{len(seen) - len(wrong)} of {len(seen)}" + (f"; last: {seen[-1].text}" if seen else "")
+            checks.append(Check(name, verdict, said, "all", shorten(wrong)))
+        return [*checks, check_completed(case, 0)]
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        return _measurements(directory).times
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        found = _measurements(directory)
+        return WriteCounts(found.acknowledged, 0, 0, found.lost, found.acknowledged - found.lost)
+
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
+        return {}
+
+
+class ClusterShutdown(_ClusterSuite):
+    name = "cluster-shutdown"
+    must_hold = (
+        "after `plasma cluster shutdown`, and after SIGTERM on all machines at once: guests have shut down cleanly, "
+        "replicas are equal, and the VMs that ran come back on the same replicas"
+    )
+    checks = ("guests-shut-down", "data", "order", "replicas-equal", "vms-return", "replicas-stay")
+
+    async def steps(self, rig: ClusterRig) -> None:
+        await drive_shutdown(rig)
+
+
+class DisasterRecovery(_ClusterSuite):
+    name = "disaster-recovery"
+    must_hold = (
+        "all machines lose all disks: one backup destination and its key bring back the CA, settings, users, networks, "
+        "images, VMs, objects and metrics, with everything written before the backup"
+    )
+    checks = ("data", "restored", "destroyed")
+
+    def missing(self) -> str | None:
+        return super().missing() or (None if find_spec("pyarrow") else "it needs the extra `flaredb`")
+
+    async def steps(self, rig: ClusterRig) -> None:
+        await drive_recovery(rig)
+
+
+class ClusterUpgrade(_ClusterSuite):
+    name = "cluster-upgrade"
+    must_hold = (
+        "three machines are upgraded from release 0.2.0 with `plasma upgrade` under running Linux guests: no guest "
+        "restarts, and no transaction is lost"
+    )
+    checks = ("data", "no-restart", "disks-sound", "upgraded")
+
+    def missing(self) -> str | None:
+        return super().missing() or why_no_history()
+
+    async def steps(self, rig: ClusterRig) -> None:
+        await drive_upgrade(rig)
+
+
+CLUSTER_SUITES = (ClusterShutdown(), DisasterRecovery(), ClusterUpgrade())
+
+
+def _measurements(directory: Path) -> Measurements:
+    file = directory / MEASUREMENTS
+    return msgspec.json.decode(file.read_bytes(), type=Measurements) if file.exists() else Measurements()

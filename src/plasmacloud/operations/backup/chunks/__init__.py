@@ -1,0 +1,1 @@
+"""The format of incremental backups: compressed, encrypted chunks, and a manifest that maps files onto them."""

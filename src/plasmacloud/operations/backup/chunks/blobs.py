@@ -1,0 +1,107 @@
+"""Small named files below a backup destination, in a folder or in S3."""
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.common.s3_protocol.accounts import S3Path
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+
+T = TypeVar("T")
+
+
+class Blobs(Protocol):
+    """Files with relative names such as ``chunks/a/1``. All methods raise `PlasmaError`."""
+
+    async def read(self, name: str) -> bytes | None:
+        """Return a file's content, or None if it does not exist."""
+
+    async def write(self, name: str, data: bytes) -> None:
+        """Write a file atomically and durably."""
+
+    async def delete(self, name: str) -> None:
+        """Delete a file if it exists."""
+
+    async def names(self, folder: str, *, folders: bool = False) -> list[str]:
+        """Return the names of the files, or of the subfolders, directly in a folder."""
+
+
+class FolderBlobs:
+    """`Blobs` in a folder. The folder itself is never created, because its absence may be a missing mount."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    async def read(self, name: str) -> bytes | None:
+        def read(path: Path) -> bytes | None:
+            try:
+                return path.read_bytes()
+            except FileNotFoundError:
+                return None
+
+        return await self._in_thread("read", name, read)
+
+    async def write(self, name: str, data: bytes) -> None:
+        def write(path: Path) -> None:
+            for folder in (self._root / each for each in reversed(Path(name).parents[:-1])):
+                if not folder.is_dir():
+                    folder.mkdir(mode=0o700, exist_ok=True)
+                    sync_directory(folder.parent)
+            write_durably(path, data)
+
+        await self._in_thread("write", name, write)
+
+    async def delete(self, name: str) -> None:
+        def delete(path: Path) -> None:
+            path.unlink(missing_ok=True)
+            if len(Path(name).parts) > 2:
+                with contextlib.suppress(OSError):  # it is not empty yet
+                    path.parent.rmdir()
+
+        await self._in_thread("delete", name, delete)
+
+    async def names(self, folder: str, *, folders: bool = False) -> list[str]:
+        def names(path: Path) -> list[str]:
+            try:
+                with os.scandir(path) as entries:
+                    return sorted(entry.name for entry in entries if entry.is_dir() == folders)
+            except FileNotFoundError:
+                return []
+
+        return await self._in_thread("list", folder, names)
+
+    async def _in_thread(self, verb: str, name: str, work: Callable[[Path], T]) -> T:
+        try:
+            return await asyncio.to_thread(work, self._root / name)
+        except OSError as error:
+            raise StorageError(f"cannot {verb} {self._root / name}: {error.strerror}") from error
+
+
+class BucketBlobs:
+    """`Blobs` below a prefix in S3."""
+
+    def __init__(self, s3: S3Client, root: S3Path) -> None:
+        self._s3 = s3
+        self._root = root
+
+    async def read(self, name: str) -> bytes | None:
+        try:
+            return await self._s3.ask("GET", self._root.below(name))
+        except S3Failed as error:
+            if error.code != "NoSuchKey":
+                raise
+            return None
+
+    async def write(self, name: str, data: bytes) -> None:
+        await self._s3.ask("PUT", self._root.below(name), data)
+
+    async def delete(self, name: str) -> None:
+        await self._s3.ask("DELETE", self._root.below(name))
+
+    async def names(self, folder: str, *, folders: bool = False) -> list[str]:
+        return await self._s3.names(self._root.below(folder), folders=folders)

@@ -1,0 +1,83 @@
+"""The manifest of an incremental backup.
+
+Every manifest describes its files completely, so backups share chunks but do not depend on each other.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Final
+
+import msgspec
+import zstandard
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup.chunks.extents import Extent
+
+LAYOUT: Final = "chunks-1"
+"""The value of `Backup.layout` for a backup whose data file is a manifest."""
+CHUNK_BYTES: Final = 4 << 20
+_MOST_EXTENTS: Final = 2_000_000
+
+
+class Chunk(msgspec.Struct, frozen=True, array_like=True):
+    """A stored chunk. ``name`` is ``BACKUP/NUMBER``; the digest and size are those of its plain content."""
+
+    name: Annotated[str, msgspec.Meta(pattern=r"^[\w-]+/\d+$")]
+    sha256: bytes
+    size_bytes: Annotated[int, msgspec.Meta(le=CHUNK_BYTES)]
+
+
+class StoredFile(msgspec.Struct, frozen=True, array_like=True):
+    """A volume, an image or an object. ``version`` changes whenever the content does, if the source can tell."""
+
+    size_bytes: int
+    extents: list[Extent]
+    version: str = ""
+    headers: dict[str, str] = {}
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of a backup.
+
+    ``source`` names what was backed up, such as ``vms/web1``, so that an encrypted backup cannot pass for another one.
+    ``identity`` is `Backup.identity`. ``checkpoint`` is the point from which the source tracks further changes.
+    ``settings`` is JSON whose meaning depends on the source.
+    """
+
+    source: str
+    identity: str = ""
+    checkpoint: str = ""
+    settings: bytes = b""
+    skipped: int = 0
+    files: dict[str, StoredFile] = {}
+    chunks: list[Chunk] = []
+
+    @property
+    def is_fragmented(self) -> bool:
+        """Whether most data in its chunks is obsolete, or it has too many extents, so a full backup is due."""
+        live = sum(extent[1] for file in self.files.values() for extent in file.extents)
+        extra_extents = sum(len(file.extents) - 1 for file in self.files.values())
+        held = sum(chunk.size_bytes for chunk in self.chunks)
+        return held > 2 * live + 4 * CHUNK_BYTES or extra_extents > _MOST_EXTENTS
+
+
+def renumber(files: Mapping[str, StoredFile], chunks: Sequence[Chunk]) -> tuple[dict[str, StoredFile], list[Chunk]]:
+    """Drop the chunks that no file uses, and adjust the files' extents."""
+    used = sorted({extent[2] for file in files.values() for extent in file.extents})
+    index = {old: new for new, old in enumerate(used)}
+    adjusted = {
+        name: msgspec.structs.replace(file, extents=[(at, size, index[old], to) for at, size, old, to in file.extents])
+        for name, file in files.items()
+    }
+    return adjusted, [chunks[old] for old in used]
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    return zstandard.compress(msgspec.msgpack.encode(manifest))
+
+
+def decode_manifest(data: bytes) -> Manifest:
+    """Decode a manifest. Raises `StorageError`."""
+    try:
+        return msgspec.msgpack.decode(zstandard.decompress(data), type=Manifest)
+    except (zstandard.ZstdError, msgspec.MsgspecError) as error:
+        raise StorageError(f"the backup's manifest is corrupt: {error}") from None

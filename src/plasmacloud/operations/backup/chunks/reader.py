@@ -1,0 +1,81 @@
+"""Reads and verifies the files of an incremental backup, in bounded memory."""
+
+import asyncio
+import bisect
+import hashlib
+import io
+from collections.abc import AsyncIterator
+from typing import Final
+
+import zstandard
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup.chunks.blobs import Blobs
+from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Chunk, Manifest
+from plasmacloud.operations.backup.encryption import SealBroken, unseal
+
+_WINDOW_BYTES: Final = 64 << 20
+"""How much of a file is assembled at a time. Each chunk is fetched at most once per window."""
+_CACHED: Final = 16
+
+
+class ChunkReader:
+    """An opened incremental backup. Methods raise `PlasmaError`."""
+
+    def __init__(self, blobs: Blobs, manifest: Manifest, key: bytes | None) -> None:
+        self.manifest = manifest
+        self._blobs, self._key = blobs, key
+        self._cache: dict[str, bytes] = {}
+
+    async def read(self, name: str) -> AsyncIterator[bytes]:
+        """Yield the whole content of a file, in order."""
+        file = self.manifest.files[name]
+        for start in range(0, file.size_bytes, _WINDOW_BYTES):
+            end = min(file.size_bytes, start + _WINDOW_BYTES)
+            first = bisect.bisect_right(file.extents, start, key=lambda extent: extent[0] + extent[1])
+            inside = file.extents[first : bisect.bisect_left(file.extents, end, key=lambda extent: extent[0])]
+            window = memoryview(bytearray(end - start))
+            for offset, length, index, position in sorted(inside, key=lambda extent: extent[2]):
+                low, high = max(offset, start), min(offset + length, end)
+                data = memoryview(await self._chunk(self.manifest.chunks[index]))
+                window[low - start : high - start] = data[position + low - offset : position + high - offset]
+            for at in range(0, len(window), CHUNK_BYTES):
+                yield bytes(window[at : at + CHUNK_BYTES])
+
+    async def verify(self, only_of: str = "") -> None:
+        """Read back and check every chunk. With ``only_of``, chunks of other backups only have to exist."""
+        present: dict[str, set[str]] = {}
+        for chunk in dict.fromkeys(self.manifest.chunks):
+            backup, _, number = chunk.name.partition("/")
+            if only_of in ("", backup):
+                await self._chunk(chunk)
+                continue
+            if backup not in present:
+                present[backup] = set(await self._blobs.names(f"chunks/{backup}"))
+            if number not in present[backup]:
+                raise StorageError(f"the chunk {chunk.name} is missing")
+
+    async def _chunk(self, chunk: Chunk) -> bytes:
+        data = self._cache.pop(chunk.name, None)
+        if data is None:
+            packed = await self._blobs.read(f"chunks/{chunk.name}")
+            if packed is None:
+                raise StorageError(f"the chunk {chunk.name} is missing")
+            data = await asyncio.to_thread(_unpack, chunk, packed, self._key)
+        self._cache[chunk.name] = data
+        if len(self._cache) > _CACHED:
+            del self._cache[next(iter(self._cache))]
+        return data
+
+
+def _unpack(chunk: Chunk, packed: bytes, key: bytes | None) -> bytes:
+    try:
+        if key is not None:
+            unseal(io.BytesIO(packed), plain := io.BytesIO(), key)
+            packed = plain.getvalue()
+        data = zstandard.ZstdDecompressor().stream_reader(packed).read(chunk.size_bytes)
+    except (SealBroken, zstandard.ZstdError):
+        data = b""
+    if hashlib.sha256(data).digest() != chunk.sha256:
+        raise StorageError(f"the chunk {chunk.name} is corrupt", hint="choose another backup from `plasma backup list`")
+    return data

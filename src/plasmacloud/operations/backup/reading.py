@@ -1,0 +1,93 @@
+"""Open a stored backup: check its checksum, and authenticate and decrypt it if there is a key."""
+
+import asyncio
+import hashlib
+import io
+import shutil
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup.chunks.manifest import LAYOUT, decode_manifest
+from plasmacloud.operations.backup.chunks.reader import ChunkReader
+from plasmacloud.operations.backup.destinations import BackupDestination
+from plasmacloud.operations.backup.encryption import SealBroken, unseal
+from plasmacloud.operations.backup.folder import private
+from plasmacloud.operations.backup.records import Backup
+
+_READ_BYTES: Final = 1 << 20
+
+
+@asynccontextmanager
+async def fetched(place: BackupDestination, backup: Backup, key: bytes | None) -> AsyncIterator[Path]:
+    """Fetch a backup's data file into a temporary directory, and yield it. Raises `PlasmaError`."""
+    check_key(backup, key)
+    with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
+        target = Path(scratch) / "snapshot"
+        async with place.opened(backup) as source:
+            with await asyncio.to_thread(lambda: open(target, "xb", opener=private)) as output:
+                await asyncio.to_thread(_decode, source, backup, key, output)
+        yield target
+
+
+@asynccontextmanager
+async def open_chunks(
+    place: BackupDestination, backup: Backup, key: bytes | None, source: str
+) -> AsyncIterator[ChunkReader]:
+    """Open an incremental backup of ``source``, such as ``vms/web1``. Raises `PlasmaError`."""
+    check_key(backup, key)
+    if backup.layout != LAYOUT:
+        raise StorageError(f"{backup.name} was written by a newer release of plasmacloud")
+    async with place.opened(backup) as file:
+        await asyncio.to_thread(_decode, file, backup, key, plain := io.BytesIO())
+    manifest = await asyncio.to_thread(decode_manifest, plain.getvalue())
+    if manifest.source != source:
+        raise StorageError(f"{backup.name} is a backup of {manifest.source}, not of {source}")
+    async with place.blobs() as blobs:
+        yield ChunkReader(blobs, manifest, key)
+
+
+def check_key(backup: Backup, key: bytes | None) -> None:
+    """Raise `StorageError` unless a key is given exactly for an encrypted backup.
+
+    The metadata is not authenticated, so only decryption proves that a holder of the key made the backup.
+    """
+    if backup.sealed and key is None:
+        raise StorageError(f"{backup.name} is encrypted", hint="pass its key with --key-file")
+    if key is not None and not backup.sealed:
+        raise StorageError(
+            f"{backup.name} is not encrypted, so the key cannot prove who made it",
+            hint="name an encrypted backup from `plasma backup list`; if you trust this one, omit --key-file",
+        )
+
+
+async def confirm_key(place: BackupDestination, backup: Backup, key: bytes | None) -> None:
+    """Raise `StorageError` if the key does not fit an intact backup, which is then not the backup's fault."""
+    check_key(backup, key)
+    try:
+        async with fetched(place, backup, key) if key is not None else nullcontext():
+            pass
+    except SealBroken:
+        raise
+    except StorageError:
+        return
+
+
+def _decode(source: Path, backup: Backup, key: bytes | None, output: BinaryIO) -> None:
+    try:
+        with source.open("rb") as data:
+            if hashlib.file_digest(data, "sha256").hexdigest() != backup.sha256:
+                raise StorageError(
+                    f"{source.name} is corrupt: checksum mismatch", hint="choose another from `plasma backup list`"
+                )
+            data.seek(0)
+            if key is not None:
+                unseal(data, output, key)
+            else:
+                shutil.copyfileobj(data, output, _READ_BYTES)
+            output.flush()
+    except OSError as error:
+        raise StorageError(f"cannot copy {source}: {error.strerror}") from error

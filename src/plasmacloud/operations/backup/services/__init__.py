@@ -1,0 +1,1 @@
+"""How the data of each service is backed up and restored."""

@@ -1,0 +1,63 @@
+"""Backups of a pool's images. All are read each time, but only data that the last backup lacks is stored."""
+
+from collections.abc import Callable
+from typing import Final
+
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.client import cut
+from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
+from plasmacloud.operations.backup.chunks.reader import ChunkReader
+from plasmacloud.operations.backup.chunks.writer import ChunkWriter
+from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
+from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImportImage
+
+RESTORE_PREFIX: Final = "restore-"
+"""The name prefix of the temporary images from which VMs are restored."""
+
+
+class ImageSource:
+    """Backs up the images of one pool."""
+
+    kind = "images"
+
+    def __init__(self, pool: str, tls: TlsFiles | None) -> None:
+        self.below = f"images/{pool}"
+        self._pool, self._tls = pool, tls
+
+    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
+        places = (await image_servers(client, self._pool, self._tls))[self._pool]
+        there = await list_everywhere(places)
+        images = {each.name: each for listed in there.values() for each in listed if _is_kept(each)}
+        files = {}
+        for name, image in sorted(images.items()):
+            having = [place for place in places if image in there[place.address]]
+            size_bytes, extents = 0, []
+            async for piece in cut(download_image(having, name), CHUNK_BYTES):
+                extents += await writer.add(size_bytes, piece)
+                size_bytes += len(piece)
+                await writer.end_chunk()
+            files[name] = StoredFile(size_bytes, extents, headers={"format": image.format})
+        return await writer.finish(Manifest(source=self.below), files)
+
+    async def try_use(self, client: Client, reader: ChunkReader) -> None:
+        """Do nothing: an image is only its bytes."""
+
+
+async def restore_images(
+    client: Client, reader: ChunkReader, pool: str, tls: TlsFiles | None, say: Callable[[str], None]
+) -> int:
+    """Import the backed-up images into the servers that lack them, and return their number. Raises `PlasmaError`."""
+    places = (await image_servers(client, pool, tls))[pool]
+    there, count = await list_everywhere(places), 0
+    for name, file in reader.manifest.files.items():
+        if lacking := [place for place in places if name not in {each.name for each in there[place.address]}]:
+            say(f"restoring the image {name}")
+            request = ImportImage(name=name, must_boot=False, raw=file.headers["format"] == "raw")
+            await import_everywhere(lacking, request, reader.read(name), lambda _: None)
+            count += 1
+    return count
+
+
+def _is_kept(image: ImageInfo) -> bool:
+    return bool(image.file_bytes) and not image.name.startswith(RESTORE_PREFIX)

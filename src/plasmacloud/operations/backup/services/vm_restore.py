@@ -1,0 +1,230 @@
+"""Restores a VM: each volume becomes a temporary image, from which a VM with the backed-up settings is created."""
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.operations.backup.chunks.reader import ChunkReader
+from plasmacloud.operations.backup.destinations import BackupDestination
+from plasmacloud.operations.backup.reading import fetched, open_chunks
+from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.services.images import RESTORE_PREFIX
+from plasmacloud.operations.backup.services.vms import SavedVm, take_settings
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import for_clone
+from plasmacloud.vmc.model.network_names import mac_address, new_uuid
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere, until_known
+from plasmacloud.vmc.storage.images.protocol import PART_BYTES, ImportImage
+
+_LOOK_S: Final = 0.2
+_OLD_DISK_S: Final = 15.0
+
+
+class VmRestore:
+    """Restores VMs into one cluster. ``say`` receives remarks, and ``progress`` the bytes uploaded so far."""
+
+    def __init__(
+        self,
+        client: Client,
+        tls: TlsFiles | None,
+        say: Callable[[str], None],
+        progress: Callable[[int], None] = lambda _: None,
+        *,
+        pool: str | None = None,
+        keep_missing_dependencies: bool = False,
+    ) -> None:
+        self._keep_missing_dependencies = keep_missing_dependencies
+        self._client, self._tls, self._say, self._progress, self._pool = client, tls, say, progress, pool
+
+    async def run(
+        self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
+    ) -> VmSpec:
+        """Restore the VM ``vm`` as ``name``. With ``start=None``, it runs if it ran then. Raises `PlasmaError`."""
+        if name in (await vm_service.read_inventory(self._client)).vms:
+            raise ConfigError(f"VM {name} already exists", hint="delete it, or choose another name with --as NAME")
+        if backup.layout:
+            async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
+                saved = SavedVm.of(reader.manifest)
+                spec = await self._new_spec(saved.spec, name, start=start)
+                spec = await import_volumes(self._client, reader, spec, self._tls, self._progress)
+        else:
+            async with fetched(place, backup, key) as file:
+                saved = take_settings(file)
+                if saved.spec.name != vm:
+                    raise ConfigError(f"{backup.name} is a backup of {saved.spec.name}, not of {vm}")
+                spec = replace(await self._new_spec(saved.spec, name, start=start), image=_image_name(name))
+                request = ImportImage(name=spec.image, must_boot=False)
+                await _import(self._client, spec.pool, self._tls, request, _parts(file), self._progress)
+        try:
+            await self._join_groups(saved, name)
+            return await vm_service.create(self._client, spec, saved.seed)
+        except (vm_service.VmError, ConfigError, NetworkError):
+            await delete_images(self._client, spec, self._tls)
+            raise
+
+    async def _new_spec(self, old: VmSpec, name: str, *, start: bool | None) -> VmSpec:
+        """Return the settings of the restored VM. The instance ID stays, so that cloud-init does not run again."""
+        vms = (await vm_service.read_inventory(self._client)).vms
+        taken = [vm.spec.uuid for vm in vms.values() if vm.spec is not None]
+        spec = _fresh(old, name, running=old.running if start is None else start)
+        after = tuple(each for each in old.after if each in vms or self._keep_missing_dependencies)
+        spec = replace(spec, pool=self._pool or old.pool, after=after)
+        if name != old.name or mac_address(old.uuid) in map(mac_address, taken):
+            if old.segment or old.devices.nics:
+                self._say(
+                    f"{name} gets new MAC addresses; a guest that is configured for the old ones must be adjusted"
+                )
+            return replace(spec, uuid=new_uuid(taken), devices=for_clone(old.devices))
+
+        async def is_disk_gone() -> bool:
+            return (await self._client.get(records.COPIES + records.disk_name(name, old.uuid))).first is None
+
+        if await wait_for(is_disk_gone, _OLD_DISK_S):
+            return spec
+        # An offline server still has the deleted disk, whose name contains eight digits of the UUID. The first six
+        # make the MAC address.
+        digits = f"{(int(old.uuid[6:8], 16) + 1 + secrets.randbelow(255)) % 256:02x}"
+        nics = tuple(replace(nic, mac=nic.mac_address(old.uuid)) for nic in old.devices.nics)
+        return replace(spec, uuid=old.uuid[:6] + digits + old.uuid[8:], devices=replace(old.devices, nics=nics))
+
+    async def _join_groups(self, saved: SavedVm, name: str) -> None:
+        """Put the VM into its security groups before it exists, recreating any that were deleted."""
+
+        def join(topology: Topology) -> Topology:
+            for called, old in saved.groups.items():
+                group = topology.group.get(called, replace(old, members=()))
+                if name not in group.members:
+                    topology = topology.with_one("group", called, replace(group, members=(*group.members, name)))
+            return topology
+
+        if saved.groups:
+            await change(self._client, join, trial_s=0)
+
+
+def _fresh(old: VmSpec, name: str, *, running: bool) -> VmSpec:
+    """Return the settings without the requests that were addressed to the old VM."""
+    requests = {"force": False, "paused": False, "starts": 0, "restarts": 0, "migrations": 0, "migrate_to": ""}
+    identity = {"name": name, "instance_id": old.instance_id or old.uuid, "created_ns": time.time_ns()}
+    return replace(old, running=running, deleted=False, **requests, **identity)
+
+
+def isolated(old: VmSpec, name: str) -> VmSpec:
+    """Return the settings of a running copy that has no NIC, one replica, and the lowest priority."""
+    return replace(
+        _fresh(old, name, running=True),
+        uuid=new_uuid([old.uuid]),
+        network="none",
+        segment="",
+        devices=replace(for_clone(old.devices), nics=(), vlan=0),
+        health_check=VmSpec(name="", uuid="", image="").health_check,
+        after=(),
+        spread="",
+        replicas=1,
+        priority=-records.MAX_PRIORITY,
+    )
+
+
+async def import_volumes(
+    client: Client,
+    reader: ChunkReader,
+    spec: VmSpec,
+    tls: TlsFiles | None,
+    progress: Callable[[int], None] = lambda _: None,
+) -> VmSpec:
+    """Upload each volume as an image, and return ``spec`` with these images. Raises `PlasmaError`."""
+    files, root = reader.manifest.files, _image_name(spec.name)
+    images = {volume: f"{root}.{number}" if volume else root for number, volume in enumerate(sorted(files))}
+    known = {each.name: each for each in spec.volumes}
+    volumes = [
+        replace(known.pop(name, records.Volume(name=name)), image=image, size_bytes=files[name].size_bytes)
+        for name, image in images.items()
+        if name != ROOT
+    ]
+    spec = replace(spec, image=root, volumes=tuple(each for each in (*volumes, *known.values()) if not each.deleted))
+    done_bytes = 0
+
+    def tell(sent_bytes: int) -> None:
+        progress(done_bytes + sent_bytes)
+
+    try:
+        for volume, image in images.items():
+            if image in restore_images_of(spec):
+                request = ImportImage(name=image, must_boot=False, raw=True, size_bytes=files[volume].size_bytes)
+                await _import(client, spec.pool, tls, request, reader.read(volume), tell)
+                done_bytes += files[volume].size_bytes
+    except BaseException:
+        await delete_images(client, spec, tls)
+        raise
+    return spec
+
+
+def restore_images_of(spec: VmSpec) -> list[str]:
+    """Return the temporary images from which a restored VM's volumes are created."""
+    return [spec.image, *(volume.image for volume in spec.volumes if volume.image.startswith(f"{spec.image}."))]
+
+
+async def delete_images(client: Client, spec: VmSpec, tls: TlsFiles | None) -> None:
+    """Delete a restored VM's temporary images, as far as that is possible now."""
+    for image in restore_images_of(spec):
+        with contextlib.suppress(PlasmaError):
+            await delete_everywhere((await image_servers(client, spec.pool, tls))[spec.pool], image)
+
+
+async def finish_restore(client: Client, spec: VmSpec, tls: TlsFiles | None, within_s: float) -> bool:
+    """Wait until a restored VM runs, and then delete its temporary images. Return False if it does not run in time."""
+
+    async def runs() -> bool:
+        vm = (await vm_service.read_inventory(client)).vms.get(spec.name)
+        return vm is not None and vm.owner is not None and vm.owner.phase is records.Phase.RUNNING
+
+    if not spec.running or not await wait_for(runs, within_s):
+        return False
+    await delete_images(client, spec, tls)
+    return True
+
+
+async def wait_for(condition: Callable[[], Awaitable[bool]], within_s: float) -> bool:
+    """Poll until a condition holds. Return False on timeout."""
+    deadline_s = time.monotonic() + within_s
+    while not await condition():
+        if time.monotonic() > deadline_s:
+            return False
+        await asyncio.sleep(_LOOK_S)
+    return True
+
+
+def _image_name(vm: str) -> str:
+    return f"{RESTORE_PREFIX}{vm}-{secrets.token_hex(3)}"
+
+
+async def _import(
+    client: Client,
+    pool: str,
+    tls: TlsFiles | None,
+    request: ImportImage,
+    data: AsyncIterator[bytes],
+    progress: Callable[[int], None],
+) -> None:
+    await import_everywhere((await image_servers(client, pool, tls))[pool], request, data, progress)
+    await until_known(client, pool, request.name)
+
+
+async def _parts(file: Path) -> AsyncIterator[bytes]:
+    with await asyncio.to_thread(file.open, "rb") as source:
+        while part := await asyncio.to_thread(source.read, PART_BYTES):
+            yield part

@@ -1,0 +1,164 @@
+"""VM backups: all volumes at one point in time, with the VM's settings, cloud-init data and security groups.
+
+They are incremental. While a pool still has servers of release 0.2.0, a backup is one file instead: the root volume as
+qcow2, then the settings as JSON, then the JSON's length (8 bytes).
+"""
+
+import asyncio
+import itertools
+import os
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import msgspec
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import SecurityGroup
+from plasmacloud.operations.backup.chunks.extents import Extent, overlay, split
+from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
+from plasmacloud.operations.backup.chunks.reader import ChunkReader
+from plasmacloud.operations.backup.chunks.writer import ChunkWriter
+from plasmacloud.operations.backup.coverage import vms_with_disks
+from plasmacloud.operations.backup.records import Backup
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
+from plasmacloud.vmc.qemu_programs import find_qemu
+from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.disk_reader import DiskReaderUnsupported, OpenDisk, open_disk
+from plasmacloud.vmc.service.images import image_servers, receive_disk
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.images.provisioning import make_disk
+
+_RETRY_PAUSES_S: Final = (1.0, 5.0)
+
+
+class SavedVm(msgspec.Struct, frozen=True):
+    """The settings of a backed-up VM. ``groups`` are the security groups that it was a member of."""
+
+    spec: VmSpec
+    seed: CloudInit | None
+    groups: dict[str, SecurityGroup] = {}
+
+    @classmethod
+    def of(cls, manifest: Manifest) -> "SavedVm":
+        """Return the settings in a manifest. Raises `StorageError`."""
+        try:
+            return msgspec.json.decode(manifest.settings, type=cls)
+        except msgspec.MsgspecError as error:
+            raise StorageError(f"the backup's VM settings cannot be read: {error}") from None
+
+
+class VmSource:
+    """Backs up a VM."""
+
+    kind = "vm"
+
+    def __init__(self, name: str, tls: TlsFiles | None) -> None:
+        self.below = f"vms/{vm_service.check_name(name)}"
+        self._name = name
+        self._tls = tls
+
+    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest | None:
+        pauses_s = list(_RETRY_PAUSES_S)
+        while True:
+            saved = await self._settings(client)
+            base = _continued(writer.base, saved.spec)
+            try:
+                async with open_disk(client, saved.spec, self._tls, since=base.checkpoint if base else "") as disk:
+                    files = {volume: await save_volume(disk, volume, writer, base) for volume in disk.sizes}
+            except DiskReaderUnsupported:
+                return None
+            except ImageRefused:  # a failover interrupts the read; the chunks stored so far are recognized again
+                if not pauses_s:
+                    raise
+                await writer.end_chunk()
+                await asyncio.sleep(pauses_s.pop(0))
+                continue
+            settings = msgspec.json.encode(saved)
+            head = Manifest(source=self.below, identity=saved.spec.uuid, checkpoint=disk.checkpoint, settings=settings)
+            return await writer.finish(head, files)
+
+    async def try_use(self, client: Client, reader: ChunkReader) -> None:
+        SavedVm.of(reader.manifest)
+
+    async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
+        saved = await self._settings(client)
+        spec = saved.spec
+        if spec.volumes:
+            raise StorageError("a server of its pool runs an older release, which can back up only the root volume")
+        places = (await image_servers(client, spec.pool, self._tls))[spec.pool]
+        await receive_disk(places, records.disk_name(spec.name, spec.uuid), file)
+        rest = msgspec.json.encode(saved)
+        file.write(rest + len(rest).to_bytes(8))
+        return {"identity": spec.uuid}
+
+    async def try_restore(self, backup: Backup, file: Path) -> None:
+        take_settings(file)
+        image = await asyncio.to_thread(file.rename, file.with_name("saved.qcow2"))
+        with image.open("rb") as lock:
+            await make_disk(
+                find_qemu(),
+                file.parent,
+                "saved",
+                0,
+                file.with_name("disk"),
+                progress=lambda _: None,
+                lock=lock.fileno(),
+                must_boot=False,
+            )
+
+    async def _settings(self, client: Client) -> SavedVm:
+        found, seed = [(await client.get(prefix + self._name)).first for prefix in (records.VMS, records.SEEDS)]
+        if found is None:
+            raise vm_service.no_such_vm(self._name, await names_with_disks(client))
+        return SavedVm(
+            decode_record(found.value, VmSpec),
+            None if seed is None else decode_record(seed.value, CloudInit),
+            (await read_state(client)).confirmed.groups_of(self._name),
+        )
+
+
+def _continued(base: Manifest | None, spec: VmSpec) -> Manifest | None:
+    """Return ``base`` if the next backup may be a difference to it. A restored VM has the same UUID, but a new disk."""
+    if base is None or base.is_fragmented:
+        return None
+    before = SavedVm.of(base).spec
+    return base if (before.uuid, before.created_ns) == (spec.uuid, spec.created_ns) else None
+
+
+async def save_volume(disk: OpenDisk, volume: str, writer: ChunkWriter, base: Manifest | None) -> StoredFile:
+    """Store what changed in a volume since ``base`` if that is known, and otherwise all of its data."""
+    before = base.files.get(volume) if base is not None and volume in disk.incremental else None
+    if before is not None and before.size_bytes > disk.sizes[volume]:
+        before = None
+    ranges = await disk.extents(volume, changed=before is not None)
+    written: list[Extent] = []
+    for _, region in itertools.groupby(split(ranges, CHUNK_BYTES), key=lambda each: each[0] // CHUNK_BYTES):
+        if before is None:
+            await writer.end_chunk()
+        for offset, length in region:
+            written += await writer.add(offset, await disk.read(volume, offset, length))
+    await writer.end_chunk()
+    return StoredFile(disk.sizes[volume], overlay(before.extents if before else (), ranges, written))
+
+
+async def names_with_disks(client: Client) -> list[str]:
+    """Return the VMs that have a disk, that is, those that have been started at least once."""
+    return list(vms_with_disks(await vm_service.read_inventory(client)))
+
+
+def take_settings(path: Path) -> SavedVm:
+    """Read the settings from the end of a single-file backup and truncate them, leaving only the disk."""
+    try:
+        with path.open("rb+") as file:
+            file.seek(-8, os.SEEK_END)
+            length = int.from_bytes(file.read())
+            end = file.seek(-8 - length, os.SEEK_END)
+            saved = msgspec.json.decode(file.read(length), type=SavedVm)
+            file.truncate(end)
+    except (OSError, ValueError, OverflowError) as error:
+        raise StorageError(f"the file is not a VM backup: {error}") from None
+    return saved

@@ -1,0 +1,193 @@
+"""Shuts the whole cluster down in order, and starts it again. Both can be repeated after an interruption."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.client import Client, ClientError
+from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.records import SHUTDOWN
+from plasmacloud.cluster.replica_hold import REPLICA_HOLD, hold_replicas
+from plasmacloud.cluster.supervisor.halt import Halt, Stage, read_halt
+from plasmacloud.cluster.supervisor.machine_state import running_supervisor
+from plasmacloud.cluster.supervisor.readiness import ask, ask_state
+from plasmacloud.operations.maintenance.machine import NotNow
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.records import HAS_GUEST, Phase, VmSpec
+from plasmacloud.vmc.service import vms as vm_service
+
+_LOOK_S: Final = 0.3
+_FORCED_S: Final = 30.0
+_ROLES_S: Final = 180.0
+_STAGES: Final = {Stage.SERVICES: "hosts and services", Stage.STORAGE: "storage", Stage.STORE: "the store"}
+
+
+class Incomplete(PlasmaError):
+    """The shutdown or start is partly done."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
+def start_order(specs: Iterable[VmSpec]) -> list[list[str]]:
+    """Group VMs into waves: each VM comes after its dependencies, and otherwise after those of a higher priority."""
+    waiting, waves = {spec.name: spec for spec in specs}, []
+    while waiting:
+        free = [spec for spec in waiting.values() if not waiting.keys() & spec.after] or list(waiting.values())
+        highest = max(spec.priority for spec in free)
+        waves.append(sorted(spec.name for spec in free if spec.priority == highest))
+        waiting = {name: spec for name, spec in waiting.items() if name not in waves[-1]}
+    return waves
+
+
+class ClusterPower:
+    """The shutdown and start of the cluster that ``machine`` belongs to. Methods raise `PlasmaError`."""
+
+    def __init__(self, machine: MachineConfig, client: Client, say: Callable[[str], None]) -> None:
+        self._machine, self._client, self._say = machine, client, say
+
+    async def shut_down(self, *, guest_timeout_s: float, force: bool) -> None:
+        """Stop the guests, then all roles. ``force`` ignores silent machines, and powers off guests that hang."""
+        halt = read_halt(self._machine.run_dir, running_supervisor(self._machine.run_dir))
+        machines = halt.machines
+        if halt.stage is Stage.RUNNING:
+            machines = await self._find_machines(force=force)
+            await self._stop_guests(guest_timeout_s, force=force)
+        for stage, what in _STAGES.items():
+            if list(Stage).index(stage) >= list(Stage).index(halt.stage):
+                self._say(f"stopping {what}")
+                await self._reach(stage, machines, force=force)
+                if stage is Stage.SERVICES:
+                    await hold_replicas(self._client, machines)
+
+    async def start(self, within_s: float) -> list[str]:
+        """Start the roles of all machines that are powered on, and then the VMs. Return the VMs' names."""
+        machines = read_halt(self._machine.run_dir, 0).machines
+        self._say("starting the store, storage and services")
+
+        async def not_ready() -> str:
+            silent = await self._request(Halt(machines=machines), machines)
+            states = [await ask_state(url, self._machine.tls) for name, url in machines.items() if name not in silent]
+            problems = [f"{state.name}: {problem}" for state in states if state for problem in state.problems[:1]]
+            return "; ".join([*(f"{name} does not answer" for name in silent), *problems])
+
+        if problem := await _wait(not_ready, within_s):
+            self._say(f"continuing although not every machine is ready: {problem}")
+        try:
+            names = await self._stopped_vms()
+        except ClientError as error:
+            raise Incomplete(
+                f"the store is not available: {error}", hint="power on its machines, then repeat"
+            ) from None
+        if problem:  # otherwise the machines release it themselves
+            await self._client.delete(REPLICA_HOLD)
+        vms = (await vm_service.read_inventory(self._client)).vms
+        waves = start_order(spec for name in names if name in vms and (spec := vms[name].spec) and not spec.deleted)
+        late = []
+        for wave in waves:
+            self._say(f"starting {', '.join(wave)}")
+            for name in wave:
+                if (spec := vms[name].spec) is not None and not spec.running:
+                    await vm_service.start(self._client, name)
+            late += await self._wait_for_vms(wave, lambda phase: phase is Phase.RUNNING, within_s)
+        await self._client.delete(SHUTDOWN)
+        if late:
+            raise Incomplete(f"{', '.join(late)} did not start in time", hint="see `plasma status`")
+        return [name for wave in waves for name in wave]
+
+    async def _find_machines(self, *, force: bool) -> dict[str, str]:
+        listed = await list_machines(self._client)
+        urls = {each.name: each.status.url for each in listed if each.status is not None}
+        states = {name: await ask_state(url, self._machine.tls) for name, url in urls.items()}
+        machines = {name: urls[name] for name, state in states.items() if state is not None and state.can_halt}
+        if not force and (silent := [each.name for each in listed if each.name not in machines]):
+            raise NotNow(
+                f"{', '.join(silent)} cannot be shut down: no answer, or `plasma server` is an older release",
+                hint="see `plasma cluster members`; --force shuts down the others",
+            )
+        return machines
+
+    async def _stopped_vms(self) -> list[str]:
+        found = (await self._client.get(SHUTDOWN)).first
+        return [] if found is None else msgspec.json.decode(found.value, type=list[str])
+
+    async def _stop_guests(self, timeout_s: float, *, force: bool) -> None:
+        earlier, vms = await self._stopped_vms(), (await vm_service.read_inventory(self._client)).vms.values()
+        specs = [
+            vm.spec
+            for vm in vms
+            if vm.spec is not None and not vm.spec.deleted
+            if vm.name in earlier or (vm.spec.running and not _has_ended(vm))
+        ]
+        waves = start_order(specs)
+        await self._client.put(SHUTDOWN, msgspec.json.encode([name for wave in waves for name in wave]))
+        for wave in reversed(waves):
+            self._say(f"stopping {', '.join(wave)}")
+            late = await self._stop_wave(wave, timeout_s, force=False)
+            if late and force:
+                self._say(f"powering off {', '.join(late)}")
+                await self._stop_wave(late, _FORCED_S, force=True)
+            elif late:
+                hint = "repeat with --force to power it off, or undo with `plasma cluster start`"
+                raise Incomplete(f"{', '.join(late)} did not shut down within {timeout_s:.0f} s", hint=hint)
+
+    async def _stop_wave(self, names: list[str], timeout_s: float, *, force: bool) -> list[str]:
+        for name in names:
+            with contextlib.suppress(vm_service.NoSuchVm):
+                await vm_service.stop(self._client, name, force=force)
+        return await self._wait_for_vms(names, lambda phase: phase not in (*HAS_GUEST, Phase.FENCING), timeout_s)
+
+    async def _wait_for_vms(self, names: list[str], is_done: Callable[[Phase], bool], within_s: float) -> list[str]:
+        """Wait until the VMs are in a phase that satisfies ``is_done``, and return those that are not."""
+
+        async def late() -> str:
+            vms = [vm for vm in (await vm_service.read_inventory(self._client)).vms.values() if vm.name in names]
+            return " ".join(vm.name for vm in vms if not is_done(vm.owner.phase if vm.owner else Phase.STOPPED))
+
+        return (await _wait(late, within_s)).split()
+
+    async def _reach(self, stage: Stage, machines: dict[str, str], *, force: bool) -> None:
+        silent = await self._request(Halt(stage=stage, machines=machines), machines)
+
+        async def running() -> str:
+            states = [await ask_state(url, self._machine.tls) for name, url in machines.items() if name not in silent]
+            roles = [(state.name, role) for state in states if state for role in state.roles]
+            return ", ".join(f"{role.name} on {name}" for name, role in roles if role.pid and stage.stops(role.name))
+
+        if silent and not force:
+            raise Incomplete(
+                f"{', '.join(silent)} did not accept the request", hint="repeat the command, or add --force"
+            )
+        if late := await _wait(running, _ROLES_S):
+            raise Incomplete(f"still running: {late}", hint="repeat the command")
+
+    async def _request(self, halt: Halt, machines: Mapping[str, str]) -> list[str]:
+        """Send a request to all machines at once, and return those that did not accept it."""
+
+        async def accepts(url: str) -> bool:
+            with contextlib.suppress(PlasmaError):
+                return (await ask("PUT", f"{url}/v1/halt", self._machine.tls, msgspec.json.encode(halt))).status < 300
+            return False
+
+        accepted = await asyncio.gather(*map(accepts, machines.values()))
+        return [name for name, done in zip(machines, accepted, strict=True) if not done]
+
+
+def _has_ended(vm: Vm) -> bool:
+    """Return whether a VM that should run has failed or powered itself off, so that it must not be started again."""
+    if vm.owner is None or vm.spec is None:
+        return False
+    return vm.owner.phase in (Phase.STOPPED, Phase.FAILED) and vm.owner.starts == vm.spec.starts
+
+
+async def _wait(why_not: Callable[[], Awaitable[str]], within_s: float) -> str:
+    """Poll until there is no reason to wait, and return the last reason on timeout."""
+    deadline_s = time.monotonic() + within_s
+    while (reason := await why_not()) and time.monotonic() < deadline_s:  # noqa: ASYNC110 - other machines are polled
+        await asyncio.sleep(_LOOK_S)
+    return reason
