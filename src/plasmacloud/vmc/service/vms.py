@@ -19,7 +19,7 @@ from plasmacloud.common.network_model.addresses import ATTEMPTS, Allocation, all
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.state import read_state
-from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, refusals
 from plasmacloud.vmc.model.cloud_init import check_size, digest, stored_seed
 from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
@@ -32,7 +32,6 @@ from plasmacloud.vmc.model.network_names import is_switched, network_of, new_uui
 from plasmacloud.vmc.model.records import CloudInit, Move, Owner, Phase, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.storage.placement import Placement
-from plasmacloud.vmc.storage.placement_rebalance import read_placement
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue
@@ -252,7 +251,7 @@ async def create(
     name, card = check_name(spec.name), parse_nic(spec.segment)
     joins, key, owner = network_of(spec.segment), records.VMS + name, records.OWNERS + name
     wanted = msgspec.structs.replace(spec, cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "")
-    now = await read_placement(client)
+    now = await _read_cluster(client)
     if name in now.inventory.vms:
         raise _taken(name, now.inventory.vms[name].spec)
     for attempt in range(ATTEMPTS):
@@ -278,6 +277,12 @@ async def create(
         if view or not is_switched(joins):
             raise _taken(name, there)
     raise Busy(f"address allocation on {joins} kept conflicting with other requests", hint="try again")
+
+
+async def _read_cluster(client: "Client") -> Placement:
+    """Read hosts, VMs, storage servers and replicas at one revision."""
+    view = await _read(client, *PREFIXES, *replica_status.PREFIXES)
+    return Placement(InventoryReader().read(view), replica_status.replica_status_in(view))
 
 
 async def _admit(
@@ -413,7 +418,7 @@ async def change(
     }
 
     async def changed(before: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
-        now = await read_placement(client)  # It is read after the spec, so it has every volume that the spec expects.
+        now = await _read_cluster(client)  # It is read after the spec, so it has every volume that the spec expects.
         copies = now.places.copies.get(records.disk_name(name, before.uuid))
         spec = msgspec.structs.replace(before, **{field: value for field, value in wanted.items() if value is not None})
         segment, txn = await _allocate(client, name, card.segment if card is not None else "")

@@ -153,7 +153,8 @@ def _nic(spec: VmSpec, nic: Nic, run: str) -> tuple[str, ...]:
 def _configurable(spec: VmSpec, run: str) -> Iterator[str]:
     """Yield the options for what `Hardware.hot_plug` adds. These devices have fixed addresses."""
     devices = spec.devices
-    yield from ("-device", f"pci-bridge,id={BRIDGE},chassis_nr=1,shpc=off,addr=0x1c")
+    # Firmware reserves address space for an empty bridge only if that has a hot-plug controller.
+    yield from ("-device", f"pci-bridge,id={BRIDGE},chassis_nr=1,shpc=on,addr=0x1c")
     for disk in devices.disks:
         yield from as_option(disk_device(devices, disk))
     for nic in devices.nics:
