@@ -29,6 +29,7 @@ import uvloop
 
 from bench._services import Servers, in_flight, print_table
 from bench.harness import HOST, BenchError, percentile
+from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client, Txn, ops
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
@@ -148,6 +149,10 @@ async def measure(systems: Mapping[str, Servers], rounds: int, more_keys: int) -
             await in_turns(f"PUT of {name}, unsigned", count, at_once, Measured.put_unsigned)
             await in_turns(f"GET of {name}", count, at_once, Measured.get)
         for each in measured.values():
+            each.body = os.urandom(4000)
+        await in_turns("PUT of 4 kB, one client", 100, 1, Measured.put)
+        await in_turns("GET of 4 kB, one client", 100, 1, Measured.get)
+        for each in measured.values():
             each.body = b""
             await in_flight(64, range(more_keys), each.put)
         await in_turns("a page of 1000 keys", 150, 1, Measured.page)
@@ -163,6 +168,7 @@ async def heal(servers: Servers) -> dict[str, float]:
 
     servers.processes[2].stop()
     await asyncio.to_thread(shutil.rmtree, servers.directory / "n3/data")
+    accept_replacement(servers.directory / "n3/data")
     servers.processes[2].start()
     began_s, before_s = time.monotonic(), servers.cpu_s()
     await servers.until(is_safe, 1800)

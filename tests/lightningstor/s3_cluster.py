@@ -15,8 +15,9 @@ MIB = 1 << 20
 
 
 class S3Cluster(ServedCluster):
-    def __init__(self, directory, *flags):
+    def __init__(self, directory, *flags, store_flags=()):
         super().__init__("s3", directory, *flags, env={"MINIO_ROOT_USER": ROOT[0], "MINIO_ROOT_PASSWORD": ROOT[1]})
+        self.store.argv = [*self.store.argv, *store_flags]
         self._clients = []
 
     def __exit__(self, *failure):

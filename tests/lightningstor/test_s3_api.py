@@ -187,7 +187,7 @@ def test_a_lifecycle_takes_what_is_due_and_nothing_else(objects, s3, bucket):
     for key in ("log/a", "log/a", "keep", "keep"):
         assert ("Expiration" in s3.put_object(Bucket=bucket, Key=key)) == (key != "keep")
         s3.create_multipart_upload(Bucket=bucket, Key=key)
-    assert [asyncio.run(after(days)) for days in (1, 3, 10)] == [[4, 0, 4], [4, 1, 2], [2, 0, 2]]
+    assert [asyncio.run(after(days)) for days in (1, 3, 10)] == [[4, 0, 4], [4, 1, 2], [2, 0, 0]]
 
 
 def test_who_may_do_what(objects, s3, bucket, tmp_path):
@@ -231,7 +231,7 @@ def test_a_key_of_iam_has_the_roles_of_its_user(objects, bucket):
 
 
 def test_what_is_missing_is_refused_and_not_ignored(s3, bucket):
-    for more in ({"ServerSideEncryption": "AES256"}, {"ACL": "public-read"}, {"StorageClass": "GLACIER"}):
+    for more in ({"ServerSideEncryption": "AES256"}, {"ServerSideEncryption": "aws:kms"}, {"StorageClass": "GLACIER"}):
         assert outcome(s3.put_object, Bucket=bucket, Key="k", **more) == "NotImplemented"
     assert outcome(s3.delete_bucket_metrics_configuration, Bucket=bucket, Id="x") == "NotImplemented"
     assert keys(s3, bucket) == []

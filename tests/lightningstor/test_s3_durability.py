@@ -7,6 +7,7 @@ import signal
 import pytest
 from s3_cluster import MIB, S3Cluster, keys, read, refused
 
+from plasmacloud.base.files.identity import accept_replacement
 from served_cluster import eventually, http
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -45,6 +46,7 @@ def test_three_machines_through_bad_days(tmp_path):
         assert everything(s3) == written
 
         shutil.rmtree(tmp_path / "n2")
+        accept_replacement(tmp_path / "n2")
         cluster.start("n2", "n3")
         eventually(
             "it says that all is there", lambda: b"\nplasma_s3_safe 1" in http(f"{cluster.url('n2')}/metrics")[1]
@@ -72,12 +74,8 @@ def test_three_machines_through_bad_days(tmp_path):
         eventually("the space is back", lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/packs/*")))
 
         cluster.start("n1")  # it has missed the deletions
-        cluster.run("s3", "heal", "--within", "2m", code=1)
-        assert cluster.pieces("n1"), "they could be of uploads under way"
-        written = fill(cluster.client(), "c", [100])
-        cluster.run("kv", "put", "/plasmacloud/s3/v1/epoch", '{"number": 9, "since_ms": 0}')
-        cluster.run("s3", "heal", "--within", "2m", code=1)
-        assert (len(cluster.pieces("n1")), everything(s3)) == (1, written)
+        eventually("it is told", lambda: not cluster.pieces("n1"))
+        assert fill(cluster.client(), "c", [100]) == everything(s3)
 
 
 @pytest.mark.extended

@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.layout import DiskLayout
-from plasmacloud.lightningstor.records import ObjectDisk
+from plasmacloud.lightningstor.layout import DiskLayout, too_many_orphans
+from plasmacloud.lightningstor.records import HOLDS, ObjectDisk
 
 
 class ObjectHealth(NamedTuple):
@@ -21,12 +21,27 @@ def object_health(layout: DiskLayout) -> ObjectHealth:
     last, copies = layout.healing.last, layout.healing.copies
     machines, needed = len({disk.server for disk in layout.writable(b"")}), copies // 2 + 1
     away = sorted({disk.server for disk in layout.disks.values() if disk.id not in layout.free_bytes})
-    if not layout.disks:
+    if not layout.disks or (layout.link is not None and not layout.servers):
         return ObjectHealth(False, False, "No machine serves objects")
+    if layout.link is not None:
+        return ObjectHealth(layout.link.safe, layout.link.serving, layout.link.sentence)
+    if hold := HOLDS.get(layout.catalog.hold):
+        return ObjectHealth(False, False, hold[0].upper() + hold[1:])
+    if last is not None and last.missing:
+        said = f"The metadata store lacks {last.missing} records that the disks have; run `plasma s3 rebuild`"
+        return ObjectHealth(False, False, said)
+    if shortage := max((server.shortage for server in layout.servers.values()), default=""):
+        return ObjectHealth(False, False, f"New objects are refused: {shortage}")
     if last is not None and last.unreadable:
         return ObjectHealth(False, False, f"{last.unreadable} of {last.stripes} stripes of objects cannot be read")
     if machines < needed:
         return ObjectHealth(False, False, f"Objects cannot be written: {machines} of {needed} machines have space")
+    if last is not None and too_many_orphans(last, layout.accepted_orphans):
+        said = (
+            f"Garbage collection has stopped: {last.orphans} of {last.orphans + last.stripes} stripes belong to no "
+            "object; run `plasma s3 rebuild`, or `plasma s3 heal --accept-orphans` if they are garbage"
+        )
+        return ObjectHealth(False, True, said)
     if away:
         return ObjectHealth(False, True, f"Objects are served without disks of {', '.join(away)}")
     if copies < 3 or machines == needed:
@@ -36,7 +51,7 @@ def object_health(layout: DiskLayout) -> ObjectHealth:
     changes = [
         layout.changed_at(key) for key in (records.HEAL_WANTED, *(records.DISKS + each for each in layout.disks))
     ]
-    if last is None or last.revision < max(changes):
+    if last is None or last.revision < max(changes) or last.cataloged is False:
         return ObjectHealth(False, True, "Objects are served, and their copies are being counted")
     return ObjectHealth(True, True, "Every object has all its copies: any one machine may die")
 

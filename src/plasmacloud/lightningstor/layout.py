@@ -13,9 +13,10 @@ import msgspec
 
 from plasmacloud.client import KeyValue
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.records import Healing, ObjectDisk, ObjectServer
+from plasmacloud.lightningstor.records import Healing, HealTally, ObjectDisk, ObjectServer, Rebuild, StoreLink
 
 _PARTITION_BITS: Final = 12
+_USUAL_ORPHANS: Final = 10
 
 
 class DiskLayout:
@@ -26,7 +27,10 @@ class DiskLayout:
         self.disks: dict[str, ObjectDisk] = {}
         self.servers: dict[str, ObjectServer] = {}
         self.healing = Healing()
-        self.epoch = 0
+        self.epoch = self.accepted_orphans = 0
+        self.catalog = records.decode_state(view.get(records.CATALOG))
+        self.rebuild: Rebuild | None = None
+        self.link: StoreLink | None = None
         for key, kv in view.items():
             if key.startswith(records.DISKS):
                 disk = msgspec.json.decode(kv.value, type=ObjectDisk)
@@ -38,6 +42,12 @@ class DiskLayout:
                 self.epoch = records.decode_epoch(kv.value).number
             elif key == records.HEALING:
                 self.healing = msgspec.json.decode(kv.value, type=Healing)
+            elif key == records.REBUILD:
+                self.rebuild = msgspec.json.decode(kv.value, type=Rebuild)
+            elif key == records.STORE:
+                self.link = msgspec.json.decode(kv.value, type=StoreLink)
+            elif key == records.ORPHANS_ACCEPTED:
+                self.accepted_orphans = int(kv.value)
         told = (each for server in self.servers.values() for each in server.free_bytes.items())
         self.free_bytes = {disk: free for disk, free in told if disk in self.disks}
         self._rankings: dict[int, list[ObjectDisk]] = {}
@@ -58,6 +68,11 @@ class DiskLayout:
     def changed_at(self, key: str) -> int:
         """Return a record's mod revision, or 0 if it does not exist."""
         return self.view[key].mod_revision if key in self.view else 0
+
+
+def too_many_orphans(tally: HealTally, accepted: int = 0) -> bool:
+    """Return whether more data lacks a record than failed uploads explain. The operator has ``accepted`` some."""
+    return tally.orphans - accepted > max(_USUAL_ORPHANS, (tally.stripes + tally.orphans) // 10)
 
 
 def partition_of(blob_id: bytes) -> int:

@@ -8,7 +8,7 @@ from plasmacloud.lightningstor.data.peers import DiskPeers
 from plasmacloud.lightningstor.health import object_health
 
 
-def collect(answered: Mapping[tuple[str, int], int], peers: DiskPeers) -> Iterator[Metric]:
+def collect(answered: Mapping[tuple[str, int], int], peers: DiskPeers, metadata_bytes: int) -> Iterator[Metric]:
     """Yield the current metrics."""
     requests = CounterMetricFamily("plasma_s3_requests", "S3 requests answered.", labels=["action", "status"])
     for (action, status), count in answered.items():
@@ -22,6 +22,11 @@ def collect(answered: Mapping[tuple[str, int], int], peers: DiskPeers) -> Iterat
         damaged.add_metric([disk.id], disk.damaged)
     yield from (requests, free, failed, damaged)
     yield GaugeMetricFamily("plasma_s3_safe", "1 if any one machine may die.", object_health(peers.layout).safe)
+    yield GaugeMetricFamily("plasma_s3_metadata_bytes", "Estimated size of all object metadata.", metadata_bytes)
+    yield GaugeMetricFamily(
+        "plasma_s3_needs_rebuild", "1 if writes are suspended until a rebuild.", bool(peers.layout.catalog.hold)
+    )
     if (last := peers.layout.healing.last) is not None:
         yield GaugeMetricFamily("plasma_s3_degraded_stripes", "Stripes that lack a piece.", last.degraded)
         yield GaugeMetricFamily("plasma_s3_unreadable_stripes", "Stripes that cannot be read.", last.unreadable)
+        yield GaugeMetricFamily("plasma_s3_orphaned_stripes", "Stripes in quarantine.", last.orphans)

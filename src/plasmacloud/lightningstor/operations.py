@@ -9,14 +9,20 @@ from collections.abc import Callable
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.client import Client, Mirror, Txn, exists, missing, put
+from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, put
 from plasmacloud.common.authorization.records import USERS, User, check_name
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.health import describe_healing
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.limits import check_hold
 from plasmacloud.lightningstor.metadata.listing import scan_slowly
-from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk
+from plasmacloud.lightningstor.metadata.settings import write_settings
+from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk, Rebuild
+from plasmacloud.lightningstor.rules.policies import needs_upgrade
+
+_SERVERS_S = 10.0
+"""How long a rebuild waits for servers that are still registering."""
 
 
 async def read_layout(client: Client) -> DiskLayout:
@@ -27,6 +33,7 @@ async def heal_now(client: Client, tell: Callable[[str], None], *, scrub: bool, 
     """Request a healing pass, and wait for a full pass that began after this call. Raises `PlasmaError`."""
 
     def is_healed(layout: DiskLayout) -> bool:
+        check_hold(layout.catalog)
         return layout.healing.last is not None and layout.healing.last.revision > order
 
     deadline_s = time.monotonic() + within_s
@@ -39,6 +46,44 @@ async def heal_now(client: Client, tell: Callable[[str], None], *, scrub: bool, 
         await _until(mirror, is_healed, tell, deadline_s)
         order = DiskLayout(mirror.view).changed_at(records.HEAL_WANTED)  # servers ask, too, when they find damage
         return await _until(mirror, is_healed, tell, deadline_s)
+
+
+async def accept_orphans(client: Client) -> int:
+    """Declare that the orphans which the last healing pass found are garbage, and return their number."""
+    last = (await read_layout(client)).healing.last
+    await client.put(records.ORPHANS_ACCEPTED, str(count := 0 if last is None else last.orphans))
+    return count
+
+
+async def rebuild(client: Client, tell: Callable[[str], None], *, force: bool, within_s: float) -> Rebuild:
+    """Have the leader rebuild the metadata from the disks, and wait for the result. Raises `PlasmaError`."""
+    began_s = told_s = seen_s = time.monotonic()
+    request = None
+    while time.monotonic() - began_s < within_s:
+        layout = await read_layout(client)
+        report = layout.rebuild
+        if layout.servers:
+            seen_s = time.monotonic()
+        elif time.monotonic() - seen_s > _SERVERS_S:
+            raise PlasmaError("no S3 server is running", hint="start all of them with their disks, then try again")
+        if request is None and layout.servers:
+            request = report if report and not report.finished else Rebuild(id=secrets.token_hex(8), force=force)
+            if request is not report:
+                await client.put(records.REBUILD, msgspec.json.encode(request))
+        elif request is not None and (report is None or report.id != request.id):
+            request = None
+        elif request is not None and report is not None and report.finished:
+            if not report.problem:
+                return report
+            if time.monotonic() - began_s > _SERVERS_S:
+                raise PlasmaError(f"the metadata was not rebuilt: {report.problem}")
+            request = None  # more servers may be starting
+            await asyncio.sleep(1)
+        elif report is not None and time.monotonic() - told_s > 5:
+            tell(f"rebuilding: {report.versions} object versions so far")
+            told_s = time.monotonic()
+        await asyncio.sleep(0.2)
+    raise PlasmaError("the rebuild is not finished and continues", hint="follow it with plasma s3 rebuild")
 
 
 async def _until(
@@ -89,12 +134,22 @@ async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[Objec
 
 
 async def add_key(
-    client: Client, user: str, policies: dict[str, str], *, iam: bool = False, access_key: str = "", secret: str = ""
+    client: Client,
+    user: str,
+    policies: dict[str, str],
+    *,
+    iam: Client | None = None,
+    access_key: str = "",
+    secret: str = "",
 ) -> AccessKey:
-    """Create an access key, with a random ID and secret unless they are given. Raises `PlasmaError`."""
+    """Create an access key, with a random ID and secret unless they are given. Raises `PlasmaError`.
+
+    ``iam`` is the store that holds the IAM user whose roles the key gets.
+    """
+    await _check_understood(client, policies)
     since_s = None
-    if iam:
-        if (found := (await client.get(USERS + user)).first) is None:
+    if iam is not None:
+        if (found := (await iam.get(USERS + user)).first) is None:
             raise ConfigError(f"IAM has no user {user}", hint="plasma iam user list")
         since_s = msgspec.json.decode(found.value, type=User).created_s
     key = AccessKey(
@@ -109,9 +164,21 @@ async def add_key(
             "an access key must be 3 to 128 letters, digits and . _ @ + -, and its secret at least 8 characters"
         )
     name = ACCESS_KEYS + key.id.encode()
-    if not (await client.txn(Txn().when(missing(name)).then(put(name, msgspec.json.encode(key))))).succeeded:
+    if not await write_settings(client, [missing(name)], [put(name, msgspec.json.encode(key))]):
         raise ConfigError(f"access key {key.id} already exists")
     return key
+
+
+async def require_upgraded(client: Client, feature: str) -> None:
+    """Raise `ConfigError` while a server of an earlier release would ignore a feature."""
+    layout = await read_layout(client)
+    if layout.disks and not layout.catalog.enabled:
+        raise ConfigError(f"{feature} is available once all S3 servers run this release")
+
+
+async def _check_understood(client: Client, policies: dict[str, str]) -> None:
+    if any(map(needs_upgrade, policies.values())):
+        await require_upgraded(client, "a policy with these conditions")
 
 
 async def list_keys(client: Client) -> list[AccessKey]:
@@ -125,11 +192,12 @@ async def set_policies(client: Client, name: str, policies: dict[str, str] | Non
     meant = [key for key in await list_keys(client) if name in (key.id, key.user)]
     if not meant:
         raise ConfigError(f"no user or access key is named {name}", hint="see plasma s3 user list")
+    await _check_understood(client, policies or {})
     for key in meant:
         at = ACCESS_KEYS + key.id.encode()
         if policies is None:
-            await client.delete(at)
+            await write_settings(client, [], [delete(at)])
         else:
             record = msgspec.json.encode(msgspec.structs.replace(key, policies=policies))
-            await client.txn(Txn().when(exists(at)).then(put(at, record)))
+            await write_settings(client, [exists(at)], [put(at, record)])
     return meant

@@ -4,11 +4,13 @@ Per-object records are MessagePack arrays, to which fields may only be appended.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
 from typing import Final
 
 import msgspec
 
+from plasmacloud.client import KeyValue
 from plasmacloud.common.s3_protocol.accounts import S3Account
 
 CLUSTER: Final = "/plasmacloud/s3/v1/"
@@ -19,6 +21,10 @@ EPOCH: Final = CLUSTER + "epoch"
 HEALING: Final = CLUSTER + "healing"
 HEAL_WANTED: Final = CLUSTER + "heal-wanted"
 SCRUB_WANTED: Final = CLUSTER + "scrub-wanted"
+CATALOG: Final = CLUSTER + "catalog"
+REBUILD: Final = CLUSTER + "rebuild"
+ORPHANS_ACCEPTED: Final = CLUSTER + "orphans-accepted"
+STORE: Final = CLUSTER + "store"
 
 PREFIX: Final = b"/lightningstor/v1/"
 """The prefix of all other records. It is far from `CLUSTER`, so that no control plane watch spans it."""
@@ -30,8 +36,20 @@ BLOBS: Final = PREFIX + b"b/"
 MANIFESTS: Final = PREFIX + b"m/"
 PARTS: Final = PREFIX + b"p/"
 TRASH: Final = PREFIX + b"trash/"
+MISSED: Final = PREFIX + b"missed/"
+"""By disk: the blobs that were deleted while it was offline."""
+UPLOADS: Final = PREFIX + b"u/"
+USAGE: Final = PREFIX + b"usage/"
+MARKS: Final = PREFIX + b"marks/"
+DELETIONS: Final = PREFIX + b"deletions/"
+WEBHOOKS: Final = PREFIX + b"webhooks/"
+EVENTS: Final = PREFIX + b"events/"
+OPERATOR: Final = "(operator)"
+"""The server name under which settings are changed."""
 NULL: Final = "null"
 """The ID of a version that was written without versioning."""
+STORAGE_CLASS: Final = "x-amz-storage-class"
+"""The entry of `Version.headers` that names a storage class other than STANDARD."""
 
 pack: Final = msgspec.msgpack.Encoder().encode
 
@@ -71,6 +89,10 @@ def outbox_key(bucket: str, key: str = "") -> bytes:
     return PREFIX + f"outbox/{bucket}/{key}".encode()
 
 
+Grants = tuple[tuple[str, str], ...]
+"""An ACL as pairs of grantee and permission. An empty one is private."""
+
+
 class Installation(msgspec.Struct, frozen=True, kw_only=True):
     """The settings that all servers share. They authenticate each other with ``secret``."""
 
@@ -82,10 +104,78 @@ class Installation(msgspec.Struct, frozen=True, kw_only=True):
         return f"Installation({self.id})"
 
 
+class Hold(StrEnum):
+    """Why writes are suspended."""
+
+    NONE = ""
+    LOST = "lost"
+    BEHIND = "behind"
+    REBUILD = "rebuild"
+
+
+HOLDS: Final = {
+    Hold.LOST: "the metadata store has lost LightningStor's records, but the disks are untouched; "
+    "start all S3 servers and run `plasma s3 rebuild`",
+    Hold.BEHIND: "the metadata store is older than the disks, so objects are read-only and may be outdated; "
+    "run `plasma s3 rebuild`",
+    Hold.REBUILD: "objects are read-only until `plasma s3 rebuild` has finished",
+}
+
+
+class CatalogState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the catalog on the disks. Every commit depends on this record being unchanged.
+
+    ``enabled`` has been true since ``since_ms``, when all servers first supported the catalog and the record fields
+    that came with it. ``base`` is added to revisions to form stamps and version IDs. ``trusted`` is the revision at
+    which the hold began.
+    """
+
+    enabled: bool = False
+    since_ms: int = 0
+    base: int = 0
+    hold: Hold = Hold.NONE
+    trusted: int = 0
+
+
+class Rebuild(msgspec.Struct, kw_only=True):
+    """A request to rebuild the metadata, and its progress. ``changed`` counts records, and ``aborted`` uploads."""
+
+    id: str
+    force: bool = False
+    finished: bool = False
+    problem: str = ""
+    buckets: int = 0
+    versions: int = 0
+    changed: int = 0
+    skipped: int = 0
+    aborted: int = 0
+
+
+class StoreLink(msgspec.Struct, frozen=True, kw_only=True):
+    """The main store's link to a separate metadata store, with the health that a server last found there."""
+
+    endpoints: list[str]
+    safe: bool = False
+    serving: bool = False
+    sentence: str = "The servers have not yet reported on their metadata store"
+
+
+class Webhook(msgspec.Struct, frozen=True, kw_only=True):
+    """A receiver of bucket notifications. ``token`` is sent as a bearer token, and ``authority`` is a PEM CA."""
+
+    name: str
+    url: str
+    token: str = ""
+    authority: str = ""
+
+    def __repr__(self) -> str:
+        return f"Webhook({self.name})"
+
+
 class BlobEpoch(msgspec.Struct, frozen=True):
     """The current blob epoch.
 
-    Blobs of this epoch and the previous one can be committed; older pieces without a record are garbage.
+    Blobs of this epoch and the previous one can be committed; older pieces without a record are orphans.
     """
 
     number: int
@@ -107,6 +197,7 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
 
     ``free_bytes`` covers its working disks; 0 means full. ``scrubbed`` is the revision of the last scrub request that
     all of them have completed. ``last_call`` is the newest `DiskCall` that it supports; 0 means up to ``REBUILD``.
+    ``shortage`` says why it refuses new objects. ``key_ids`` identifies its encryption keys.
     """
 
     name: str
@@ -116,13 +207,16 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     scrubbed: int = 0
     hour: int = 0
     last_call: int = 0
+    shortage: str = ""
+    key_ids: tuple[str, ...] = ()
 
 
 class HealTally(msgspec.Struct, kw_only=True):
     """The statistics of one healing pass, which began at the store's ``revision``.
 
-    ``widest`` is the most machines that one stripe needs. ``lost`` holds the first 100 unreadable blobs. The last four
-    fields count stripes.
+    ``widest`` is the most machines that one stripe needs. ``lost`` holds the first 100 unreadable blobs. ``cataloged``
+    says that the disks have a complete catalog, and ``missing`` counts its entries that the store lacks. The other
+    numbers count stripes.
     """
 
     began_ms: int
@@ -136,6 +230,9 @@ class HealTally(msgspec.Struct, kw_only=True):
     degraded: int = 0
     unreadable: int = 0
     misplaced: int = 0
+    orphans: int = 0
+    cataloged: bool | None = None
+    missing: int = 0
 
 
 class Healing(msgspec.Struct, frozen=True, kw_only=True):
@@ -173,7 +270,7 @@ class RemoteBucket(msgspec.Struct, frozen=True):
 
 
 class Bucket(msgspec.Struct, frozen=True, kw_only=True):
-    """A bucket. ``settings`` holds its configuration documents by subresource; a ``quota_bytes`` of 0 is no limit."""
+    """A bucket. ``settings`` holds its configuration documents by subresource; a quota of 0 is no limit."""
 
     name: str
     owner: str
@@ -183,14 +280,27 @@ class Bucket(msgspec.Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}
     quota_bytes: int = 0
     remote: RemoteBucket | None = None
+    quota_objects: int = 0
+    grants: Grants = ()
 
 
 class BucketUsage(msgspec.Struct, frozen=True, array_like=True):
-    """A bucket's size and version count. The random ``commit`` tells a server whether its transaction was executed."""
+    """A bucket's size, version count and metadata bytes.
+
+    The random ``commit`` tells a server whether its transaction was executed.
+    """
 
     size: int = 0
     versions: int = 0
     commit: bytes = b""
+    metadata: int = 0
+
+
+def total_usage(usages: Iterable[BucketUsage]) -> BucketUsage:
+    size = versions = metadata = 0
+    for each in usages:
+        size, versions, metadata = size + each.size, versions + each.versions, metadata + each.metadata
+    return BucketUsage(size, versions, b"", metadata)
 
 
 class Blob(msgspec.Struct, frozen=True, array_like=True):
@@ -239,7 +349,7 @@ class Version(VersionSummary, frozen=True, array_like=True, omit_defaults=True):
     """One object version. Its data is ``blob``, or the parts in the manifest of ``upload_id``.
 
     In the head, ``null_place`` locates the null version among the noncurrent ones. ``replaced_ms`` is when a version
-    became noncurrent.
+    became noncurrent. ``sealed_key`` is the wrapped data key of an encrypted version; see `encryption`.
     """
 
     blob: Blob | None = None
@@ -253,6 +363,12 @@ class Version(VersionSummary, frozen=True, array_like=True, omit_defaults=True):
     lock_mode: str = ""
     locked_until_ms: int = 0
     legal_hold: str = ""
+    sealed_key: bytes = b""
+    grants: Grants = ()
+
+    @property
+    def storage_class(self) -> str:
+        return self.headers.get(STORAGE_CLASS, "STANDARD")
 
 
 class Upload(msgspec.Struct, frozen=True, array_like=True):
@@ -283,7 +399,12 @@ decode_blob: Final = msgspec.msgpack.Decoder(Blob).decode
 decode_bucket: Final = msgspec.json.Decoder(Bucket).decode
 decode_access_key: Final = msgspec.json.Decoder(AccessKey).decode
 decode_epoch: Final = msgspec.json.Decoder(BlobEpoch).decode
+decode_roster: Final = msgspec.json.Decoder(list[ObjectDisk]).decode
 _decode_listed: Final = msgspec.msgpack.Decoder(list[ListedVersion]).decode
+
+
+def decode_state(record: KeyValue | None) -> CatalogState:
+    return CatalogState() if record is None else msgspec.json.decode(record.value, type=CatalogState)
 
 
 def decode_listed(records: Sequence[bytes]) -> list[ListedVersion]:

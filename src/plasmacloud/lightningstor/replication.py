@@ -11,11 +11,13 @@ from urllib.parse import quote, urlencode
 from msgspec.structs import replace
 
 from plasmacloud.base.keys import prefix_end
+from plasmacloud.base.logging import get_logger
 from plasmacloud.client import KeyValue, Txn, delete, mod_revision, put
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.blobs import Blobs
+from plasmacloud.lightningstor.encryption import BY_CUSTOMER, Keyring, read_data
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.listing import scan_slowly
 from plasmacloud.lightningstor.records import Bucket, RemoteBucket, outbox_key
@@ -23,11 +25,14 @@ from plasmacloud.lightningstor.records import Bucket, RemoteBucket, outbox_key
 _AT_ONCE: Final = 8
 _PAGES_A_TURN: Final = 200
 
+log = get_logger("s3")
+
 
 class BucketReplicator:
     """The replicator for one term of leadership."""
 
-    def __init__(self, catalog: Catalog, blobs: Blobs) -> None:
+    def __init__(self, catalog: Catalog, blobs: Blobs, keys: Keyring) -> None:
+        self._keys = keys
         self._catalog = catalog
         self._client = catalog.client
         self._blobs = blobs
@@ -80,10 +85,15 @@ class BucketReplicator:
         found = (await self._client.get(records.head_key(name, key))).first
         head = None if found is None else records.decode_version(found.value)
         path = S3Path(remote.bucket, remote.prefix).below(key)
-        if head is not None and not head.marker:
+        if head is not None and head.sealed_key.startswith(BY_CUSTOMER):
+            log.warning("an object is not replicated, because only its customer has the key", bucket=name, key=key)
+        elif head is not None and not head.marker:
             blobs = [part.blob for part in await self._catalog.parts_of(head)]
             tags = {"x-amz-tagging": urlencode(head.tags, quote_via=quote)} if head.tags else {}
-            await other.upload(path, self._blobs.read(blobs, 0, head.size), head.size, head.headers | tags)
+            headers = {name: value for name, value in head.headers.items() if name != records.STORAGE_CLASS} | tags
+            if data_key := head.sealed_key and self._keys.unseal(head.sealed_key):
+                headers["x-amz-server-side-encryption"] = "AES256"
+            await other.upload(path, read_data(self._blobs, blobs, 0, head.size, data_key), head.size, headers)
         elif remote.deletes:
             await other.ask("DELETE", path)
         await self._client.txn(Txn().when(mod_revision(entry.key) == entry.mod_revision).then(delete(entry.key)))

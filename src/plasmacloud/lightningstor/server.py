@@ -4,40 +4,42 @@ import asyncio
 import contextlib
 import os
 import secrets
-import sqlite3
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
 from plasmacloud.base.tasks import run_until_first_ends
-from plasmacloud.client import Client, Leadership, Txn, missing, put
+from plasmacloud.client import Client, Leadership
 from plasmacloud.common.audit.writer import open_audit
 from plasmacloud.common.authorization.verifier import open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
-from plasmacloud.control.duties import agreed_ms, announce, repeat, run_as_leader, this_hour, wait_for_store
+from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
+from plasmacloud.lightningstor.api.proxies import TrustedProxies
 from plasmacloud.lightningstor.api.request import S3Backend
 from plasmacloud.lightningstor.data.blobs import Blobs
-from plasmacloud.lightningstor.data.garbage import advance_epoch, empty_trash
-from plasmacloud.lightningstor.data.healer import Healer
-from plasmacloud.lightningstor.data.local_disk import LocalDisk
+from plasmacloud.lightningstor.data.catalog_copies import CatalogCopies
+from plasmacloud.lightningstor.data.disk_opening import installation_of, open_disks
 from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
-from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.scrubber import Scrubber
-from plasmacloud.lightningstor.expiry import expire
+from plasmacloud.lightningstor.encryption import Keyring, read_keyring
 from plasmacloud.lightningstor.http.request_batching import WriteBatcher
 from plasmacloud.lightningstor.http.server import serve_http
+from plasmacloud.lightningstor.layout import DiskLayout
+from plasmacloud.lightningstor.leader import LeaderConfig, LeaderJobs
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metrics import collect
-from plasmacloud.lightningstor.records import AccessKey, BlobEpoch, Installation, ObjectDisk, ObjectServer, now_ms
-from plasmacloud.lightningstor.replication import BucketReplicator
+from plasmacloud.lightningstor.records import AccessKey, Installation, ObjectDisk, ObjectServer
+from plasmacloud.lightningstor.recovery.store_guard import StoreGuard, found_installation
+from plasmacloud.lightningstor.recovery.store_link import Connect, link_store, metadata_store, publish_state
 from plasmacloud.rpc.bulk import serve_bulk
 
 _ROOT_VARIABLES: Final = (
@@ -46,6 +48,8 @@ _ROOT_VARIABLES: Final = (
     ("MINIO_ACCESS_KEY", "MINIO_SECRET_KEY"),
 )
 _LOOK_S: Final = 0.5
+_SHARED_STORE, _OWN_STORE = 0.4, 0.9
+"""The default share of the store's quota that object metadata may take."""
 _FREE_STEP: Final = 64 << 20
 """Free space is published at this granularity, to avoid constant writes to the store."""
 
@@ -63,9 +67,11 @@ class S3Config(msgspec.Struct, frozen=True, kw_only=True):
     copies: int
     region: str
     domains: tuple[str, ...]
-    heal_after_s: float
-    heal_bytes_per_s: int
-    trash_s: float
+    jobs: LeaderConfig
+    keys: Keyring
+    proxies: TrustedProxies
+    metadata_endpoints: tuple[str, ...]
+    store_share: float | None
     log_objects: bool
 
 
@@ -79,87 +85,93 @@ def root_from_environment() -> AccessKey | None:
     return None
 
 
-async def serve(client: Client, config: S3Config) -> None:
+def read_master_keys(file: Path | None) -> Keyring:
+    """Return the master keys from a file, or else from MinIO's variable. Raises `ConfigError`."""
+    if file is not None:
+        return read_keyring(read_text_file(file, "encryption key"), str(file))
+    text = os.environ.get("MINIO_KMS_SECRET_KEY")
+    return read_keyring(text, "MINIO_KMS_SECRET_KEY") if text else Keyring()
+
+
+async def serve(main: Client, config: S3Config, connect: Connect) -> None:
     """Serve until cancelled. Raises `ConfigError`, `ClientError`, or `StorageError` when the last disk fails."""
-    async with contextlib.AsyncExitStack() as stack:
-        for address in (config.access.listen, config.peer.listen):  # clients are refused, not held, until it serves
-            bind(address).close()
-        installation = await wait_for_store(lambda: _found(client, config.copies))
-        mirror = await wait_for_store(lambda: stack.enter_async_context(client.mirror([records.CLUSTER])))
-        disks = _open_disks(stack, config.directories, installation, mirror.revision)
-        peers = DiskPeers(disks, mirror, installation.secret.encode(), config.peer.client_tls)
-        stack.callback(peers.close)
-        server = _RunningServer(client, config, peers)
-        stack.push_async_callback(server.blobs.writer.close)
-        await mirror.reached(await wait_for_store(server.register), 30)  # or it would call an empty disk healed
-        await stack.enter_async_context(
-            serve_bulk(
-                bind(config.peer.listen),
-                peers.answer,
-                installation.secret.encode(),
-                config.peer.server_tls,
-                peers.memory,
-            )
-        )
-        identities = await stack.enter_async_context(open_verifier_at_once(client))
-        gateway: S3Gateway = S3Gateway(
-            S3Backend(
-                server.catalog, server.blobs, WriteBatcher(), identities, config.root, config.region, config.domains
-            ),
-            await stack.enter_async_context(open_audit(client, "s3")),
-            Metrics(lambda: collect(gateway.answered, peers)).render,
-            log_objects=config.log_objects,
-        )
-        await stack.enter_async_context(
-            serve_http(bind(config.access.listen), gateway.handle, refuse_head, config.access.tls)
-        )
-        log.info("serving S3", url=config.access.url, disks=len(disks))
-        await server.run()
+    for address in (config.access.listen, config.peer.listen):  # clients are refused, not held, until it serves
+        bind(address).close()
+    if config.metadata_endpoints:
+        await wait_for_store(lambda: link_store(main, connect, config.metadata_endpoints))
+    while True:
+        async with contextlib.AsyncExitStack() as stack:
+            client = await wait_for_store(lambda: stack.enter_async_context(metadata_store(main, connect)))
+            await _serve_store(stack, main, client, config)
+        log.warning("the metadata store has been replaced or has lost records; registering again")
 
 
-async def _found(client: Client, copies: int) -> Installation:
-    """Return the installation record, creating it if this is the first server."""
-    new = msgspec.json.encode(Installation(id=secrets.token_hex(8), secret=secrets.token_hex(32), copies=copies))
-    epoch = put(records.EPOCH, msgspec.json.encode(BlobEpoch(1, now_ms())))
-    await client.txn(Txn().when(missing(records.INSTALLATION)).then(put(records.INSTALLATION, new), epoch))
-    found = msgspec.json.decode((await client.get(records.INSTALLATION)).kvs[0].value, type=Installation)
-    if found.copies != copies:
-        raise ConfigError(f"all servers must use --copies {found.copies}, as the first one did")
-    return found
-
-
-def _open_disks(
-    stack: contextlib.AsyncExitStack, directories: tuple[Path, ...], installation: Installation, fence: int
-) -> dict[str, LocalDisk]:
-    disks, problem = dict[str, LocalDisk](), ""
-    for path in directories:
-        try:
-            disk = LocalDisk(PieceFiles(path.absolute(), installation.id), fence)
-        except (OSError, sqlite3.Error) as error:
-            problem = f"{path} cannot be used: {error}"
-            log.error(problem)
-            continue
-        stack.callback(disk.close)
-        if disks.setdefault(disk.id, disk) is not disk:
-            raise ConfigError(f"{path} is a copy of {disks[disk.id].path}", hint="empty one of them")
-    if not disks:
-        raise StorageError(problem, hint="replace it with an empty directory; the other servers will heal it")
-    return disks
+async def _serve_store(stack: contextlib.AsyncExitStack, main: Client, client: Client, config: S3Config) -> None:
+    """Serve until the metadata store is replaced."""
+    used_by = installation_of(config.directories)
+    new = Installation(id=used_by or secrets.token_hex(8), secret=secrets.token_hex(32), copies=config.copies)
+    has_data = bool(used_by) or (client is not main and bool((await main.get(records.DISKS, prefix=True)).kvs))
+    if has_data and not used_by and not (await client.get(records.INSTALLATION)).kvs:
+        raise ConfigError("the metadata store is empty, and so are this server's disks", hint="start the others first")
+    installation = await wait_for_store(lambda: found_installation(client, new, has_data=has_data))
+    if installation.copies != config.copies:
+        raise ConfigError(f"all servers must use --copies {installation.copies}, as the first one did")
+    secret = installation.secret.encode()
+    mirror = await wait_for_store(lambda: stack.enter_async_context(client.mirror([records.CLUSTER])))
+    registered = [disk for disk in DiskLayout(mirror.view).disks.values() if disk.server == config.name]
+    disks = open_disks(stack, config.directories, registered, installation.id, mirror.revision)
+    peers = DiskPeers(disks, mirror, secret, config.peer.client_tls)
+    stack.callback(peers.close)
+    share = config.store_share or (_SHARED_STORE if client is main else _OWN_STORE)
+    guard = StoreGuard(client, peers, CatalogCopies(peers, config.copies), installation, share)
+    stack.push_async_callback(guard.copies.close)
+    server = _RunningServer(client, config, peers, guard)
+    stack.push_async_callback(server.blobs.writer.close)
+    await wait_for_store(lambda: guard.check(disks_s=30))  # before any other server can use these disks
+    await wait_for_store(guard.measure)
+    await mirror.reached(await wait_for_store(server.register), 30)  # or it would call an empty disk healed
+    await stack.enter_async_context(
+        serve_bulk(bind(config.peer.listen), peers.answer, secret, config.peer.server_tls, peers.memory)
+    )
+    backend = S3Backend(
+        catalog=server.catalog,
+        blobs=server.blobs,
+        writers=WriteBatcher(),
+        identities=await stack.enter_async_context(open_verifier_at_once(main)),
+        root=config.root,
+        region=config.region,
+        domains=config.domains,
+        peers=peers,
+        keys=config.keys,
+        proxies=config.proxies,
+        secret=secret,
+    )
+    gateway: S3Gateway = S3Gateway(
+        backend,
+        await stack.enter_async_context(open_audit(main, "s3")),
+        Metrics(lambda: collect(gateway.answered, peers, guard.metadata_bytes)).render,
+        log_objects=config.log_objects,
+    )
+    await stack.enter_async_context(
+        serve_http(bind(config.access.listen), gateway.handle, refuse_head, config.access.tls)
+    )
+    log.info("serving S3", url=config.access.url, disks=len(disks))
+    await run_until_first_ends(server.run(), *([] if client is main else [server.report_to(main)]))
 
 
 class _RunningServer:
-    def __init__(self, client: Client, config: S3Config, peers: DiskPeers) -> None:
-        self.catalog = Catalog(client, config.name)
+    def __init__(self, client: Client, config: S3Config, peers: DiskPeers, guard: StoreGuard) -> None:
+        self.catalog = Catalog(client, config.name, guard)
         self.blobs = Blobs(peers, config.copies)
         self._client = client
         self._config = config
         self._peers = peers
+        self._guard = guard
         self._disks = list(peers.local.values())
         self._scrubbers = [
-            Scrubber(disk, lambda: peers.layout.changed_at(records.SCRUB_WANTED), config.heal_bytes_per_s)
+            Scrubber(disk, lambda: peers.layout.changed_at(records.SCRUB_WANTED), config.jobs.heal_bytes_per_s)
             for disk in self._disks
         ]
-        self._expired_ms = 0
         self._reported = 0
 
     async def register(self) -> int:
@@ -190,13 +202,29 @@ class _RunningServer:
         return (await self._client.put(records.HEAL_WANTED)).header.revision  # for what its last run left undone
 
     async def run(self) -> None:
+        """Run the background work until the metadata store is replaced."""
+        jobs = LeaderJobs(self.catalog, self.blobs, self._peers, self._guard, self._config.keys, self._config.jobs)
         await run_until_first_ends(
             announce(self._client, records.SERVERS + self._config.name, self._describe, every_s=_LOOK_S),
-            run_as_leader(self._client, records.ELECTION, self._config.name, self._lead),
+            run_as_leader(self._client, records.ELECTION, self._config.name, jobs.lead),
+            repeat("checking the metadata store", self._guard.check, 2 * _LOOK_S),
+            repeat("measuring the metadata store", self._guard.measure, 2 * _LOOK_S),
+            self._guard.replaced.wait(),
             repeat("requesting healing", self._report_shortfall, 2 * _LOOK_S),
             *(repeat("measuring a disk", disk.measure, _LOOK_S) for disk in self._disks),
             *(repeat("scrubbing", scrubber.step, _LOOK_S) for scrubber in self._scrubbers),
             self._end_without_disks(),
+        )
+
+    async def report_to(self, main: Client) -> None:
+        """Show this server, and as leader the whole installation, in a main store that does not hold the metadata."""
+
+        async def publish(_: Leadership) -> None:
+            await repeat("reporting to the main store", lambda: publish_state(main, self._client), 2 * _LOOK_S)
+
+        await run_until_first_ends(
+            announce(main, records.SERVERS + self._config.name, self._describe, every_s=_LOOK_S),
+            run_as_leader(main, records.PREFIX.decode() + "reporter", self._config.name, publish),
         )
 
     def _describe(self) -> bytes:
@@ -211,12 +239,16 @@ class _RunningServer:
                 free_bytes=free,
                 hour=this_hour(),
                 last_call=max(DiskCall),
+                shortage=self._guard.shortage,
+                key_ids=config.keys.ids,
                 scrubbed=min((state.order for state in working), default=0),
             )
         )
 
     async def _report_shortfall(self) -> None:
-        count = self.blobs.writer.short_writes + sum(disk.damaged for disk in self._disks)
+        count = (
+            self.blobs.writer.short_writes + self._guard.copies.short_writes + sum(disk.damaged for disk in self._disks)
+        )
         if count != self._reported:
             await self._client.put(records.HEAL_WANTED)
             self._reported = count
@@ -226,27 +258,3 @@ class _RunningServer:
             if all(disk.problem for disk in self._disks):
                 raise StorageError(f"{self._disks[0].path} has failed, and no disk is left: {self._disks[0].problem}")
             await asyncio.sleep(_LOOK_S)
-
-    async def _expire(self) -> None:
-        at_ms = agreed_ms(server.hour for server in self._peers.layout.servers.values())
-        if at_ms != self._expired_ms and self.blobs.has_machines():
-            await expire(self.catalog, at_ms)
-            self._expired_ms = at_ms
-
-    async def _lead(self, leadership: Leadership) -> None:
-        client, config, peers = self._client, self._config, self._peers
-        healer = Healer(
-            client,
-            leadership,
-            peers,
-            copies=config.copies,
-            grace_s=config.heal_after_s,
-            bytes_per_s=config.heal_bytes_per_s,
-        )
-        await run_until_first_ends(
-            repeat("healing", healer.step, _LOOK_S),
-            repeat("emptying the trash", lambda: empty_trash(client, peers, config.trash_s), min(10.0, config.trash_s)),
-            repeat("advancing the epoch", lambda: advance_epoch(client), 600.0),
-            repeat("expiry", self._expire, 10.0),
-            repeat("replication", BucketReplicator(self.catalog, self.blobs).step, 1.0),
-        )

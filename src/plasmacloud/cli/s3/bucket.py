@@ -13,6 +13,7 @@ from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
+from plasmacloud.cli.s3.store import on_metadata
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -20,7 +21,8 @@ if TYPE_CHECKING:
 
 _OWNER = "User who owns the bucket, for the `own` policy."
 _PROJECT = "IAM project whose roles apply to the bucket."
-_QUOTA = "Size limit, including all versions and multipart parts; 0B means no limit."
+_QUOTA = "Limit on the size of all versions and multipart parts, and separately of their metadata; 0B means none."
+_OBJECTS = "Limit on the number of object versions; 0 means none."
 
 
 def _catalog(client: "Client") -> "Catalog":
@@ -39,20 +41,21 @@ def bucket() -> None:
 @click.option("--owner", default="root", show_default=True, help=_OWNER)
 @click.option("--project", default="default", show_default=True, help=_PROJECT)
 @click.option("--quota", "quota_bytes", type=Size(), default="0B", help=_QUOTA)
+@click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), default=0, metavar="N", help=_OBJECTS)
 @click.option("--versioning", is_flag=True, help="Keep old versions of overwritten and deleted objects.")
 @cluster_command
 def create(settings: Settings, name: str, *, versioning: bool, **given: Any) -> None:
     """Create a bucket."""
     from plasmacloud.lightningstor.records import Bucket, now_ms
 
-    _check_names(given)
+    _check(settings, given)
     new = Bucket(name=name, created_ms=now_ms(), versioning="Enabled" if versioning else "", **given)
     if ceph := ceph_account():
         on_ceph(
             ceph, lambda it: it.create_bucket(name, owner=new.owner, quota_bytes=new.quota_bytes, versioning=versioning)
         )
     else:
-        settings.run(lambda client: _catalog(client).create_bucket(new))
+        on_metadata(settings, lambda client: _catalog(client).create_bucket(new))
     click.echo(f"s3://{name} belongs to {new.owner}")
 
 
@@ -68,24 +71,25 @@ def list_buckets(settings: Settings) -> None:
             usage, remote = await _catalog(client).usage(each.name), each.remote
             waiting = (await client.get(outbox_key(each.name), prefix=True, count_only=True)).count
             rows.append(
-                {name: getattr(each, name) for name in ("name", "owner", "project", "quota_bytes")}
-                | {"versions": usage.versions, "size_bytes": usage.size}
+                {name: getattr(each, name) for name in ("name", "owner", "project", "quota_bytes", "quota_objects")}
+                | {"versions": usage.versions, "size_bytes": usage.size, "metadata_bytes": max(0, usage.metadata)}
                 | {"second_site": remote and f"{remote.account.endpoint}/{remote.bucket}/{remote.prefix}"}
                 | {"behind": remote and (waiting if remote.seeded else usage.versions)}
             )
         return rows
 
     if ceph := ceph_account():
-        lacking = {"project": "", "second_site": None, "behind": None}
+        lacking = {"project": "", "quota_objects": 0, "second_site": None, "behind": None}
         found = [each._asdict() | lacking for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
     else:
-        found = settings.run(work)
+        found = on_metadata(settings, work)
     if settings.output != "table":
         emit(found, settings.output)
         return
     rows = [
         [
-            *(row[name] for name in ("name", "owner", "project", "versions")),
+            *(row[name] for name in ("name", "owner", "project")),
+            str(row["versions"]) + (f" of {row['quota_objects']}" if row["quota_objects"] else ""),
             format_size(row["size_bytes"]) + (f" of {format_size(row['quota_bytes'])}" if row["quota_bytes"] else ""),
             f"{row['second_site']}, {row['behind']} behind" if row["second_site"] else "",
         ]
@@ -99,6 +103,7 @@ def list_buckets(settings: Settings) -> None:
 @click.option("--owner", help=_OWNER)
 @click.option("--project", help=_PROJECT)
 @click.option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
+@click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), metavar="N", help=_OBJECTS)
 @cluster_command
 def set_bucket(settings: Settings, name: str, **given: Any) -> None:
     """Change a bucket's owner, project or quota."""
@@ -106,12 +111,12 @@ def set_bucket(settings: Settings, name: str, **given: Any) -> None:
 
     changes = {field: value for field, value in given.items() if value is not None}
     if not changes:
-        raise click.UsageError("nothing to change: pass --owner, --project or --quota")
-    _check_names(changes)
+        raise click.UsageError("nothing to change: pass --owner, --project, --quota or --max-objects")
+    _check(settings, changes)
     if ceph := ceph_account():
         on_ceph(ceph, lambda it: it.change_bucket(name, owner=given["owner"], quota_bytes=given["quota_bytes"]))
     else:
-        settings.run(lambda client: _catalog(client).update_bucket(name, lambda old: replace(old, **changes)))
+        on_metadata(settings, lambda client: _catalog(client).update_bucket(name, lambda old: replace(old, **changes)))
     click.echo(f"s3://{name} updated")
 
 
@@ -123,7 +128,7 @@ def delete(settings: Settings, name: str) -> None:
     if ceph := ceph_account():
         on_ceph(ceph, lambda gateway: gateway.delete_bucket(name))
     else:
-        settings.run(lambda client: _catalog(client).delete_bucket(name))
+        on_metadata(settings, lambda client: _catalog(client).delete_bucket(name))
     click.echo(f"s3://{name} deleted")
 
 
@@ -168,13 +173,17 @@ def replicate(
         if stop:
             await client.delete(outbox_key(name), prefix=True)
 
-    settings.run(work)
+    on_metadata(settings, work)
     click.echo(f"s3://{name} is no longer replicated" if stop else f"s3://{name} is replicated to {target}")
 
 
-def _check_names(given: dict[str, Any]) -> None:
+def _check(settings: Settings, given: dict[str, Any]) -> None:
     from plasmacloud.common.authorization.records import check_name
+    from plasmacloud.lightningstor.operations import require_upgraded
 
+    if given.get("quota_objects"):
+        not_for_ceph("--max-objects", "radosgw-admin quota set")
+        on_metadata(settings, lambda client: require_upgraded(client, "--max-objects"))
     if given.get("project", "default") != "default":
         not_for_ceph("--project", "--owner")
     for field in given.keys() & {"owner", "project"}:

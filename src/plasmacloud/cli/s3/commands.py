@@ -15,6 +15,7 @@ from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
+from plasmacloud.cli.s3.store import connector, on_metadata
 
 if TYPE_CHECKING:
     from plasmacloud.lightningstor.layout import DiskLayout
@@ -27,6 +28,7 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
     lazy={
         "user": Lazy("plasmacloud.cli.s3.user:user", "Manage users and their access keys."),
         "bucket": Lazy("plasmacloud.cli.s3.bucket:bucket", "Manage buckets, quotas and replication."),
+        "webhook": Lazy("plasmacloud.cli.s3.webhook:webhook", "Manage the receivers of bucket notifications."),
     },
     epilog=examples(
         "plasma up --s3                          # three servers on this machine",
@@ -74,6 +76,40 @@ def s3(context: click.Context, ceph: Path | None) -> None:
     help="Per-second limit on the data that healing copies, and that scrubbing reads from each disk.",
 )
 @click.option("--trash-for", "trash_s", default="15m", help="Keep deleted data so long for reads in progress.", **_TIME)
+@click.option(
+    "--quarantine-for", "quarantine_s", default="7d", help="Keep data that belongs to no object so long.", **_TIME
+)
+@click.option(
+    "--abort-uploads-after",
+    "abandoned_s",
+    default="7d",
+    help="Abort a multipart upload that has received no part for so long, unless a lifecycle rule covers it.",
+    **_TIME,
+)
+@click.option(
+    "--metadata-endpoints",
+    default="",
+    metavar="HOST:PORT,...",
+    help="Keep object metadata in this separate ChainFire or etcd. All servers and commands follow.",
+)
+@click.option(
+    "--store-share",
+    type=click.IntRange(1, 95),
+    metavar="PERCENT",
+    help="Part of the store's quota that object metadata may take.  [default: 40, or 90 in a separate store]",
+)
+@click.option(
+    "--encryption-key-file",
+    type=FILE,
+    help="Master keys for SSE-S3, one per line in base64; the first encrypts.  [default: MINIO_KMS_SECRET_KEY]",
+)
+@click.option(
+    "--trusted-proxy",
+    "proxies",
+    multiple=True,
+    metavar="NETWORK",
+    help="Take the client's address and scheme from the X-Forwarded headers of proxies at this address or network.",
+)
 @click.option("--log-objects", is_flag=True, help="Log every request.")
 @log_options
 @cluster_command
@@ -87,6 +123,10 @@ def serve(
     insecure: bool,
     region: str | None,
     domains: tuple[str, ...],
+    metadata_endpoints: str,
+    store_share: int | None,
+    encryption_key_file: Path | None,
+    proxies: tuple[str, ...],
     log_level: str,
     log_format: str,
     **given: Any,
@@ -105,6 +145,8 @@ def serve(
     from plasmacloud.common.http_api.access import make_access
     from plasmacloud.common.http_api.peer_access import make_peer_access
     from plasmacloud.lightningstor import server
+    from plasmacloud.lightningstor.api.proxies import TrustedProxies
+    from plasmacloud.lightningstor.leader import LeaderConfig
 
     configure_logging(log_level, log_format)
     if not given["heal_bytes_per_s"]:
@@ -117,9 +159,14 @@ def serve(
         root=server.root_from_environment(),
         region=region or os.environ.get("MINIO_REGION") or os.environ.get("MINIO_REGION_NAME") or "us-east-1",
         domains=tuple(each.lower() for each in domains or os.environ.get("MINIO_DOMAIN", "").split(",") if each),
+        jobs=LeaderConfig(*map(given.pop, LeaderConfig._fields)),
+        keys=server.read_master_keys(encryption_key_file),
+        proxies=TrustedProxies(proxies),
+        metadata_endpoints=tuple(each.strip() for each in metadata_endpoints.split(",") if each.strip()),
+        store_share=store_share and store_share / 100,
         **given,
     )
-    run_service(settings, "s3", lambda client: server.serve(client, config))
+    run_service(settings, "s3", lambda client: server.serve(client, config, connector(settings, service=True)))
 
 
 @s3.command(epilog=examples("plasma s3 status", "plasma s3 status -o json"))
@@ -142,13 +189,48 @@ def status(settings: Settings) -> None:
 
 @s3.command(epilog=examples("plasma s3 heal", "plasma s3 heal --scrub --within 48h"))
 @click.option("--scrub", is_flag=True, help="First read all stored data and verify its checksums.")
+@click.option(
+    "--accept-orphans",
+    is_flag=True,
+    help="Resume garbage collection: the data that belongs to no object is deleted after its quarantine.",
+)
 @click.option("--within", "within_s", default="24h", help="How long to follow the progress.", **_TIME)
 @cluster_command
-def heal(settings: Settings, *, scrub: bool, within_s: float) -> None:
+def heal(settings: Settings, *, scrub: bool, accept_orphans: bool, within_s: float) -> None:
     """Check and heal all objects now. Servers also heal automatically, and continue after Ctrl-C."""
-    from plasmacloud.lightningstor.operations import heal_now
+    from plasmacloud.lightningstor import operations
 
-    _show(settings, settings.run(lambda client: heal_now(client, say, scrub=scrub, within_s=within_s)))
+    if accept_orphans:
+        say(f"{on_metadata(settings, operations.accept_orphans)} orphaned stripes are deleted after their quarantine")
+    _show(
+        settings, on_metadata(settings, lambda client: operations.heal_now(client, say, scrub=scrub, within_s=within_s))
+    )
+
+
+@s3.command(epilog=examples("plasma s3 rebuild", "plasma s3 rebuild --force      # two machines are lost permanently"))
+@click.option("--force", is_flag=True, help="Proceed although offline disks may hold newer changes.")
+@click.option("--within", "within_s", default="24h", help="How long to follow the progress.", **_TIME)
+@cluster_command
+def rebuild(settings: Settings, *, force: bool, within_s: float) -> None:
+    """Rebuild the metadata from the disks, after the store was lost or restored from a backup.
+
+    Start the S3 servers first. Buckets, access keys and all object versions come back as they were last acknowledged,
+    and deleted ones stay deleted. Writes are refused meanwhile. The servers continue after Ctrl-C.
+    """
+    import msgspec
+
+    from plasmacloud.lightningstor import operations
+
+    report = on_metadata(settings, lambda client: operations.rebuild(client, say, force=force, within_s=within_s))
+    if settings.output != "table":
+        emit(msgspec.to_builtins(report), settings.output)
+    else:
+        click.echo(f"{report.versions} object versions in {report.buckets} buckets; {report.changed} records corrected")
+        if report.aborted:
+            click.echo(f"{report.aborted} incomplete multipart uploads were aborted")
+    if report.skipped:
+        say(f"{report.skipped} versions could not be restored; the log of the leading server names them")
+        raise click.exceptions.Exit(ExitCode.FAILED)
 
 
 @s3.command(epilog=examples("plasma s3 lost -o json"))
@@ -157,7 +239,7 @@ def lost(settings: Settings) -> None:
     """List up to 100 objects with no readable copy. An offline disk may still hold them."""
     from plasmacloud.lightningstor.operations import list_lost_objects
 
-    rows = settings.run(list_lost_objects)
+    rows = on_metadata(settings, list_lost_objects)
     if settings.output == "table":
         table(["BUCKET", "KEY", "VERSION"], [[printable(cell.encode()) for cell in row] for row in rows])
     else:
@@ -175,7 +257,7 @@ def remove(settings: Settings, name: str, *, undo: bool) -> None:
     """
     from plasmacloud.lightningstor.operations import set_leaving
 
-    for disk in settings.run(lambda client: set_leaving(client, name, leaving=not undo)):
+    for disk in on_metadata(settings, lambda client: set_leaving(client, name, leaving=not undo)):
         click.echo(f"{disk.path} of {disk.server} {'stays in service' if undo else 'is being drained'}")
 
 
@@ -187,10 +269,13 @@ def _show(settings: Settings, layout: "DiskLayout") -> None:
     health = object_health(layout)
     if settings.output == "table":
         click.echo("\n".join(filter(None, (health.sentence, describe_healing(layout)))))
+        if layout.link is not None:
+            click.echo(f"metadata store: {', '.join(layout.link.endpoints)}")
         table(["DISK", "MACHINE", "PATH", "STATE", "SIZE", "FREE"], disk_rows(layout))
     else:
         disks = [msgspec.to_builtins(disk) | {"state": disk_state(layout, disk)} for disk in layout.disks.values()]
         facts = {"disks": disks, "servers": list(layout.servers.values()), "healing": layout.healing}
+        facts |= {"catalog": layout.catalog, "metadata_endpoints": layout.link and layout.link.endpoints}
         emit(msgspec.to_builtins(health._asdict() | facts), settings.output)
     if not health.safe:
         raise click.exceptions.Exit(ExitCode.FAILED)

@@ -14,6 +14,7 @@ from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
+from plasmacloud.cli.s3.store import connector, on_metadata
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -47,13 +48,15 @@ def add(
     With the policy `own`, users can create buckets and have full access to their own.
     """
     from plasmacloud.lightningstor.operations import add_key, read_layout
+    from plasmacloud.lightningstor.recovery.store_link import metadata_store
 
     texts = _read_policies(policies or (() if iam else ("own",)))
     secret = "" if secret_file is None else new_password(name, secret_file)
 
-    async def work(client: "Client") -> dict[str, str]:
-        url = next((server.url for server in (await read_layout(client)).servers.values()), "http://127.0.0.1:9000")
-        key = await add_key(client, name, texts, iam=iam, access_key=access_key, secret=secret)
+    async def work(main: "Client") -> dict[str, str]:
+        url = next((server.url for server in (await read_layout(main)).servers.values()), "http://127.0.0.1:9000")
+        async with metadata_store(main, connector(settings)) as client:
+            key = await add_key(client, name, texts, iam=main if iam else None, access_key=access_key, secret=secret)
         made = {"endpoint_url": url, "access_key_id": key.id, "secret_access_key": key.secret}
         authority = settings.tls and settings.tls.authority
         return made | ({"ca_bundle": str(authority.absolute())} if authority and url.startswith("https") else {})
@@ -81,7 +84,9 @@ def list_users(settings: Settings) -> None:
     if ceph := ceph_account():
         rows = [(key.user, key.access_key, list[str](), False) for key in on_ceph(ceph, lambda gateway: gateway.keys())]
     else:
-        rows = [(key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in settings.run(list_keys)]
+        rows = [
+            (key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in on_metadata(settings, list_keys)
+        ]
     if settings.output != "table":
         emit([dict(zip(("user", "access_key", "policies", "iam"), row, strict=True)) for row in rows], settings.output)
         return
@@ -99,7 +104,7 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...]) -> None:
 
     not_for_ceph("--policy", "bucket policies")
     texts = _read_policies(policies)
-    for key in settings.run(lambda client: set_policies(client, name, texts)):
+    for key in on_metadata(settings, lambda client: set_policies(client, name, texts)):
         click.echo(f"{key.id} of {key.user}: {', '.join(texts)}")
 
 
@@ -113,7 +118,7 @@ def remove(settings: Settings, name: str) -> None:
     if ceph := ceph_account():
         gone = [(key.access_key, key.user) for key in on_ceph(ceph, lambda gateway: gateway.remove_keys(name))]
     else:
-        gone = [(key.id, key.user) for key in settings.run(lambda client: set_policies(client, name, None))]
+        gone = [(key.id, key.user) for key in on_metadata(settings, lambda client: set_policies(client, name, None))]
     for access_key, owner in gone:
         click.echo(f"{access_key} of {owner} revoked")
 

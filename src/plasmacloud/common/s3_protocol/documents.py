@@ -32,8 +32,8 @@ def fields(**children: object) -> Xml:
 
 
 def document(root: str, *content: Xml) -> bytes:
-    """Build a complete XML document. Errors have no namespace, which clients rely on."""
-    namespace = "" if root == "Error" else f' xmlns="{_NAMESPACE}"'
+    """Build a complete XML document. Errors and form responses have no namespace, which clients rely on."""
+    namespace = "" if root in ("Error", "PostResponse") else f' xmlns="{_NAMESPACE}"'
     text = "".join([f'<?xml version="1.0" encoding="UTF-8"?>\n<{root}{namespace}>', *content, f"</{root}>"])
     return text.encode(errors="replace")
 

@@ -11,8 +11,8 @@ import time
 from typing import Final, NamedTuple
 
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.api.authentication import SignatureClaim, find_key, read_claim, verify
-from plasmacloud.lightningstor.api.authorization import authorize
+from plasmacloud.lightningstor.api.authentication import SignatureClaim, find_key, read_claim, stored_key_id, verify
+from plasmacloud.lightningstor.api.authorization import authorize, may
 from plasmacloud.lightningstor.api.bodies import DECODED_LENGTH
 from plasmacloud.lightningstor.api.listings import list_objects
 from plasmacloud.lightningstor.api.object_headers import refuse_missing
@@ -21,14 +21,14 @@ from plasmacloud.lightningstor.api.request import OptimisticAdmission, S3Request
 from plasmacloud.lightningstor.api.routes import SUBRESOURCES, S3Route, find_route
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.message_head import by_names
-from plasmacloud.lightningstor.metadata.object_change import ModRevisions
+from plasmacloud.lightningstor.metadata.object_change import ModRevisions, find_version
 from plasmacloud.lightningstor.rules.cors import cors_headers
 from plasmacloud.lightningstor.rules.values import integer
 
 _REMEMBERED_S: Final = 1.0
 _MOST_PRESUMED_BYTES: Final = 1 << 20
 """The most that a just-revoked key can upload before it is rejected. For larger bodies the read is negligible."""
-_NOT_PLAIN: Final = ("if-", "origin", "x-amz-copy-source", "x-amz-tagging", "x-amz-object-lock-")
+_NOT_PLAIN: Final = ("if-", "origin", "x-amz-copy-source", "x-amz-tagging", "x-amz-object-lock-", "x-amz-grant-")
 
 _decode_bucket: Final = functools.lru_cache(maxsize=64)(records.decode_bucket)
 
@@ -68,7 +68,7 @@ class S3Admission:
     async def _admit_fresh(self, claim: SignatureClaim | None, request: S3Request) -> S3Route:
         access_key = "" if claim is None else claim.access_key
         request.headers = request.http.headers  # as they were signed: a trailer may have joined the copy
-        record, mod_revisions = await load(request, access_key)
+        record, mod_revisions = await load(request, stored_key_id(access_key, "" if claim is None else claim.token))
         if "origin" in request.headers and request.found_bucket and (cors := request.bucket.settings.get("cors")):
             request.answer |= cors_headers(cors, request.headers["origin"], request.http.method, "")
         self._remembered.pop((access_key, request.bucket_name), None)
@@ -99,11 +99,18 @@ async def _judge(
     request: S3Request, claim: SignatureClaim | None, record: bytes | None, route: S3Route | None = None
 ) -> S3Route:
     if claim is not None:
-        await verify(request, claim, find_key(request, claim.access_key, record), SUBRESOURCES)
+        await verify(request, claim, find_key(request, claim.access_key, claim.token, record), SUBRESOURCES)
     route = route or find_route(request)
     request.action = route.action
     if route.guarded:
-        authorize(request, route.action, request.bucket, request.key)
+        version = None if route.action in ("PutObject", "DeleteObject") else request.head
+        if request.key and "versionId" in request.query:
+            names = request.bucket.name, request.key
+            version_id = request.query["versionId"]
+            version = await find_version(request.catalog.client, request.revision, *names, request.head, version_id)
+        is_absent = route.action == "GetObject" and (version is None or version.marker)
+        if not (is_absent and may(request, "ListBucket", request.bucket, "")):  # as in S3, a lister gets 404
+            authorize(request, route.action, request.bucket, request.key, version)
     if (owner := request.headers.get("x-amz-expected-bucket-owner")) and owner != request.bucket.owner:
         raise S3Error("AccessDenied", "the bucket has another owner")
     refuse_missing(request.headers)
@@ -114,6 +121,8 @@ def _may_presume(request: S3Request, claim: SignatureClaim) -> bool:
     """Return whether a request can be checked twice, and needs no bucket or object state before its transaction."""
     http = request.http
     if claim.presigned or (http.method == "PUT") != bool(request.key) or not _are_plain(*request.headers):
+        return False
+    if request.headers.get("x-amz-acl", "private") != "private":
         return False
     if http.length is None:  # as boto3 sends over TLS; a body is held to this header
         return integer(request.headers.get(DECODED_LENGTH, ""), DECODED_LENGTH) <= _MOST_PRESUMED_BYTES

@@ -14,7 +14,10 @@ from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, UNSIGNED, Signer, canonical_request, same
+from plasmacloud.lightningstor import sessions
 from plasmacloud.lightningstor.api.bodies import read_unverified
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
@@ -25,9 +28,10 @@ from plasmacloud.lightningstor.rules.values import integer
 SKEW_S: Final = 900
 _LONGEST_S: Final = 7 * 86_400
 _HEADER: Final = re.compile(rf"{ALGORITHM} +Credential=([^,]+), *SignedHeaders=([^,]+), *Signature=(\S+)")
-_CREDENTIAL: Final = re.compile(r"(.+)/([0-9]{8}/[^/]{0,64}/s3/aws4_request)")
+_CREDENTIAL: Final = re.compile(r"(.+)/([0-9]{8}/[^/]{0,64}/(?:s3|sts)/aws4_request)")
 _TIMESTAMP: Final = re.compile(r"[0-9]{8}T[0-9]{6}Z")
 _PRESIGNED: Final = ("Algorithm", "Credential", "Date", "Expires", "SignedHeaders", "Signature")
+_TOKEN: Final = "x-amz-security-token"
 _PAYLOAD: Final = "x-amz-content-sha256"
 
 
@@ -40,6 +44,7 @@ class SignatureClaim(NamedTuple):
     timestamp: str = ""
     names: str = ""
     presigned: bool = True
+    token: str = ""
 
 
 def read_claim(request: S3Request) -> SignatureClaim | None:
@@ -56,23 +61,41 @@ def read_claim(request: S3Request) -> SignatureClaim | None:
         return None
     if integer(query.get("Expires", ""), "Expires", code="AccessDenied") < time.time():
         raise S3Error("AccessDenied", "Request has expired")
-    return SignatureClaim(query["AWSAccessKeyId"], query.get("Signature", ""))
+    return SignatureClaim(query["AWSAccessKeyId"], query.get("Signature", ""), token=query.get(_TOKEN, ""))
 
 
-def find_key(request: S3Request, access_key: str, record: bytes | None) -> AccessKey:
-    """Return the root key if ``access_key`` names it, or else the key decoded from its store ``record``."""
-    root = request.backend.root
-    if root is not None and root.id == access_key:
-        return root
-    if record is None:
+def stored_key_id(access_key: str, token: str) -> str:
+    """Return the ID of the permanent access key that a request depends on."""
+    session = sessions.read_session(access_key, token)
+    return access_key if session is None else session.parent
+
+
+def find_key(request: S3Request, access_key: str, token: str, record: bytes | None) -> AccessKey:
+    """Return the key that must have signed the request. ``record`` is that of its `stored_key_id`, if there is one."""
+    root, session = request.backend.root, sessions.read_session(access_key, token)
+    request.session, request.by_root = session, False
+    if session is not None and session.iam_user:
+        user = request.backend.identities.directory.users.get(session.iam_user)
+        if user is None or user.epoch != session.iam_epoch:
+            raise S3Error("InvalidToken", "the session has been revoked")
+        key = AccessKey(id="", secret="", user=user.name, iam_since_s=user.created_s)
+    elif root is not None and root.id == (access_key if session is None else session.parent):
+        key, request.by_root = root, True
+    elif record is None:
         raise S3Error("InvalidAccessKeyId", "there is no such access key")
-    return decode_access_key(record)
+    else:
+        key = decode_access_key(record)
+    if session is None:
+        return key
+    return replace(key, id=access_key, secret=sessions.secret_of(token, request.backend.secret, key.secret))
 
 
 async def verify(request: S3Request, claim: SignatureClaim, key: AccessKey, subresources: Collection[str]) -> None:
     """Verify the signature and set the request's caller. ``subresources`` are the operation-selecting parameters."""
     query = request.query if claim.presigned else {}
     hoisted = {name.lower(): value for name, value in query.items() if name.lower().startswith("x-amz-")}
+    if ("/sts/" in claim.scope) and request.bucket_name:
+        raise S3Error("AuthorizationHeaderMalformed", "the credential is for STS, not for S3")
     if claim.scope:
         expected = await _version_4(request, claim, key)
     else:
@@ -111,7 +134,7 @@ def _of_header(request: S3Request, header: str) -> SignatureClaim:
     if abs(ahead_s := _seconds(timestamp, "AccessDenied") - time.time()) > SKEW_S:
         raise S3Error("RequestTimeTooSkewed", f"the request time differs from the server's by {ahead_s:+.0f} s")
     access_key, scope = split_credential(found[1], timestamp, "AuthorizationHeaderMalformed")
-    return SignatureClaim(access_key, found[3], scope, timestamp, found[2], presigned=False)
+    return SignatureClaim(access_key, found[3], scope, timestamp, found[2], False, request.headers.get(_TOKEN, ""))
 
 
 def _of_query(query: dict[str, str]) -> SignatureClaim:
@@ -123,7 +146,7 @@ def _of_query(query: dict[str, str]) -> SignatureClaim:
     if not -SKEW_S <= age_s < integer(expires, "X-Amz-Expires", -_LONGEST_S, _LONGEST_S, code):
         raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
     access_key, scope = split_credential(credential, timestamp, code)
-    return SignatureClaim(access_key, signature, scope, timestamp, names)
+    return SignatureClaim(access_key, signature, scope, timestamp, names, token=query.get("X-Amz-Security-Token", ""))
 
 
 async def _version_4(request: S3Request, claim: SignatureClaim, key: AccessKey) -> str:

@@ -1,41 +1,44 @@
 """Bucket configuration documents, which are validated on PUT and returned verbatim."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.common.s3_protocol.documents import fields
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api import sse
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.records import Bucket
-from plasmacloud.lightningstor.rules import object_lock
+from plasmacloud.lightningstor.rules import acl, notifications, object_lock
 from plasmacloud.lightningstor.rules.cors import read_cors
-from plasmacloud.lightningstor.rules.lifecycle import read_lifecycle
-from plasmacloud.lightningstor.rules.policies import check_policy, is_public
+from plasmacloud.lightningstor.rules.lifecycle import check_lifecycle
+from plasmacloud.lightningstor.rules.policies import check_policy, is_public, needs_upgrade
 from plasmacloud.lightningstor.rules.values import read_xml, tags_in
-
-_BLOCK: Final = "publicAccessBlock"
 
 
 class BucketSetting(NamedTuple):
     """One kind of bucket configuration.
 
     ``name`` is its subresource, ``action`` its policy action without Get or Put, and ``missing`` the error code when it
-    is not set.
+    is not set. ``check`` validates the document, and ``admit`` checks that the servers can carry it out.
     """
 
     name: str
     action: str
     missing: str
     check: Callable[[str], object]
+    admit: Callable[[S3Request, str], Awaitable[None]] | None = None
 
     async def get(self, request: S3Request) -> Response:
         """Return the document as it was stored."""
         if self.name not in request.bucket.settings:
+            if self.name == notifications.SETTING:
+                return request.xml("NotificationConfiguration")
             raise S3Error(self.missing, f"{request.bucket_name} has no {self.name} configuration")
         headers = {"Content-Type": "application/json" if self.name == "policy" else "application/xml"}
         if self.name == "lifecycle":  # S3's default, which Terraform waits to read back
@@ -46,6 +49,8 @@ class BucketSetting(NamedTuple):
         """Validate the document and replace the previous one."""
         text = decode_text(await read_document(request))
         self.check(text)
+        if self.admit is not None:
+            await self.admit(request, text)
         await request.catalog.update_bucket(
             request.bucket_name,
             lambda bucket: _consistent(replace(bucket, settings=bucket.settings | {self.name: text})),
@@ -62,9 +67,22 @@ class BucketSetting(NamedTuple):
         return request.reply(204)
 
 
-def _blocks_policies(text: str) -> bool:
-    root = read_xml(text, "PublicAccessBlockConfiguration")
-    return "true" in (root.findtext("BlockPublicPolicy"), root.findtext("RestrictPublicBuckets"))
+async def _admit_policy(request: S3Request, text: str) -> None:
+    if needs_upgrade(text):
+        request.backend.require_upgraded("a policy with these conditions")
+
+
+async def _admit_encryption(request: S3Request, _: str) -> None:
+    sse.require_master_key(request.backend)
+
+
+async def _admit_notifications(request: S3Request, text: str) -> None:
+    for name in {rule.webhook for rule in notifications.read_notifications(text)}:
+        request.backend.require_upgraded("bucket notification")
+        if not (await request.catalog.client.get(records.WEBHOOKS + name.encode())).kvs:
+            raise S3Error(
+                "InvalidArgument", f"there is no webhook {name}; an operator adds it with plasma s3 webhook add"
+            )
 
 
 def _is_public(bucket: Bucket) -> bool:
@@ -74,17 +92,32 @@ def _is_public(bucket: Bucket) -> bool:
 def _consistent(bucket: Bucket) -> Bucket:
     if object_lock.SETTING in bucket.settings and bucket.versioning != "Enabled":
         raise S3Error("InvalidBucketState", "object lock needs versioning")
-    if _BLOCK in bucket.settings and _blocks_policies(bucket.settings[_BLOCK]) and _is_public(bucket):
+    if bucket.grants and acl.is_disabled(bucket):
+        raise S3Error("InvalidBucketAclWithObjectOwnership", "make the bucket's ACL private before disabling ACLs")
+    if (acl.blocks(bucket, "BlockPublicPolicy") or acl.blocks(bucket, "RestrictPublicBuckets")) and _is_public(bucket):
         raise S3Error("AccessDenied", "a public bucket policy conflicts with the public access block")
     return bucket
 
 
 SETTINGS: Final = (
-    BucketSetting("policy", "BucketPolicy", "NoSuchBucketPolicy", lambda text: check_policy(text, of_bucket=True)),
+    BucketSetting(
+        "policy", "BucketPolicy", "NoSuchBucketPolicy", lambda text: check_policy(text, of_bucket=True), _admit_policy
+    ),
     BucketSetting("cors", "BucketCORS", "NoSuchCORSConfiguration", read_cors),
-    BucketSetting("lifecycle", "LifecycleConfiguration", "NoSuchLifecycleConfiguration", read_lifecycle),
+    BucketSetting("lifecycle", "LifecycleConfiguration", "NoSuchLifecycleConfiguration", check_lifecycle),
     BucketSetting("tagging", "BucketTagging", "NoSuchTagSet", lambda text: tags_in(read_xml(text, "Tagging"), 50)),
-    BucketSetting(_BLOCK, "BucketPublicAccessBlock", "NoSuchPublicAccessBlockConfiguration", _blocks_policies),
+    BucketSetting(acl.BLOCK, "BucketPublicAccessBlock", "NoSuchPublicAccessBlockConfiguration", acl.read_block),
+    BucketSetting(acl.OWNERSHIP, "BucketOwnershipControls", "OwnershipControlsNotFoundError", acl.read_ownership),
+    BucketSetting(
+        sse.SETTING,
+        "EncryptionConfiguration",
+        "ServerSideEncryptionConfigurationNotFoundError",
+        sse.check_default,
+        _admit_encryption,
+    ),
+    BucketSetting(
+        notifications.SETTING, "BucketNotification", "", notifications.read_notifications, _admit_notifications
+    ),
     BucketSetting(
         object_lock.SETTING,
         "BucketObjectLockConfiguration",
@@ -94,15 +127,12 @@ SETTINGS: Final = (
 )
 _NEVER_SET: Final = {
     "website": "NoSuchWebsiteConfiguration",
-    "encryption": "ServerSideEncryptionConfigurationNotFoundError",
     "replication": "ReplicationConfigurationNotFoundError",
 }
 _ALWAYS: Final = {
     "accelerate": ("AccelerateConfiguration", fields()),
     "logging": ("BucketLoggingStatus", fields()),
-    "notification": ("NotificationConfiguration", fields()),
     "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
-    "ownershipControls": ("OwnershipControls", fields(Rule=fields(ObjectOwnership="BucketOwnerEnforced"))),
 }
 FIXED: Final = (*_NEVER_SET, *_ALWAYS)
 """Subresources that cannot be configured, but that tools query on every bucket."""
@@ -118,4 +148,6 @@ async def get_fixed(request: S3Request) -> Response:
 
 async def get_policy_status(request: S3Request) -> Response:
     """Handle GetBucketPolicyStatus: report whether the bucket is public."""
-    return request.xml("PolicyStatus", fields(IsPublic=_is_public(request.bucket)))
+    bucket = request.bucket
+    by_acl = acl.is_public(bucket.grants) and not acl.blocks(bucket, "IgnorePublicAcls")
+    return request.xml("PolicyStatus", fields(IsPublic=by_acl or _is_public(bucket)))

@@ -1,24 +1,22 @@
-"""Handlers for buckets, their versioning and ACLs."""
+"""Handlers for buckets and their versioning."""
 
 from msgspec.structs import replace
 
 from plasmacloud.common.s3_protocol.documents import Xml, document, escape, fields
+from plasmacloud.lightningstor.api.acls import check_grants
 from plasmacloud.lightningstor.api.authorization import authorize, may
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.listings import person
-from plasmacloud.lightningstor.api.object_reads import requested_version
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.records import Bucket, now_ms
-from plasmacloud.lightningstor.rules import object_lock
+from plasmacloud.lightningstor.rules import acl, object_lock
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml, tags_in
-
-_GRANTEE = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">{}</Grantee>'
 
 
 async def list_buckets(request: S3Request) -> Response:
-    """Handle ListBuckets. Bucket policies are ignored, so that nobody can add a bucket to another user's list."""
+    """Handle ListBuckets. Bucket policies and ACLs are ignored, so that nobody can add to another user's list."""
     if request.caller is None:
         raise S3Error("AccessDenied", "this is LightningStor's S3 API; listing buckets needs a signed request")
     prefix, after = request.query.get("prefix", ""), request.query.get("continuation-token", "")
@@ -27,7 +25,10 @@ async def list_buckets(request: S3Request) -> Response:
         bucket
         for bucket in await request.catalog.buckets()
         if bucket.name.startswith(prefix) and bucket.name > after
-        if any(may(request, action, replace(bucket, settings={}), "") for action in ("ListAllMyBuckets", "ListBucket"))
+        if any(
+            may(request, action, replace(bucket, settings={}, grants=()), "")
+            for action in ("ListAllMyBuckets", "ListBucket")
+        )
     ]
     listed = fields(Bucket=[fields(Name=each.name, CreationDate=iso_time(each.created_ms)) for each in found[:most]])
     token = found[most - 1].name if len(found) > most else None
@@ -45,11 +46,20 @@ async def create_bucket(request: S3Request) -> Response:
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
         settings[object_lock.SETTING], versioning = object_lock.WITHOUT_DEFAULT, "Enabled"
     name, found = request.bucket_name, request.found_bucket
-    if found is not None and found.owner == request.user and not settings:  # as in us-east-1: succeed without changes
-        return request.reply(headers={"Location": f"/{name}"})
-    await request.catalog.create_bucket(
-        Bucket(name=name, owner=request.user, created_ms=now_ms(), settings=settings, versioning=versioning)
+    grants = acl.from_headers(request.headers, request.user)
+    if found is not None and (found.owner, found.grants) == (request.user, grants) and not settings:
+        return request.reply(headers={"Location": f"/{name}"})  # as in us-east-1: succeed without changes
+    if ownership := request.headers.get("x-amz-object-ownership"):
+        settings[acl.OWNERSHIP] = document("OwnershipControls", fields(Rule=fields(ObjectOwnership=ownership))).decode()
+        if acl.read_ownership(settings[acl.OWNERSHIP]) == "BucketOwnerEnforced" and grants:
+            raise S3Error("InvalidBucketAclWithObjectOwnership", "BucketOwnerEnforced disables ACLs")
+    new = Bucket(
+        name=name, owner=request.user, created_ms=now_ms(), settings=settings, versioning=versioning, grants=grants
     )
+    if grants:
+        authorize(request, "PutBucketAcl", None, "")
+        await check_grants(request, new, grants)
+    await request.catalog.create_bucket(new)
     return request.reply(headers={"Location": f"/{name}"})
 
 
@@ -89,25 +99,4 @@ async def put_versioning(request: S3Request) -> Response:
         return replace(bucket, versioning=status)
 
     await request.catalog.update_bucket(request.bucket_name, update)
-    return request.reply()
-
-
-async def get_acl(request: S3Request) -> Response:
-    """Return a bucket's or object's ACL. As in S3 with ACLs disabled, the bucket owner has full control."""
-    if request.key:
-        await requested_version(request)
-    owner = person(request.bucket.owner)
-    grant = Xml(_GRANTEE.format(owner) + fields(Permission="FULL_CONTROL"))
-    return request.xml("AccessControlPolicy", fields(Owner=owner, AccessControlList=fields(Grant=grant)))
-
-
-async def put_acl(request: S3Request) -> Response:
-    """Accept only the fixed ACL that gives the bucket owner full control."""
-    if request.key:
-        await requested_version(request)
-    if body := await read_document(request):
-        grants = read_xml(body, "AccessControlPolicy").iter("Grant")
-        given = [(grant.findtext("Grantee/ID"), grant.findtext("Permission")) for grant in grants]
-        if given != [(request.bucket.owner, "FULL_CONTROL")]:
-            raise not_implemented("ACLs; use a bucket policy")
     return request.reply()

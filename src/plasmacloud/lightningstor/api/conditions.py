@@ -3,12 +3,30 @@
 import re
 from collections.abc import Mapping
 from email.utils import mktime_tz, parsedate_tz
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import Version
+from plasmacloud.lightningstor.rules.values import integer, read_time
 
 _RANGE: Final = re.compile(r"bytes=([0-9]{0,20})-([0-9]{0,20})")
+
+
+class DeleteConditions(NamedTuple):
+    """The preconditions of a deletion, as the client sent them."""
+
+    etags: str | None
+    size: str | None
+    modified: str | None
+
+    def hold(self, version: Version) -> bool:
+        if self.size is not None and integer(self.size, "the size") != version.size:
+            return False
+        if self.modified is not None:
+            modified_s = _seconds(self.modified) or read_time(self.modified, "the modification time") // 1000
+            if modified_s != version.modified_ms // 1000:
+                return False
+        return self.etags is None or matches(self.etags, version)
 
 
 def failed() -> S3Error:

@@ -14,17 +14,22 @@ from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.audit.writer import Audit
 from plasmacloud.common.s3_protocol.documents import document, fields
 from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api import sts
 from plasmacloud.lightningstor.api.admission import S3Admission, load
 from plasmacloud.lightningstor.api.request import S3Backend, S3Request
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
 from plasmacloud.lightningstor.http.message_head import HeadTooLarge
+from plasmacloud.lightningstor.metadata.limits import check_hold
+from plasmacloud.lightningstor.records import Hold
 from plasmacloud.lightningstor.rules.cors import cors_headers
 
 MOST_REQUESTS: Final = 512
 _LIVE: Final = ("/livez", "/minio/health/live")
-_READY: Final = ("/readyz", "/minio/health/ready", "/minio/health/cluster")
-_OWN: Final = frozenset({*_LIVE, *_READY, "/metrics"})
+_CLUSTER: Final = "/minio/health/cluster"
+_READ: Final = "/minio/health/cluster/read"
+_OWN: Final = frozenset({*_LIVE, "/readyz", "/minio/health/ready", _CLUSTER, _READ, "/metrics"})
 
 log = get_logger("s3")
 
@@ -56,6 +61,8 @@ class S3Gateway:
                 error, path = _as_s3_error(request, failure), http.target.partition("?")[0]
                 told = fields(Code=error.code, Message=str(error), Resource=path, RequestId=request.id)
                 answer, why = request.xml("Error", told, status=error.status, headers=error.headers), error.code
+                if http.method == "POST" and path == "/" and not request.host_bucket:
+                    answer = sts.refusal(request, error)
             await self._record(request, answer.status, why)
             await http.answer(answer)
         except S3Error as error:
@@ -70,8 +77,12 @@ class S3Gateway:
 
     async def _answer(self, request: S3Request) -> Response:
         http = request.http
-        if http.target in _OWN and not request.host_bucket and "authorization" not in request.headers:
-            return await self._about_itself(request)
+        if "authorization" not in request.headers and not request.host_bucket:
+            path, _, query = http.target.partition("?")
+            if path in _OWN and (not query or (path.startswith("/minio/") and "Signature" not in query)):
+                return await self._about_itself(request, path, maintenance="maintenance=true" in query.split("&"))
+        if self._backend.peers.layout.catalog.hold is Hold.LOST:  # an empty listing would make sync tools delete
+            await self._check_hold(Hold.LOST)
         if self._at_work > MOST_REQUESTS:
             raise S3Error("SlowDown", f"the server is at its limit of {MOST_REQUESTS} requests", {"Retry-After": "1"})
         request.read_target()
@@ -81,14 +92,26 @@ class S3Gateway:
         route = await self._admission.admit(request)
         return await route.answer(request)
 
-    async def _about_itself(self, request: S3Request) -> Response:
-        if request.http.target == "/metrics":
+    async def _about_itself(self, request: S3Request, path: str, *, maintenance: bool) -> Response:
+        """Answer for metrics and health. With ``maintenance``, the question is whether this server may be stopped."""
+        if path == "/metrics":
             return request.reply(200, {"Content-Type": CONTENT_TYPE}, self._metrics())
-        if request.http.target in _READY:
-            await request.catalog.read(records.EPOCH.encode())
-            if not self._backend.blobs.has_machines():
-                raise S3Error("ServiceUnavailable", "too few servers are online to accept writes")
-        return request.reply(200, {"Content-Type": "text/plain"}, b"ok\n")
+        layout, copies = self._backend.peers.layout, self._backend.blobs.copies
+        if path not in _LIVE:
+            await self._check_hold(*(Hold if path == _CLUSTER else [Hold.LOST]))
+            offline = {disk.server for disk in layout.disks.values() if disk.id not in layout.free_bytes}
+            if len(offline) >= copies if path == _READ else not self._backend.blobs.has_machines():
+                raise S3Error(
+                    "ServiceUnavailable", f"too few servers are online for {'reads' if path == _READ else 'writes'}"
+                )
+        if maintenance and not object_health(layout).safe:
+            raise S3Error("PreconditionFailed", object_health(layout).sentence)
+        return request.reply(200, {"Content-Type": "text/plain", "X-Minio-Write-Quorum": str(copies // 2 + 1)}, b"ok\n")
+
+    async def _check_hold(self, *holds: Hold) -> None:
+        state = records.decode_state((await self._backend.catalog.client.get(records.CATALOG)).first)
+        if state.hold in holds:
+            check_hold(state)
 
     async def _record(self, request: S3Request, status: int, why: str) -> None:
         self.answered[request.action, status] += 1
@@ -103,7 +126,7 @@ class S3Gateway:
             who=request.user,
             what=f"s3:{request.action or request.http.method} {request.bucket_name[:63]}",
             outcome=AuditOutcome.REFUSED if why else AuditOutcome.DONE,
-            address=request.http.stream.address,
+            address=_address(request),
             why=why,
             token_id="" if request.caller is None else request.caller.id,
             request_id=request.id,
@@ -114,6 +137,13 @@ class S3Gateway:
             await self._audit.record_change(event)
         elif status == 403:
             self._audit.record_refusal(event)
+
+
+def _address(request: S3Request) -> str:
+    try:
+        return request.client.address
+    except S3Error:
+        return request.http.stream.address
 
 
 def refuse_head(error: Exception) -> Response:

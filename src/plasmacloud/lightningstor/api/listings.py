@@ -15,7 +15,7 @@ from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.listing import PresumptionFailed, Rows, walk, walk_versions
-from plasmacloud.lightningstor.records import VersionSummary, decode_listed, decode_summary
+from plasmacloud.lightningstor.records import Version, decode_listed, decode_summary
 from plasmacloud.lightningstor.rules.values import integer, iso_time
 
 _MINUTES: Final = [f"{hour:02d}:{minute:02d}:" for hour in range(24) for minute in range(60)]
@@ -119,6 +119,8 @@ def _contents(keys: list[str], values: list[bytes], encode: Callable[[str], str]
     parts[3::9] = map({second: _modified(second) for second in set(seconds)}.__getitem__, seconds)
     parts[5::9] = [each.etag for each in versions]
     parts[7::9] = [f"{each.size}" for each in versions]
+    if records.STORAGE_CLASS.encode() in b"".join(values):
+        parts[8::9] = [end.replace("STANDARD", records.decode_version(each).storage_class, 1) for each in values]
     return Xml("".join(parts))
 
 
@@ -168,7 +170,7 @@ async def list_uploads(request: S3Request) -> Response:
                 UploadId=upload_id,
                 Initiator=person(upload.initiator),
                 Owner=person(bucket.owner),
-                StorageClass="STANDARD",
+                StorageClass=upload.draft.storage_class,
                 Initiated=iso_time(upload.draft.modified_ms),
             )
             content.append(fields(Upload=entry))
@@ -188,8 +190,9 @@ def _day(number: int) -> str:
     return time.strftime("<LastModified>%Y-%m-%dT", time.gmtime(number * 86_400))
 
 
-def _facts(version: VersionSummary) -> str:
+def _facts(version: Version) -> str:
     modified = _modified(version.modified_ms // 1000)
     if version.marker:
         return modified
-    return f'{modified}<ETag>"{version.etag}"</ETag><Size>{version.size}</Size><StorageClass>STANDARD</StorageClass>'
+    size = f"<Size>{version.size}</Size><StorageClass>{version.storage_class}</StorageClass>"
+    return f'{modified}<ETag>"{version.etag}"</ETag>{size}'

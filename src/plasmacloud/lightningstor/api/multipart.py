@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncIterator
 from itertools import pairwise
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 from xml.etree.ElementTree import Element
 
 from msgspec.structs import replace
@@ -14,7 +14,9 @@ from plasmacloud.base.keys import prefix_end
 from plasmacloud.client import delete, put
 from plasmacloud.common.s3_protocol.documents import fields
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.api import checksums, conditions
+from plasmacloud.lightningstor.api import checksums, conditions, sse
+from plasmacloud.lightningstor.api.acls import with_grants
+from plasmacloud.lightningstor.api.authorization import as_upload_headers, authorize
 from plasmacloud.lightningstor.api.bodies import Digests, payload, read_document
 from plasmacloud.lightningstor.api.listings import person
 from plasmacloud.lightningstor.api.object_headers import draft_of, with_default_retention, written_headers
@@ -23,6 +25,7 @@ from plasmacloud.lightningstor.api.object_writes import store_blob
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
+from plasmacloud.lightningstor.metadata.limits import weight
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange
 from plasmacloud.lightningstor.records import Blob, Part, Upload, Version, decode_part, now_ms, pack, part_key
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml
@@ -39,29 +42,33 @@ async def create_upload(request: S3Request) -> Response:
     kind = request.headers.get("x-amz-checksum-type", kinds[0]).upper()
     if kind not in kinds:
         raise S3Error("InvalidRequest", f"checksum type {kind} is invalid with {algorithm or 'no algorithm'}")
-    upload = Upload(replace(draft_of(request), algorithm=algorithm, modified_ms=now_ms()), request.user, kind)
+    draft = await with_grants(request, draft_of(request))
+    upload = Upload(replace(draft, algorithm=algorithm, modified_ms=now_ms()), request.user, kind)
     upload_id = f"{now_ms():012x}{os.urandom(10).hex()}"
 
     async def decide(change: ObjectChange) -> None:
+        change.metadata += weight(request.key, draft)
         change.ops.append(put(records.upload_key(request.bucket_name, request.key, upload_id), pack(upload)))
 
     await request.change(request.key, decide)
     headers = {"x-amz-checksum-algorithm": algorithm, "x-amz-checksum-type": kind} if algorithm else {}
     result = fields(Bucket=request.bucket_name, Key=request.key, UploadId=upload_id)
-    return request.xml("InitiateMultipartUploadResult", result, headers=headers)
+    return request.xml("InitiateMultipartUploadResult", result, headers=headers | sse.response_headers(request, draft))
 
 
 async def upload_part(request: S3Request) -> Response:
     """Handle UploadPart and UploadPartCopy. A part replaces an earlier one with the same number."""
     number = integer(request.query.get("partNumber", ""), "partNumber", 1, _MOST_PARTS)
-    wanted, sent = (await _find(request)).draft.algorithm, checksums.algorithm_of(request.headers)
+    draft = _existing(await _authorize(request)).draft
+    wanted, sent, data_key = draft.algorithm, checksums.algorithm_of(request.headers), sse.data_key(request, draft)
     if wanted and sent and wanted != sent:
         raise S3Error("InvalidRequest", f"the parts of this upload must use {wanted}, not {sent}")
     data: AsyncIterator[Bytes]
     if copied := "x-amz-copy-source" in request.headers:
         _, _, source = await copy_source(request)
         span = conditions.copied_range(request.headers.get("x-amz-copy-source-range"), source.size)
-        digests, data = Digests(wanted, {}), await bytes_of(request, source, *span)
+        source_key = sse.data_key(request, source, sse.COPY_SOURCE)
+        digests, data = Digests(wanted, {}), await bytes_of(request, source, *span, source_key)
     else:
         digests, data = Digests(wanted or sent, request.headers), payload(request)
 
@@ -70,12 +77,14 @@ async def upload_part(request: S3Request) -> Response:
         key = part_key(request.query["uploadId"], number)
         if (before := await change.read(key)) is not None:
             change.discard(decode_part(before).blob)
-        part = Part(number, blob, digests.checksum.text() if wanted else "", digests.md5.hexdigest(), now_ms())
+        etag = sse.etag(draft, data_key, digests.md5.hexdigest())
+        part = Part(number, blob, digests.checksum.text() if wanted else "", etag, now_ms())
         change.adopt(blob)
         change.ops.append(put(key, pack(part)))
         return part
 
-    part = await store_blob(request, digests, data, decide)
+    part = await store_blob(request, digests, data, decide, data_key)
+    request.answer |= sse.response_headers(request, draft)
     if copied:
         return request.xml("CopyPartResult", fields(**_part_fields(part, wanted)))
     checksum = checksums.as_headers(digests.checksum.algorithm, digests.checksum.text())
@@ -84,15 +93,20 @@ async def upload_part(request: S3Request) -> Response:
 
 async def complete_upload(request: S3Request) -> Response:
     """Handle CompleteMultipartUpload. A retry gets the same response while that version is the newest."""
+    await _authorize(request)
     listed = read_xml(await read_document(request, 4 << 20, own_checksum=False), "CompleteMultipartUpload").findall(
         "Part"
     )
     if not listed:
         raise malformed("no parts are listed")
     upload_id = request.query["uploadId"]
+    manifest_key = records.MANIFESTS + upload_id.encode()
 
     async def decide(change: ObjectChange) -> Version:
         if upload_id and change.head is not None and change.head.upload_id == upload_id:
+            if (stored_manifest := await change.read(manifest_key)) is not None:
+                change.ops.append(put(manifest_key, stored_manifest))
+            change.update(change.head, change.head)  # the first attempt may have failed to reach the disks
             return change.head
         upload = _existing(await change.read(_key(request)))
         conditions.check_write(request.headers, change.head)
@@ -102,8 +116,11 @@ async def complete_upload(request: S3Request) -> Response:
             change.discard(stored[number].blob)
         manifest = pack([Part(part.number, part.blob, part.checksum) for part in parts])
         change.ops += [delete(_key(request)), delete(part_key(upload_id), prefix=True)]
-        change.ops.append(put(records.MANIFESTS + upload_id.encode(), manifest))
-        return await change.add(with_default_retention(change.bucket, _assemble(request, upload, parts)))
+        change.ops.append(put(manifest_key, manifest))
+        change.metadata -= weight(request.key, upload.draft)
+        version = await change.add(with_default_retention(change.bucket, _assemble(request, upload, parts)))
+        request.notify(change, "ObjectCreated:CompleteMultipartUpload", version)
+        return version
 
     version = await request.change(request.key, decide)
     result = fields(
@@ -138,7 +155,7 @@ async def list_parts(request: S3Request) -> Response:
         UploadId=upload_id,
         Initiator=person(upload.initiator),
         Owner=person(request.bucket.owner),
-        StorageClass="STANDARD",
+        StorageClass=upload.draft.storage_class,
         ChecksumAlgorithm=algorithm or None,
         ChecksumType=upload.checksum_type or None,
         PartNumberMarker=marker,
@@ -186,6 +203,18 @@ def _part_fields(part: Part, algorithm: str) -> dict[str, str]:
 
 def _key(request: S3Request) -> bytes:
     return records.upload_key(request.bucket_name, request.key, request.query["uploadId"])
+
+
+async def _authorize(request: S3Request) -> bytes | None:
+    """Authorize a request that continues an upload by the headers which created it, and return the upload's record."""
+    bucket, record = request.bucket, (await request.catalog.read(_key(request))).values.get(_key(request))
+    draft = None if record is None else records.decode_upload(record).draft
+    if request.head is not None and request.head.upload_id == request.query["uploadId"] != "":
+        draft = request.head
+    if draft is not None:
+        request.implied = as_upload_headers(draft) | {"x-amz-tagging": urlencode(draft.tags)}
+    authorize(request, "PutObject", bucket, request.key)
+    return record
 
 
 async def _find(request: S3Request) -> Upload:

@@ -6,11 +6,12 @@ from urllib.parse import parse_qsl, quote
 
 from msgspec.structs import replace
 
+from plasmacloud.lightningstor.api import sse
 from plasmacloud.lightningstor.api.authorization import authorize
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.message_head import by_names, http_date
-from plasmacloud.lightningstor.records import Bucket, Version, now_ms
+from plasmacloud.lightningstor.records import STORAGE_CLASS, Bucket, Version, now_ms
 from plasmacloud.lightningstor.rules import object_lock
 from plasmacloud.lightningstor.rules.lifecycle import expiry
 from plasmacloud.lightningstor.rules.values import check_tags, iso_time, read_time
@@ -29,21 +30,17 @@ _MOST_BYTES: Final = 8 << 10
 _TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONTROL: Final = re.compile("[\x00-\x08\x0a-\x1f\x7f]")
 _MISSING: Final = (
-    "x-amz-server-side-encryption",
-    "x-amz-copy-source-server-side-encryption",
-    "x-amz-grant-",
     "x-amz-website-redirect-location",
     "x-amz-write-offset-bytes",
-    "x-amz-if-match-",
+    "x-amz-if-match-initiated-time",
     "x-amz-mfa",
     "x-amz-rename-source",
     "x-minio-force-",
 )
 _ONLY: Final = {
-    "x-amz-acl": ("private", "bucket-owner-full-control"),
-    "x-amz-storage-class": ("STANDARD",),
-    "x-amz-object-ownership": ("BucketOwnerEnforced",),
+    STORAGE_CLASS: ("STANDARD", "REDUCED_REDUNDANCY", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"),
 }
+"""The storage classes that are readable at once. They are labels: all get the same redundancy."""
 
 
 def refuse_missing(headers: dict[str, str]) -> None:
@@ -52,7 +49,7 @@ def refuse_missing(headers: dict[str, str]) -> None:
         if name not in _ONLY:
             raise not_implemented(name)
         if (value := headers[name]) and value not in _ONLY[name]:
-            raise not_implemented(f"{name}: {value}, only {' and '.join(_ONLY[name])}")
+            raise not_implemented(f"{name}: {value}, only {', '.join(_ONLY[name])}")
 
 
 @by_names
@@ -78,7 +75,7 @@ def check_header(name: str, value: str) -> str:
 
 
 def draft_of(request: S3Request) -> Version:
-    """Return a draft version with the request's metadata, tags and object lock settings."""
+    """Return a draft version with the request's metadata, tags, encryption and object lock settings."""
     headers = request.headers
     kept = {name: check_header(name, headers[name]) for name in _kept(*headers)}
     if (encoding := kept.pop("content-encoding", None)) and (
@@ -87,8 +84,10 @@ def draft_of(request: S3Request) -> Version:
         kept["content-encoding"] = ",".join(encodings).strip()
     if sum(len(name) + len(value.encode()) for name, value in kept.items()) > _MOST_BYTES:
         raise S3Error("MetadataTooLarge", f"metadata exceeds {_MOST_BYTES} bytes")
+    if (storage_class := headers.get(STORAGE_CLASS, "STANDARD")) not in ("", "STANDARD"):
+        kept[STORAGE_CLASS] = storage_class
     if not _has_tags_or_lock(*headers):
-        return Version(headers=kept)
+        return Version(headers=kept, sealed_key=sse.new_sealed_key(request))
     mode, until, hold = (headers.get(_LOCK + name, "") for name in ("mode", "retain-until-date", "legal-hold"))
     tagging = headers.get("x-amz-tagging", "")
     for given, action in ((tagging, "Tagging"), (mode, "Retention"), (hold, "LegalHold")):
@@ -99,7 +98,14 @@ def draft_of(request: S3Request) -> Version:
         if mode not in (object_lock.MODES if until else ("",)) or hold not in ("", "ON", "OFF"):
             raise S3Error("InvalidArgument", "retention needs a mode and a date; legal hold must be ON or OFF")
     tags = check_tags(parse_qsl(tagging, keep_blank_values=True)) if tagging else {}
-    return Version(headers=kept, tags=tags, lock_mode=mode, locked_until_ms=future_ms(until), legal_hold=hold)
+    return Version(
+        headers=kept,
+        tags=tags,
+        lock_mode=mode,
+        locked_until_ms=future_ms(until),
+        legal_hold=hold,
+        sealed_key=sse.new_sealed_key(request),
+    )
 
 
 def future_ms(until: str) -> int:
@@ -125,8 +131,10 @@ def version_headers(bucket: Bucket, version: Version) -> dict[str, str]:
 
 
 def written_headers(request: S3Request, version: Version) -> dict[str, str]:
-    """Return the ETag, version and expiration headers that write and read responses share."""
+    """Return the ETag, version, encryption and expiration headers that write and read responses share."""
     headers = {"ETag": f'"{version.etag}"'} | ({} if version.null else {"x-amz-version-id": version.id})
+    if version.sealed_key:
+        headers |= sse.response_headers(request, version)
     if not version.replaced_ms and (due := expiry(request.bucket, request.key, version)):
         headers["x-amz-expiration"] = f'expiry-date="{http_date(due[0] // 1000)}", rule-id="{quote(due[1])}"'
     return headers

@@ -5,11 +5,12 @@ from urllib.parse import parse_qsl
 
 from plasmacloud.common.s3_protocol.documents import Xml, fields
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.api import checksums, conditions
+from plasmacloud.lightningstor.api import checksums, conditions, sse
 from plasmacloud.lightningstor.api.authorization import authorize
 from plasmacloud.lightningstor.api.object_headers import read_headers, version_headers
 from plasmacloud.lightningstor.api.request import S3Request, split_path
 from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
+from plasmacloud.lightningstor.encryption import read_data
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import find_version
@@ -48,9 +49,9 @@ async def copy_source(request: S3Request) -> tuple[str, str, Version]:
     if bucket_key not in found:
         raise no_such_bucket(name)
     bucket = records.decode_bucket(found[bucket_key])
-    authorize(request, "GetObject" if version_id is None else "GetObjectVersion", bucket, key)
     head = records.decode_version(found[head_key]) if head_key in found else None
     version = await find_version(request.catalog.client, revision, name, key, head, version_id)
+    authorize(request, "GetObject" if version_id is None else "GetObjectVersion", bucket, key, version)
     version = existing(bucket, version, version_id)
     if not conditions.is_modified(request.headers, version, "x-amz-copy-source-"):
         raise conditions.failed()
@@ -59,14 +60,17 @@ async def copy_source(request: S3Request) -> tuple[str, str, Version]:
     return name, key, version
 
 
-async def bytes_of(request: S3Request, version: Version, start: int, end: int) -> AsyncGenerator[Bytes, None]:
+async def bytes_of(
+    request: S3Request, version: Version, start: int, end: int, data_key: bytes
+) -> AsyncGenerator[Bytes, None]:
     """Return a generator of the version's bytes from ``start`` to ``end``, one stripe at a time."""
-    return request.backend.blobs.read([part.blob for part in await request.catalog.parts_of(version)], start, end)
+    blobs = [part.blob for part in await request.catalog.parts_of(version)]
+    return read_data(request.backend.blobs, blobs, start, end, data_key)
 
 
 async def get_object(request: S3Request) -> Response:
     version = await requested_version(request)
-    headers = read_headers(request, version)
+    data_key, headers = sse.data_key(request, version), read_headers(request, version)
     if not conditions.is_modified(request.headers, version):
         return request.reply(304, headers)
     span = conditions.requested_range(request.headers, version)
@@ -86,10 +90,10 @@ async def get_object(request: S3Request) -> Response:
         status, headers["Content-Range"] = 206, f"bytes {start}-{end - 1}/{version.size}"
     if request.http.method == "HEAD" or start == end:
         return request.reply(status, headers)
-    if version.blob is not None and end <= STRIPE_BYTES:
+    if version.blob is not None and end <= STRIPE_BYTES and not data_key:
         stripe = await request.backend.blobs.read_stripe(version.blob, 0)
         return Response(status, request.answer | headers, memoryview(stripe)[start:end])
-    stripes = await bytes_of(request, version, start, end)
+    stripes = await bytes_of(request, version, start, end, data_key)
     return Response(status, request.answer | headers, await anext(stripes), stripes)
 
 
@@ -102,12 +106,13 @@ def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
 
 async def get_attributes(request: S3Request) -> Response:
     version = await requested_version(request)
+    sse.data_key(request, version)
     checksum = checksums.as_fields(version.algorithm, version.checksum.partition("-")[0])
     known = {
         "ETag": version.etag,
         "Checksum": fields(**checksum, ChecksumType=checksums.type_of(version.checksum)) if checksum else None,
         "ObjectParts": await _parts_attribute(request, version) if version.upload_id else None,
-        "StorageClass": "STANDARD",
+        "StorageClass": version.storage_class,
         "ObjectSize": version.size,
     }
     asked = request.headers.get("x-amz-object-attributes", "").replace(" ", "").split(",")

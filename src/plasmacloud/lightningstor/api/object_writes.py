@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from plasmacloud.client import ClientError, Txn
 from plasmacloud.common.s3_protocol.documents import Xml, fields
-from plasmacloud.lightningstor.api import checksums, conditions
+from plasmacloud.lightningstor.api import checksums, conditions, sse
+from plasmacloud.lightningstor.api.acls import with_grants
 from plasmacloud.lightningstor.api.authorization import authorize, may
 from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, payload, read_document
 from plasmacloud.lightningstor.api.object_headers import (
@@ -21,14 +22,19 @@ from plasmacloud.lightningstor.api.object_headers import (
 )
 from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
 from plasmacloud.lightningstor.api.request import S3Request, check_key
+from plasmacloud.lightningstor.encryption import cipher
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, move_to_trash
-from plasmacloud.lightningstor.records import Blob, Trash, Version
+from plasmacloud.lightningstor.records import STORAGE_CLASS, Blob, Trash, Version
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
 from plasmacloud.rpc.bulk import Bytes
 
 T = TypeVar("T")
+
+
+class _EncryptionEnabled(S3Error):
+    """The bucket got default encryption after an optimistic admission, so the data must be stored again."""
 
 
 async def store_blob(
@@ -36,18 +42,20 @@ async def store_blob(
     digests: Digests,
     data: AsyncIterator[Bytes],
     decide: Callable[[ObjectChange, Blob], Awaitable[T]],
+    data_key: bytes,
 ) -> T:
     """Write the data, then commit its metadata. If that definitely fails, the data is moved to the trash."""
 
     async def finish() -> T:
         blob = await writer.finish()
-        return await _commit(request, lambda change: decide(change, blob))
+        return await _commit(request, lambda change: decide(change, blob), encrypted=bool(data_key))
 
     writer = request.backend.blobs.begin()
+    encryptor = cipher(data_key, writer.id) if data_key else None
     try:
         async for piece in data:
             digests.update(piece)
-            if writer.add(piece):
+            if writer.add(piece if encryptor is None else encryptor.update(piece)):
                 await writer.write_stripes()
         digests.verify()
         return await (request.backend.writers.run(finish) if writer.is_small else finish())
@@ -58,7 +66,7 @@ async def store_blob(
         raise
 
 
-async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable[T]]) -> T:
+async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable[T]], *, encrypted: bool) -> T:
     """Commit a change. An optimistic admission gets one attempt; if that fails, the request is admitted afresh."""
     if (presumption := request.presumption) is not None:
         untried = [presumption.mod_revisions]
@@ -75,22 +83,32 @@ async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable
             if error.status >= 500:
                 raise
         await presumption.readmit(request)
+        if not encrypted and sse.SETTING in request.bucket.settings:
+            raise _EncryptionEnabled("OperationAborted", "the bucket's encryption changed concurrently")
     return await request.change(request.key, decide, request.recent_head)
 
 
-async def store_object(request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes]) -> Version:
-    """Store the data as the newest version, if the request's preconditions hold at commit time."""
+async def store_object(
+    request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes], how: str
+) -> Version:
+    """Store the data as the newest version, if the request's preconditions hold at commit time.
+
+    ``how`` names the event: Put, Post or Copy.
+    """
+    draft, data_key = await with_grants(request, draft), sse.data_key(request, draft)
 
     async def decide(change: ObjectChange, blob: Blob) -> Version:
         conditions.check_write(request.headers, change.head)
         change.adopt(blob)
-        etag, checksum = digests.md5.hexdigest(), digests.checksum
+        etag, checksum = sse.etag(draft, data_key, digests.md5.hexdigest()), digests.checksum
         version = replace(
             draft, size=blob.size, blob=blob, etag=etag, algorithm=checksum.algorithm, checksum=checksum.text()
         )
-        return await change.add(with_default_retention(change.bucket, version))
+        version = await change.add(with_default_retention(change.bucket, version))
+        request.notify(change, f"ObjectCreated:{how}", version)
+        return version
 
-    return await store_blob(request, digests, data, decide)
+    return await store_blob(request, digests, data, decide, data_key)
 
 
 async def put_object(request: S3Request) -> Response:
@@ -103,9 +121,22 @@ async def put_object(request: S3Request) -> Response:
     digests = Digests(checksums.algorithm_of(request.headers), request.headers)
     draft = draft_of(request)
     conditions.check_write(request.headers, request.head)  # before the body is asked for
-    version = await store_object(request, draft, digests, payload(request))
+    if request.presumption is None:
+        version = await store_object(request, draft, digests, payload(request), "Put")
+    else:
+        body = [piece async for piece in payload(request)]  # it is small
+        try:
+            version = await store_object(request, draft, digests, _replay(body), "Put")
+        except _EncryptionEnabled:
+            digests = Digests(digests.checksum.algorithm, {})
+            version = await store_object(request, draft_of(request), digests, _replay(body), "Put")
     headers = written_headers(request, version) | checksums.as_headers(version.algorithm, version.checksum)
     return request.reply(headers=headers)
+
+
+async def _replay(pieces: list[bytes]) -> AsyncIterator[bytes]:
+    for piece in pieces:
+        yield piece
 
 
 async def _copy_object(request: S3Request) -> Response:
@@ -117,18 +148,25 @@ async def _copy_object(request: S3Request) -> Response:
     onto_itself = (bucket, key) == (request.bucket_name, request.key) and "?" not in request.headers[
         "x-amz-copy-source"
     ]
-    if onto_itself and metadata == "COPY" and not algorithm:
-        raise S3Error("InvalidRequest", "copying an object onto itself must replace the metadata")
+    if (
+        onto_itself
+        and metadata == "COPY"
+        and not (algorithm or draft.sealed_key or sse.is_requested(request) or STORAGE_CLASS in request.headers)
+    ):
+        raise S3Error("InvalidRequest", "copying an object onto itself must change its metadata, class or encryption")
     if source.size > MOST_BYTES:
         raise S3Error("InvalidRequest", "an object over 5 GiB must be copied with a multipart upload")
+    copied = {name: value for name, value in source.headers.items() if name != STORAGE_CLASS}
+    copied |= {name: value for name, value in draft.headers.items() if name == STORAGE_CLASS}
     draft = replace(
         draft,
-        headers=(source if metadata == "COPY" else draft).headers,
+        headers=copied if metadata == "COPY" else draft.headers,
         tags=(source if tagging == "COPY" else draft).tags,
     )
     conditions.check_write(request.headers, request.head)
     digests = Digests(algorithm or source.algorithm, {})
-    version = await store_object(request, draft, digests, await bytes_of(request, source, 0, source.size))
+    data = await bytes_of(request, source, 0, source.size, sse.data_key(request, source, sse.COPY_SOURCE))
+    version = await store_object(request, draft, digests, data, "Copy")
     checksum = checksums.as_fields(version.algorithm, version.checksum)
     result = fields(LastModified=iso_time(version.modified_ms), ETag=f'"{version.etag}"', **checksum)
     return request.xml("CopyObjectResult", result, headers=written_headers(request, version))
@@ -142,13 +180,16 @@ def bypasses_governance(request: S3Request, key: str) -> bool:
 
 async def delete_object(request: S3Request) -> Response:
     """Handle DeleteObject. Deleting a missing object succeeds."""
-    version = await _delete(request, request.key, request.query.get("versionId"), request.headers.get("if-match", "*"))
+    wanted = (
+        request.headers.get(name) for name in ("if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time")
+    )
+    version = await _delete(request, request.key, request.query.get("versionId"), conditions.DeleteConditions(*wanted))
     return request.reply(204, None if version is None else version_headers(request.bucket, version))
 
 
 async def delete_objects(request: S3Request) -> Response:
     """Handle DeleteObjects. Each key is deleted separately and gets its own result."""
-    if request.caller is None and "policy" not in request.bucket.settings:
+    if request.caller is None and "policy" not in request.bucket.settings and not request.bucket.grants:
         authorize(request, "DeleteObject", request.bucket, "")
     root = read_xml(await read_document(request, 2 << 20), "Delete")
     wanted, quiet = root.findall("Object"), root.findtext("Quiet") == "true"
@@ -158,10 +199,11 @@ async def delete_objects(request: S3Request) -> Response:
     async def one(element: Element) -> Xml:
         key, version_id = element.findtext("Key", ""), element.findtext("VersionId") or None
         try:
-            if unknown := {child.tag for child in element} - {"Key", "VersionId", "ETag"}:
+            if unknown := {child.tag for child in element} - {"Key", "VersionId", "ETag", "Size", "LastModifiedTime"}:
                 raise not_implemented(f"{min(unknown)} as a condition")
             authorize(request, "DeleteObjectVersion" if version_id else "DeleteObject", request.bucket, check_key(key))
-            version = await _delete(request, key, version_id, element.findtext("ETag", "*"))
+            wanted = conditions.DeleteConditions(*map(element.findtext, ("ETag", "Size", "LastModifiedTime")))
+            version = await _delete(request, key, version_id, wanted)
         except S3Error as error:
             return fields(Error=fields(Key=key, VersionId=version_id, Code=error.code, Message=str(error)))
         marker = {"DeleteMarker": True, "DeleteMarkerVersionId": version.id} if version and version.marker else {}
@@ -170,17 +212,23 @@ async def delete_objects(request: S3Request) -> Response:
     return request.xml("DeleteResult", *await asyncio.gather(*map(one, wanted)))
 
 
-async def _delete(request: S3Request, key: str, version_id: str | None, etags: str) -> Version | None:
+async def _delete(
+    request: S3Request, key: str, version_id: str | None, wanted: conditions.DeleteConditions
+) -> Version | None:
     """Delete a key or version, and return the removed version or the new delete marker."""
 
     async def decide(change: ObjectChange) -> Version | None:
         version = await change.find(version_id)
-        if version is not None and not conditions.matches(etags, version):
+        if version is not None and not wanted.hold(version):
             raise conditions.failed()
         if version_id is None:
-            return await change.delete_current()
+            marker = await change.delete_current()
+            if subject := marker or version:
+                request.notify(change, f"ObjectRemoved:{'DeleteMarkerCreated' if marker else 'Delete'}", subject)
+            return marker
         if version is not None:
             await change.remove(version, bypass=bypasses_governance(request, key))
+            request.notify(change, "ObjectRemoved:Delete", version)
         return version
 
     return await request.change(key, decide)

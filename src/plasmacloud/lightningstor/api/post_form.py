@@ -14,7 +14,7 @@ from plasmacloud.common.s3_protocol.documents import fields
 from plasmacloud.common.s3_protocol.signing import Signer, same
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums
-from plasmacloud.lightningstor.api.authentication import find_key, sign_version_2, split_credential
+from plasmacloud.lightningstor.api.authentication import find_key, sign_version_2, split_credential, stored_key_id
 from plasmacloud.lightningstor.api.authorization import authorize
 from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests
 from plasmacloud.lightningstor.api.client_errors import from_client, from_unauthenticated
@@ -55,7 +55,7 @@ async def post_object(request: S3Request) -> Response:
     refuse_missing(request.headers)
     redirect = check_header("success_action_redirect", form.get("success_action_redirect", ""))
     digests = Digests(checksums.algorithm_of(form), form, most)
-    version = await store_object(request, draft_of(request), digests, _contents(file, least))
+    version = await store_object(request, draft_of(request), digests, _contents(file, least), "Post")
     headers = written_headers(request, version) | {"Location": quote(f"/{request.bucket_name}/{request.key}")}
     if redirect:
         told = urlencode({"bucket": request.bucket_name, "key": request.key, "etag": headers["ETag"]})
@@ -100,8 +100,9 @@ async def _check_signed(request: S3Request, form: dict[str, str]) -> tuple[int, 
     if "x-amz-signature" in form:
         credential = form.get("x-amz-credential", "")
         access_key, scope = split_credential(credential, form.get("x-amz-date", ""), "InvalidArgument")
-    found = (await request.catalog.read(record := records.ACCESS_KEYS + access_key.encode())).values
-    key = find_key(request, access_key, found.get(record))
+    token = form.get("x-amz-security-token", "")
+    record = records.ACCESS_KEYS + stored_key_id(access_key, token).encode()
+    key = find_key(request, access_key, token, (await request.catalog.read(record)).values.get(record))
     if not same(Signer(key.secret, "", scope).sign(policy) if scope else sign_version_2(key, policy), signature):
         raise S3Error("SignatureDoesNotMatch", "the policy's signature does not match")
     request.caller = key
@@ -114,7 +115,10 @@ async def _check_signed(request: S3Request, form: dict[str, str]) -> tuple[int, 
 def _apply(policy: _PostPolicy, form: dict[str, str]) -> tuple[int, int]:
     if read_time(policy.expiration, "expiration") < time.time() * 1000:
         raise S3Error("AccessDenied", "the policy has expired")
-    sizes, uncovered = (0, MOST_BYTES), {name for name in form if not _FREE.fullmatch(name)}
+    sizes, uncovered = (
+        (0, MOST_BYTES),
+        {name for name in form if not _FREE.fullmatch(name) and not name.startswith(checksums.HEADER)},
+    )
     for condition in policy.conditions:
         if isinstance(condition, dict):
             ((field, wanted),) = condition.items()

@@ -8,13 +8,19 @@ from urllib.parse import unquote_to_bytes
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.s3_protocol.documents import Xml, document
 from plasmacloud.common.s3_protocol.signing import Signer, split_query
+from plasmacloud.lightningstor.api.proxies import RemoteClient, TrustedProxies
 from plasmacloud.lightningstor.data.blobs import Blobs
+from plasmacloud.lightningstor.data.peers import DiskPeers
+from plasmacloud.lightningstor.encryption import Keyring
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
 from plasmacloud.lightningstor.http.request_batching import WriteBatcher
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.events import Origin, emit
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
+from plasmacloud.lightningstor.rules import notifications
+from plasmacloud.lightningstor.sessions import Session
 
 T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024
@@ -26,7 +32,10 @@ has gone.
 
 
 class S3Backend(NamedTuple):
-    """The services that handlers use. ``root`` is the key from the environment; ``domains`` are for virtual hosts."""
+    """The services that handlers use. ``root`` is the key from the environment; ``domains`` are for virtual hosts.
+
+    ``secret`` is the installation's.
+    """
 
     catalog: Catalog
     blobs: Blobs
@@ -35,6 +44,15 @@ class S3Backend(NamedTuple):
     root: AccessKey | None
     region: str
     domains: Sequence[str]
+    peers: DiskPeers
+    keys: Keyring
+    proxies: TrustedProxies
+    secret: bytes
+
+    def require_upgraded(self, feature: str) -> None:
+        """Raise `S3Error` while a server of an earlier release might ignore or drop what a feature stores."""
+        if not self.peers.layout.catalog.enabled:
+            raise S3Error("NotImplemented", f"{feature} is available once all S3 servers run this release")
 
 
 class OptimisticAdmission(NamedTuple):
@@ -52,7 +70,8 @@ class S3Request:
 
     ``headers`` has lower-case names. ``caller`` is None if anonymous. ``head`` is the newest version as of
     ``revision``, last modified at ``head_revision``. ``answer`` holds headers for every response. ``signed`` is the
-    signer and seed signature for a chunked body.
+    signer and seed signature for a chunked body. ``implied`` holds headers that policies see although they were not
+    sent, because the body or the upload says the same.
     """
 
     def __init__(self, http: Exchange, backend: S3Backend, request_id: str) -> None:
@@ -64,6 +83,9 @@ class S3Request:
         self.bucket_name = self.host_bucket = self.key = self.action = ""
         self.revision = self.head_revision = 0
         self.caller: AccessKey | None = None
+        self.session: Session | None = None
+        self.by_root = False
+        self.implied: dict[str, str] = {}
         self.found_bucket: Bucket | None = None
         self.head: Version | None = None
         self.signed: tuple[Signer, str] | None = None
@@ -105,6 +127,16 @@ class S3Request:
     def user(self) -> str:
         """The caller's user name, or "" if anonymous."""
         return "" if self.caller is None else self.caller.user
+
+    @property
+    def client(self) -> RemoteClient:
+        """The client, which may be behind a trusted proxy. Raises `S3Error`."""
+        return self.backend.proxies.client(self.http.stream.address, self.http.headers, secure=self.http.stream.secure)
+
+    def notify(self, change: ObjectChange, event: str, version: Version) -> None:
+        """Queue the bucket's notifications about a change that this request makes."""
+        if notifications.SETTING in change.bucket.settings:
+            emit(change, event, version, Origin(self.user, self.client.address, self.id, self.backend.region))
 
     def change(
         self, key: str, decide: Callable[[ObjectChange], Awaitable[T]], seen: HeadState | None = None

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from plasmacloud.lightningstor.api import (
+    acls,
     bucket_settings,
     buckets,
     listings,
@@ -12,6 +13,7 @@ from plasmacloud.lightningstor.api import (
     object_settings,
     object_writes,
     post_form,
+    sts,
 )
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import not_implemented
@@ -40,8 +42,8 @@ _ROUTES: Final = {
     "GET /bucket?location": S3Route("GetBucketLocation", buckets.get_location),
     "GET /bucket?versioning": S3Route("GetBucketVersioning", buckets.get_versioning),
     "PUT /bucket?versioning": S3Route("PutBucketVersioning", buckets.put_versioning),
-    "GET /bucket?acl": S3Route("GetBucketAcl", buckets.get_acl),
-    "PUT /bucket?acl": S3Route("PutBucketAcl", buckets.put_acl),
+    "GET /bucket?acl": S3Route("GetBucketAcl", acls.get_acl),
+    "PUT /bucket?acl": S3Route("PutBucketAcl", acls.put_acl),
     "GET /bucket?policyStatus": S3Route("GetBucketPolicyStatus", bucket_settings.get_policy_status),
     **{f"GET /bucket?{name}": S3Route("ListBucket", bucket_settings.get_fixed) for name in bucket_settings.FIXED},
     **{f"GET /bucket?{each.name}": S3Route(f"Get{each.action}", each.get) for each in _SETTINGS},
@@ -51,25 +53,25 @@ _ROUTES: Final = {
             ("Delete" if each.name == "policy" else "Put") + each.action, each.delete
         )
         for each in _SETTINGS
-        if each.name != "object-lock"
+        if each.name not in ("object-lock", "notification")
     },
     "GET /bucket/key": S3Route("GetObject", object_reads.get_object),
     "HEAD /bucket/key": S3Route("GetObject", object_reads.get_object),
     "PUT /bucket/key": S3Route("PutObject", object_writes.put_object),
     "DELETE /bucket/key": S3Route("DeleteObject", object_writes.delete_object),
     "GET /bucket/key?attributes": S3Route("GetObject", object_reads.get_attributes),
-    "GET /bucket/key?acl": S3Route("GetObjectAcl", buckets.get_acl),
-    "PUT /bucket/key?acl": S3Route("PutObjectAcl", buckets.put_acl),
+    "GET /bucket/key?acl": S3Route("GetObjectAcl", acls.get_acl),
+    "PUT /bucket/key?acl": S3Route("PutObjectAcl", acls.put_acl),
     "GET /bucket/key?tagging": S3Route("GetObjectTagging", object_settings.get_tagging),
-    "PUT /bucket/key?tagging": S3Route("PutObjectTagging", object_settings.put_tagging),
+    "PUT /bucket/key?tagging": S3Route("PutObjectTagging", object_settings.put_tagging, guarded=False),
     "DELETE /bucket/key?tagging": S3Route("DeleteObjectTagging", object_settings.delete_tagging),
     "GET /bucket/key?retention": S3Route("GetObjectRetention", object_settings.get_retention),
-    "PUT /bucket/key?retention": S3Route("PutObjectRetention", object_settings.put_retention),
+    "PUT /bucket/key?retention": S3Route("PutObjectRetention", object_settings.put_retention, guarded=False),
     "GET /bucket/key?legal-hold": S3Route("GetObjectLegalHold", object_settings.get_legal_hold),
-    "PUT /bucket/key?legal-hold": S3Route("PutObjectLegalHold", object_settings.put_legal_hold),
+    "PUT /bucket/key?legal-hold": S3Route("PutObjectLegalHold", object_settings.put_legal_hold, guarded=False),
     "POST /bucket/key?uploads": S3Route("PutObject", multipart.create_upload),
-    "PUT /bucket/key?uploadId": S3Route("PutObject", multipart.upload_part),
-    "POST /bucket/key?uploadId": S3Route("PutObject", multipart.complete_upload),
+    "PUT /bucket/key?uploadId": S3Route("PutObject", multipart.upload_part, guarded=False),
+    "POST /bucket/key?uploadId": S3Route("PutObject", multipart.complete_upload, guarded=False),
     "DELETE /bucket/key?uploadId": S3Route("AbortMultipartUpload", multipart.abort_upload),
     "GET /bucket/key?uploadId": S3Route("ListMultipartUploadParts", multipart.list_parts),
 }
@@ -91,6 +93,8 @@ def find_route(request: S3Request) -> S3Route:
     the bucket. Only object reads may carry extra parameters, as browsers add them.
     """
     method = request.http.method
+    if method == "POST" and not request.bucket_name:
+        return S3Route("AssumeRole", sts.answer, guarded=False)
     if request.key and method in ("GET", "HEAD"):
         names = [name for name in request.query if name in SUBRESOURCES]
     else:

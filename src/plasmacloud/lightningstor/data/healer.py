@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from enum import Enum, auto
 from typing import Final
 
@@ -16,7 +17,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.client import Client, Leadership, Txn, delete, mod_revision, put
+from plasmacloud.client import Client, ClientError, Leadership, Txn, delete, mod_revision, put
 from plasmacloud.client.errors import LeadershipLost
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.heal_pace import HealPace
@@ -31,8 +32,8 @@ from plasmacloud.lightningstor.data.stripes import (
     epoch_of,
     stripe_name,
 )
-from plasmacloud.lightningstor.layout import DiskLayout, partition_of
-from plasmacloud.lightningstor.records import BLOBS, Blob, Healing, HealTally, now_ms
+from plasmacloud.lightningstor.layout import DiskLayout, partition_of, too_many_orphans
+from plasmacloud.lightningstor.records import BLOBS, Blob, Healing, HealTally, ObjectDisk, now_ms
 
 _END: Final = b"\xff" * (BLOB_ID_BYTES + 1)
 _PAGE_BLOBS: Final = 500
@@ -54,16 +55,31 @@ class _Condition(Enum):
 
 
 class Healer:
-    """The healer for one term of leadership. ``grace_s`` is how long a disk may be offline before it is replaced."""
+    """The healer for one term of leadership.
+
+    ``grace_s`` is how long a disk may be offline before it is replaced, and ``quarantine_s`` how long orphans are kept.
+    ``sync_catalog`` is `CatalogSync.run`, or None while the disks keep no catalog.
+    """
 
     def __init__(
-        self, client: Client, leadership: Leadership, peers: DiskPeers, *, copies: int, grace_s: float, bytes_per_s: int
+        self,
+        client: Client,
+        leadership: Leadership,
+        peers: DiskPeers,
+        *,
+        copies: int,
+        grace_s: float,
+        bytes_per_s: int,
+        quarantine_s: float,
+        sync_catalog: Callable[[Iterable[ObjectDisk], Collection[str]], Awaitable[int]] | None,
     ) -> None:
         self._client = client
         self._leadership = leadership
         self._peers = peers
         self._copies = copies
         self._grace_s = grace_s
+        self._quarantine_ms = int(quarantine_s * 1000)
+        self._sync_catalog = sync_catalog
         self._pace = HealPace(bytes_per_s)
         self._seen_s: dict[str, float] = {}
         self._last = peers.layout.healing.last
@@ -79,12 +95,17 @@ class Healer:
             return
         tally = HealTally(began_ms=now_ms(), revision=await self._publish(None))
         self._needed.clear()
+        await self._check_catalog(layout, tally)
         start = b""
         while start != _END:
             self._fence = await self._publish(tally)
             start = await self._heal_page(start, tally)
             tally.done, tally.at_ms = int.from_bytes(start[:4]) / 0xFFFFFFFF, now_ms()
-        troubles = tally.degraded + tally.unreadable + tally.misplaced
+        troubles = tally.degraded + tally.unreadable + tally.misplaced + tally.missing + (tally.cataloged is False)
+        if too_many_orphans(tally, layout.accepted_orphans):
+            log.error("garbage collection has stopped: too much data belongs to no object", stripes=tally.orphans)
+        elif layout.accepted_orphans and not too_many_orphans(tally):
+            await self._client.delete(records.ORPHANS_ACCEPTED)
         if not troubles:
             await self._forget_leavers(layout)
         self._last = tally
@@ -97,6 +118,27 @@ class Healer:
                 degraded=tally.degraded,
                 unreadable=tally.unreadable,
             )
+
+    async def _check_catalog(self, layout: DiskLayout, tally: HealTally) -> None:
+        if self._sync_catalog is None:
+            return
+        tally.cataloged = False
+        try:
+            tally.missing = await self._sync_catalog(layout.disks.values(), self._awaited(layout))
+        except ClientError:
+            raise
+        except PlasmaError as error:  # objects are healed all the same
+            log.warning("the catalog on the disks could not be checked; retrying later", problem=str(error))
+            return
+        tally.cataloged = True
+        if tally.missing:
+            log.error("the store lacks records that the disks have; run plasma s3 rebuild", records=tally.missing)
+
+    def _may_collect(self, layout: DiskLayout, tally: HealTally) -> bool:
+        """Return whether orphans may be removed: the store matches the disks, and the last pass found few."""
+        if self._last is None or not tally.cataloged or tally.missing:
+            return False
+        return not too_many_orphans(self._last, layout.accepted_orphans)
 
     def _awaited(self, layout: DiskLayout) -> set[str]:
         now_s = time.monotonic()
@@ -142,7 +184,8 @@ class Healer:
         async with asyncio.TaskGroup() as workers:
             for _ in range(_AT_ONCE):
                 workers.create_task(work())
-        await self._remove_orphans(layout, {name: have for name, have in held.items() if name < end})
+        orphans = {name: have for name, have in held.items() if name < end}
+        await self._quarantine(layout, orphans, (start, end), free_bytes, tally)
         return end
 
     def _shards(self, blob: Blob) -> list[int]:
@@ -206,22 +249,35 @@ class Healer:
             await self._peers.ask(disk, DiskCall.REMOVE, [name + bytes([shard])], self._fence)
             have.remove((disk, shard))
 
-    async def _remove_orphans(self, layout: DiskLayout, orphans: dict[bytes, list[Holding]]) -> None:
-        """Remove stripes that have no blob record and are too old to get one.
+    async def _quarantine(
+        self,
+        layout: DiskLayout,
+        orphans: dict[bytes, list[Holding]],
+        span: tuple[bytes, bytes],
+        disks: Iterable[str],
+        tally: HealTally,
+    ) -> None:
+        """Tell the disks which stripes have no blob record and are too old to get one.
 
-        Younger ones may belong to an upload in progress; those on a leaving disk are copied elsewhere.
+        Younger ones may belong to an upload in progress. Those on a leaving disk are copied elsewhere.
         """
-        oldest = layout.epoch - 1
         garbage = defaultdict(list)
         for name, have in orphans.items():
-            for disk, shard in have:
-                if epoch_of(name) < oldest:
-                    garbage[disk].append(name)
-                elif disk.leaving and not await self._rescue(layout, name, (disk, shard), have):
+            tally.orphans += (is_old := epoch_of(name) < layout.epoch - 1)
+            for disk, shard in list(have):
+                if is_old:
+                    garbage[disk.id].append(name)
+                is_kept = is_old and any(not other.leaving and shard == held for other, held in have)
+                if disk.leaving and not is_kept and not await self._rescue(layout, name, (disk, shard), have):
                     self._needed.add(disk.id)
-        for disk, names in garbage.items():
-            with contextlib.suppress(PlasmaError):
-                await self._peers.ask(disk, DiskCall.REMOVE, names, None)
+        before_ms = now_ms() - self._quarantine_ms if self._may_collect(layout, tally) else 0
+
+        async def tell(disk: str) -> None:
+            with contextlib.suppress(PlasmaError):  # an earlier release rejects the call, and so keeps its orphans
+                arguments = *span, garbage[disk], before_ms, self._quarantine_ms
+                await self._peers.ask(layout.disks[disk], DiskCall.QUARANTINE, *arguments)
+
+        await asyncio.gather(*map(tell, disks))
 
     async def _rescue(self, layout: DiskLayout, name: bytes, holding: Holding, have: list[Holding]) -> bool:
         """Copy a piece off a leaving disk. Return whether it is safe elsewhere, or every server has one already."""

@@ -11,7 +11,9 @@ from typing import Any, Final, TypeVar
 from plasmacloud.base.batcher import Batcher
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.lightningstor.data.entry_table import Entry
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, NewPiece, Piece, PieceFiles
+from plasmacloud.lightningstor.records import now_ms
 from plasmacloud.rpc.bulk import Bytes
 
 T = TypeVar("T")
@@ -37,7 +39,8 @@ class LocalDisk:
         self._fence = fence
         self._healing = asyncio.Lock()
         self._unwritten_bytes = 0
-        self._writer, self._reader, self._others = (ThreadPoolExecutor(1) for _ in range(3))
+        self._writer, self._reader, self._others, self._catalog = (ThreadPoolExecutor(1) for _ in range(4))
+        self._entry_writes = Batcher(self._write_entries, 64)
         self._small, self._large = Batcher(self._write, 64), Batcher(self._write, 16)  # they take turns
         self._reads = Batcher[bytes, list[Piece]](self._read_all, 32)
         self._quick_reads = Batcher[bytes, Bytes | None](self._read_named, 64)
@@ -92,6 +95,32 @@ class LocalDisk:
                 raise StorageError("removal refused: a newer healer has fenced this disk")
             await self._on(self._writer, self._files.remove, prefixes)
 
+    async def quarantine(self, start: bytes, end: bytes, names: list[bytes], before_ms: int, keep_ms: int) -> None:
+        """Record the orphaned stripes in [start, end), and remove those whose quarantine is over.
+
+        It is over if it began before the healer's ``before_ms``, and ``keep_ms`` ago by this machine's clock.
+        """
+        since_ms = await self._on(self._catalog, self._files.entries.quarantine, start, end, names, now_ms())
+        if due := [name for name in names if since_ms[name] < min(before_ms, now_ms() - keep_ms)]:
+            log.info("removing orphaned data after its quarantine", disk=str(self.path), stripes=len(due))
+            await self.remove(due, None)
+
+    async def write_entries(self, entries: list[Entry]) -> None:
+        """Durably store catalog entries. They may use the disk's reserve, so that deletions work when it is full."""
+        await self._entry_writes.submit(entries)
+
+    async def read_entries(self, start: bytes, end: bytes) -> tuple[list[Entry], bytes]:
+        """Return the first catalog entries in [start, end), and the end of the range that they cover."""
+        return await self._on(self._catalog, self._files.entries.page, start, end)
+
+    async def stamps(self, keys: list[bytes]) -> list[int]:
+        """Return the stamp of each catalog entry, or 0 if it is missing."""
+        return await self._on(self._catalog, self._files.entries.stamps, keys)
+
+    async def drop_entries(self, entries: list[tuple[bytes, int]]) -> None:
+        """Remove the catalog entries that still have these keys and stamps."""
+        await self._on(self._catalog, self._files.entries.drop, entries)
+
     async def remove_strays(self) -> None:
         """Free the files and pack space that crashes have left unreferenced."""
         for first in range(256):
@@ -107,7 +136,7 @@ class LocalDisk:
     def close(self) -> None:
         """Close the disk after the work in progress has finished."""
         self.problem = self.problem or "the disk is closed"
-        for threads in (self._writer, self._reader, self._others):
+        for threads in (self._writer, self._reader, self._others, self._catalog):
             threads.shutdown()
         self._files.close()
 
@@ -121,6 +150,10 @@ class LocalDisk:
 
     async def _write(self, groups: list[list[NewPiece]]) -> list[None]:
         await self._on(self._writer, self._files.write, [piece for pieces in groups for piece in pieces])
+        return [None] * len(groups)
+
+    async def _write_entries(self, groups: list[list[Entry]]) -> list[None]:
+        await self._on(self._catalog, self._files.entries.write, [entry for entries in groups for entry in entries])
         return [None] * len(groups)
 
     async def _read_named(self, names: list[bytes]) -> list[Bytes | None]:

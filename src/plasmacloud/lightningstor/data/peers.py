@@ -33,6 +33,11 @@ class DiskCall(IntEnum):
     REMOVE = 5  # prefixes, fence
     REBUILD = 6  # name, coded -> its length
     PUT_MANY = 7  # name, checksum and length of each piece; the body has one after the other
+    WRITE_ENTRIES = 8  # catalog entries
+    READ_ENTRIES = 9  # start, end -> entries, the end of the range that they cover
+    STAMPS = 10  # keys -> stamps
+    DROP_ENTRIES = 11  # pairs of key and stamp
+    QUARANTINE = 12  # start, end, orphaned stripes, before_ms, keep_ms
 
 
 class DiskPeers:
@@ -120,6 +125,16 @@ class DiskPeers:
                 data = await self.rebuild(*arguments)
                 await disk.put([(arguments[0], piece_checksum(arguments[0], data), data)])
                 return len(data), b""
+            case DiskCall.WRITE_ENTRIES:
+                await disk.write_entries(*arguments)
+            case DiskCall.READ_ENTRIES:
+                return await disk.read_entries(*arguments), b""
+            case DiskCall.STAMPS:
+                return await disk.stamps(*arguments), b""
+            case DiskCall.DROP_ENTRIES:
+                await disk.drop_entries(*arguments)
+            case DiskCall.QUARANTINE:
+                await disk.quarantine(*arguments)
             case _:
                 raise StorageError(f"this release does not know the call {method}")
         return None, b""

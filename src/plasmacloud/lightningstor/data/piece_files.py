@@ -4,6 +4,7 @@
 
     disk.json      format, the disk's ID, and the installation that it belongs to
     pieces.db      SQLite: name and checksum of every piece, and the bytes of small ones, which thus share syncs
+    catalog.db     SQLite: a copy of the metadata, and the quarantined orphans; see `entry_table`
     packs/NUMBER   the bytes of the others, durable before the row that locates them
     large/XX/NAME  large pieces written by format 1, one file each; still read, and their rows have no location
 """
@@ -26,6 +27,7 @@ from plasmacloud.base.files.directories import contents
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.free_space import usable_space
 from plasmacloud.lightningstor.data.direct_io import read_direct
+from plasmacloud.lightningstor.data.entry_table import EntryTable
 from plasmacloud.lightningstor.data.packs import PackLocation, Packs
 from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.rpc.bulk import Bytes
@@ -91,6 +93,7 @@ class PieceFiles:
             """)
             if not self._writing.execute("SELECT 1 FROM sqlite_master WHERE name = 'places'").fetchall():
                 self._writing.executescript(_ADD_PLACES)
+            self.entries = opened.enter_context(contextlib.closing(EntryTable(path)))
             sync_directory(path)
             self.close = opened.pop_all().close
 
@@ -178,21 +181,27 @@ class PieceFiles:
         return self.path / f"large/{name[0]:02x}/{name.hex()}"
 
 
+def read_label(path: Path) -> DiskLabel | None:
+    """Return a directory's label, or None if it has none. Raises `ConfigError` if the label is invalid."""
+    try:
+        return msgspec.json.decode((path / _LABEL).read_bytes(), type=DiskLabel)
+    except FileNotFoundError:
+        return None
+    except msgspec.MsgspecError as error:
+        raise ConfigError(f"{path / _LABEL} cannot be read: {error}") from None
+
+
 def _label(path: Path, installation: str) -> DiskLabel:
     file = path / _LABEL
-    if not file.exists():
+    if (label := read_label(path)) is None:
         if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
             raise ConfigError(f"{path} is not empty and is not a LightningStor disk", hint="use an empty directory")
-        write_durably(file, msgspec.json.encode(DiskLabel(FORMAT, secrets.token_hex(6), installation)))
+        write_durably(file, msgspec.json.encode(label := DiskLabel(FORMAT, secrets.token_hex(6), installation)))
         sync_directory(path.parent)
-    try:
-        label = msgspec.json.decode(file.read_bytes(), type=DiskLabel)
-    except msgspec.MsgspecError as error:
-        raise ConfigError(f"{file} cannot be read: {error}") from None
     if label.format > FORMAT:
         raise ConfigError(f"{path} was written by a newer release of plasmacloud")
     if label.installation != installation:
-        hint = "check --endpoints; a lost metadata store must be restored from its backup"
+        hint = "check --endpoints; after the loss of the metadata store, a server with a used disk must start first"
         raise ConfigError(f"{path} belongs to a different LightningStor installation", hint=hint)
     if label.format < FORMAT:  # a release without packs would treat packed pieces as damaged
         write_durably(file, msgspec.json.encode(msgspec.structs.replace(label, format=FORMAT)))

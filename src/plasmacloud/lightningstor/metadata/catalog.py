@@ -7,11 +7,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from plasmacloud.base.batcher import Batcher
-from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
+from plasmacloud.client import Client, delete, missing, mod_revision, put
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.metadata.committer import MOST_CHANGES, Committer, Intent
+from plasmacloud.lightningstor.metadata.limits import RECORD_BYTES, Safeguards, weight
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ObjectChange
+from plasmacloud.lightningstor.metadata.settings import write_settings
 from plasmacloud.lightningstor.records import BUCKETS, Bucket, BucketUsage, Part, Version, decode_bucket
 
 T = TypeVar("T")
@@ -30,7 +32,8 @@ class Records(NamedTuple):
 class Catalog:
     """Reads and changes metadata. Raises `S3Error` and `ClientError`. ``server`` names the usage record to update."""
 
-    def __init__(self, client: Client, server: str) -> None:
+    def __init__(self, client: Client, server: str, safeguards: Safeguards | None = None) -> None:
+        self._safeguards = safeguards
         self.client = client
         self._server = server
         self._reads = Batcher[tuple[bytes, ...], Records](self._read_all, 40)
@@ -45,7 +48,7 @@ class Catalog:
     ) -> Awaitable[T]:
         """Change one object atomically; see `Intent`."""
         if bucket.name not in self._committers:
-            committer = Committer(self.client, bucket.name, self._server)
+            committer = Committer(self.client, bucket.name, self._server, self._safeguards)
             self._committers[bucket.name] = Batcher(committer.commit, MOST_CHANGES)
         return self._committers[bucket.name].submit(Intent(bucket, key, decide, seen))
 
@@ -65,14 +68,18 @@ class Catalog:
     async def usage(self, bucket: str) -> BucketUsage:
         """Return a bucket's usage, including all versions and the parts of incomplete uploads."""
         found = [records.decode_usage(kv.value) for kv in await self.client.get(records.usage_key(bucket), prefix=True)]
-        return BucketUsage(sum(each.size for each in found), sum(each.versions for each in found))
+        return records.total_usage(found)
 
     async def create_bucket(self, bucket: Bucket) -> None:
         """Create a bucket if its name is valid and free."""
         if not _NAME.fullmatch(bucket.name):
             raise S3Error("InvalidBucketName", "a bucket name must be 3 to 63 lower-case letters, digits, . and -")
         key = BUCKETS + bucket.name.encode()
-        if not (await self.client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(bucket))))).succeeded:
+        if self._safeguards is not None:
+            self._safeguards.reserve(RECORD_BYTES)
+        if not await write_settings(
+            self.client, [missing(key)], [put(key, msgspec.json.encode(bucket))], self._safeguards
+        ):
             own = (await self._bucket(bucket.name))[0].owner == bucket.owner
             raise S3Error("BucketAlreadyOwnedByYou" if own else "BucketAlreadyExists", f"{bucket.name} already exists")
 
@@ -81,8 +88,15 @@ class Catalog:
         key = BUCKETS + name.encode()
         for _ in range(_ATTEMPTS):
             bucket, revision = await self._bucket(name)
-            txn = Txn().when(mod_revision(key) == revision).then(put(key, msgspec.json.encode(update(bucket))))
-            if (await self.client.txn(txn)).succeeded:
+            if (updated := update(bucket)) == bucket:
+                return
+            record = msgspec.json.encode(updated)
+            if (
+                self._safeguards is not None
+                and (growth := len(record) - len(msgspec.json.encode(bucket))) > RECORD_BYTES
+            ):
+                self._safeguards.reserve(growth)
+            if await write_settings(self.client, [mod_revision(key) == revision], [put(key, record)], self._safeguards):
                 return
         raise S3Error("OperationAborted", f"too many concurrent changes to bucket {name}")
 
@@ -97,8 +111,8 @@ class Catalog:
         key = BUCKETS + name.encode()
         empty = [mod_revision(prefix, prefix=True) == 0 for prefix in (heads, uploads)]
         rest = [delete(prefix, prefix=True) for prefix in (records.usage_key(name), records.outbox_key(name))]
-        txn = Txn().when(mod_revision(key) == revision, *empty).then(delete(key), *rest)
-        if not (await self.client.txn(txn)).succeeded:
+        unchanged = [mod_revision(key) == revision, *empty]
+        if not await write_settings(self.client, unchanged, [delete(key), *rest], self._safeguards):
             raise not_empty
         self._committers.pop(name, None)
 
@@ -107,8 +121,10 @@ class Catalog:
         upload, parts = records.upload_key(bucket.name, key, upload_id), records.part_key(upload_id)
 
         async def decide(change: ObjectChange) -> bool:
-            if await change.read(upload) is None:
+            if (record := await change.read(upload)) is None:
                 return False
+            change.deletes = True
+            change.metadata -= weight(key, records.decode_upload(record).draft)
             for part in await change.read_all(parts):
                 change.discard(records.decode_part(part).blob)
             change.ops += [delete(upload), delete(parts, prefix=True)]

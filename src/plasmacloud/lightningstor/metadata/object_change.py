@@ -7,9 +7,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from plasmacloud.client import Client, delete, mod_revision, put
-from plasmacloud.client.ops import Compare, CompareTarget, Op, Relation
+from plasmacloud.client.ops import Compare, CompareTarget, Op, Put, Relation
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.metadata.entries import entry_key, version_key
+from plasmacloud.lightningstor.metadata.limits import RECORD_BYTES, weight
 from plasmacloud.lightningstor.records import (
     NULL,
     Blob,
@@ -39,12 +41,17 @@ class HeadState(NamedTuple):
 class ObjectChange:
     """Collects the comparisons and operations that add, update or remove at most one version. It writes nothing.
 
-    ``size`` and ``versions`` are the bucket's growth. ``presumed`` lists records that must be unchanged at commit.
+    ``size``, ``versions`` and ``metadata`` are the bucket's growth. ``presumed`` lists records that must be unchanged
+    at commit. ``gone`` lists the catalog entries that get a tombstone. A change that ``deletes`` something is exempt
+    from all limits. ``base`` is `CatalogState.base`.
     """
 
-    def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState) -> None:
+    def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState, base: int = 0) -> None:
         self.bucket, self.key, self.revision, self.head = bucket, key, head.revision, head.version
-        self.size = self.versions = 0
+        self.size = self.versions = self.metadata = 0
+        self.deletes = False
+        self.gone: list[bytes] = []
+        self.stamp = base + head.revision
         self.adopted: list[Blob] = []
         self.trash = Trash([], [])
         self.ops: list[Op] = []
@@ -77,11 +84,13 @@ class ObjectChange:
         """Register a blob, so that it is healed and not collected as garbage."""
         self.adopted.append(blob)
         self.size += blob.size
+        self.metadata += RECORD_BYTES
         self.ops.append(put(records.BLOBS + blob.id, pack(blob)))
 
     def discard(self, blob: Blob) -> None:
         """Move an adopted blob to the trash."""
         self.size -= blob.size
+        self.metadata -= RECORD_BYTES
         self.trash.blobs.append(blob.id)
 
     async def add(self, draft: Version) -> Version:
@@ -91,19 +100,22 @@ class ObjectChange:
         replaced = await self.find(NULL) if null else None
         if replaced is not None:
             self._release(replaced)
+            self.gone.remove(version_key(self.bucket.name, self.key, NULL))  # the new version takes over this entry
             if replaced is not head:
                 self.ops.append(delete(self._older(replaced.place)))
         if head is not None and head is not replaced:
             self.ops.append(put(self._older(head.place), pack(replace(head, replaced_ms=at_ms))))
-        place = f"{_LAST_PLACE - self.revision:016x}"
+        place = f"{_LAST_PLACE - self.stamp:016x}"
         version = replace(draft, place=place, null=null, null_place=null_place, modified_ms=at_ms)
         self.versions += not version.marker
+        self.metadata += weight(self.key, version)
         self._set_head(version)
         return version
 
-    def update(self, version: Version) -> None:
-        """Store new tags or lock settings for a version returned by `find`."""
+    def update(self, before: Version, version: Version) -> None:
+        """Store new tags, grants or lock settings for a version returned by `find`."""
         assert self.head is not None
+        self.metadata += weight(self.key, version) - weight(self.key, before)
         if version.place == self.head.place:
             self._set_head(version)
         else:
@@ -116,6 +128,7 @@ class ObjectChange:
         if version.legal_hold == "ON" or is_retained(version, bypass=bypass):
             raise S3Error("AccessDenied", "this version is protected by object lock")
         self._release(version)
+        self.deletes = True
         null_place = "" if version.null else self.head.null_place
         if version.place != self.head.place:
             self.ops.append(delete(self._older(version.place)))
@@ -129,17 +142,30 @@ class ObjectChange:
     async def delete_current(self) -> Version | None:
         """Delete like a DELETE without a version ID. Return the delete marker if the bucket is versioned."""
         if self.bucket.versioning:
+            self.deletes = self.head is not None and not self.head.marker  # further markers are plain growth
             return await self.add(Version(marker=True))
         if self.head is not None:
             await self.remove(self.head)
         return None
 
+    def as_pure_deletion(self) -> list[Op] | None:
+        """Return the operations for a full store, which accepts no puts, or None if the change needs one."""
+        same_head = self.head and put(self._head_key, pack(self.head))
+        ops = [
+            op for op in self.ops if op != same_head and not (isinstance(op, Put) and op.key.startswith(records.EVENTS))
+        ]
+        return ops if self.deletes and not any(isinstance(op, Put) for op in ops) else None
+
     def _release(self, version: Version) -> None:
         self.versions -= not version.marker
+        self.metadata -= weight(self.key, version)
+        self.gone.append(version_key(self.bucket.name, self.key, version.id))
         if version.blob is not None:
             self.discard(version.blob)
         elif version.upload_id:
             self.size -= version.size
+            self.metadata -= RECORD_BYTES * int(version.etag.partition("-")[2] or 0)
+            self.gone.append(entry_key(records.MANIFESTS + version.upload_id.encode()))
             self.trash.manifests.append(version.upload_id)
 
     def _set_head(self, version: Version | None) -> None:

@@ -15,6 +15,11 @@ _KNOWN = {
     *("NoncurrentVersionExpiration", "NoncurrentDays", "NewerNoncurrentVersions"),
     *("AbortIncompleteMultipartUpload", "DaysAfterInitiation"),
 }
+_CHILDREN = {
+    "Expiration": {"Days", "Date", "ExpiredObjectDeleteMarker"},
+    "NoncurrentVersionExpiration": {"NoncurrentDays", "NewerNoncurrentVersions"},
+    "AbortIncompleteMultipartUpload": {"DaysAfterInitiation"},
+}
 
 
 class ExpiryRule(NamedTuple):
@@ -30,6 +35,11 @@ class ExpiryRule(NamedTuple):
     older_days: int
     older_kept: int
     upload_days: int
+
+    @property
+    def expires_older(self) -> bool:
+        """Whether noncurrent versions expire. As in MinIO, a number to keep works without days."""
+        return bool(self.older_days or self.older_kept)
 
     def covers(self, key: str, version: Version) -> bool:
         """Return whether the rule's filter matches the version."""
@@ -64,6 +74,22 @@ def read_lifecycle(text: str) -> list[ExpiryRule]:
     if len(set(names)) < len(names) or any(len(name) > 255 for name in names):
         raise S3Error("InvalidArgument", "rule IDs must be unique and at most 255 characters long")
     return [rule for rule, element in zip(rules, elements, strict=True) if element.findtext("Status") == "Enabled"]
+
+
+def check_lifecycle(text: str) -> None:
+    """Validate a new configuration, and refuse anything in it that would have no effect."""
+    read_lifecycle(text)
+    for element in read_xml(text, "LifecycleConfiguration").findall("Rule"):
+        rule, actions = _rule(element), {each for names in _CHILDREN.values() for each in names}
+        placed = [child.tag for parent in element for child in parent if child.tag in _CHILDREN.get(parent.tag, ())]
+        if len(set(placed)) != sum(each.tag in actions for each in element.iter()):
+            raise malformed("a lifecycle action is repeated or in the wrong element")
+        if not placed or (element.find("NoncurrentVersionExpiration/*") is not None and not rule.expires_older):
+            raise S3Error("InvalidRequest", "a rule needs an action with days, a date or a number of versions to keep")
+        if rule.days and rule.date_ms:
+            raise malformed("Expiration may have Days or Date, not both")
+        if rule.upload_days and (rule.tags or rule.sizes != range(2**62)):
+            raise S3Error("InvalidRequest", "AbortIncompleteMultipartUpload cannot be filtered by tags or sizes")
 
 
 def _rule(element: Element) -> ExpiryRule:

@@ -12,13 +12,18 @@ from typing import Final, Literal
 
 import msgspec
 
+from plasmacloud.base.files.documents import load_json
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.rules import acl
 from plasmacloud.lightningstor.rules.values import is_like, read_time
 
 ARN: Final = "arn:aws:s3:::"
 _MOST_CHARS: Final = 20 << 10
 Names = str | list[str] | None
 Scalar = str | bool | int | float
+Principal = Literal["*"] | dict[Literal["AWS"], str | list[str]] | None
+Facts = Mapping[str, str | list[str]]
+"""A request's values by condition key, in lower case except for the name of a tag."""
 
 
 def _allow(*actions: str, **more: object) -> str:
@@ -33,7 +38,7 @@ CANNED: Final = {
     "readwrite": _allow("s3:*"),
 }
 """The built-in policies. ``own`` allows creating buckets and full access to them; the others match MinIO's."""
-HEADER_KEYS: Final = (
+_FIRST_HEADER_KEYS: Final = (
     "x-amz-acl",
     "x-amz-content-sha256",
     "x-amz-copy-source",
@@ -43,11 +48,27 @@ HEADER_KEYS: Final = (
     "if-match",
     "if-none-match",
 )
+HEADER_KEYS: Final = (
+    *_FIRST_HEADER_KEYS,
+    *acl.HEADERS,
+    "x-amz-object-ownership",
+    "x-amz-server-side-encryption-aws-kms-key-id",
+    "x-amz-server-side-encryption-customer-algorithm",
+)
 QUERY_KEYS: Final = ("prefix", "delimiter", "max-keys", "versionId")
-_KEYS: Final = {
-    *(f"s3:{name.lower()}" for name in (*HEADER_KEYS, *QUERY_KEYS, "resourceaccount")),
+_FIRST_KEYS: Final = {
+    *(f"s3:{name.lower()}" for name in (*_FIRST_HEADER_KEYS, *QUERY_KEYS, "resourceaccount")),
     *(f"aws:{name}" for name in ("username", "sourceip", "securetransport", "referer", "useragent", "currenttime")),
 }
+"""The condition keys that release 0.2.0 evaluates."""
+_KEYS: Final = {
+    *_FIRST_KEYS,
+    *(f"s3:{name}" for name in (*HEADER_KEYS, "authtype", "signatureversion", "signatureage", "requestobjecttagkeys")),
+    *(f"s3:object-lock-{name}" for name in ("mode", "retain-until-date", "remaining-retention-days", "legal-hold")),
+    *(f"aws:{name}" for name in ("userid", "principalarn", "principaltype", "epochtime")),
+}
+_TAG_KEYS: Final = ("s3:existingobjecttag/", "s3:requestobjecttag/")
+_VARIABLES: Final = ("aws:username", "aws:userid")
 _ORDER: Final = {
     "Equals": operator.eq,
     "LessThan": operator.lt,
@@ -65,6 +86,8 @@ _TESTS: Final[Mapping[str, Callable[[str, str], bool]]] = {
     "StringEquals": operator.eq,
     "StringEqualsIgnoreCase": lambda found, wanted: found.lower() == wanted.lower(),
     "StringLike": is_like,
+    "ArnEquals": is_like,
+    "ArnLike": is_like,
     "Bool": lambda found, wanted: found == wanted.lower(),
     "IpAddress": lambda found, wanted: ipaddress.ip_address(found) in ipaddress.ip_network(wanted, strict=False),
     **{f"Numeric{name}": _ordered(float, test) for name, test in _ORDER.items()},
@@ -77,7 +100,8 @@ class PolicyStatement(msgspec.Struct, frozen=True, rename="pascal", forbid_unkno
 
     effect: Literal["Allow", "Deny"]
     sid: str = ""
-    principal: Literal["*"] | dict[Literal["AWS"], str | list[str]] | None = None
+    principal: Principal = None
+    not_principal: Principal = None
     action: Names = None
     not_action: Names = None
     resource: Names = None
@@ -100,16 +124,33 @@ def check_policy(text: str, *, of_bucket: bool) -> None:
     try:
         if len(text) > _MOST_CHARS:
             raise ValueError("it is longer than 20 KiB")
-        if unknown := set(re.findall(r"\$\{([^}]*)\}", text)) - {"aws:username"}:
-            raise ValueError(f"unsupported variable {min(unknown)}; only aws:username is supported")
+        if unknown := set(re.findall(r"\$\{([^}]*)\}", text)) - {*_VARIABLES}:
+            raise ValueError(f"unsupported variable {min(unknown)}; only {' and '.join(_VARIABLES)} are supported")
+        load_json(text)  # refuses a repeated key, of which only the last would count
         for statement in _statements(text):
             _check_statement(statement, of_bucket=of_bucket)
     except (ValueError, msgspec.MsgspecError, S3Error, RecursionError) as error:
         raise S3Error("MalformedPolicy", f"invalid policy: {error}") from None
 
 
+def needs_upgrade(text: str) -> bool:
+    """Return whether a valid policy uses something that release 0.2.0 would not evaluate."""
+    conditions = [each for statement in _statements(text) for each in statement.condition.items()]
+    return (
+        "${aws:userid}" in text
+        or any(statement.not_principal is not None for statement in _statements(text))
+        or any(":" in name or "Arn" in name or {*map(str.lower, tests)} - _FIRST_KEYS for name, tests in conditions)
+    )
+
+
+def principal_arn(user: str) -> str:
+    return f"arn:aws:iam:::user/{user}"
+
+
 def _check_statement(statement: PolicyStatement, *, of_bucket: bool) -> None:
-    if (statement.principal is None) == of_bucket:
+    if statement.not_principal is not None and (statement.effect == "Allow" or statement.principal is not None):
+        raise ValueError("NotPrincipal needs the Effect Deny, and excludes Principal")
+    if (statement.principal is None and statement.not_principal is None) == of_bucket:
         raise ValueError("Principal is required in bucket policies and not allowed in user policies")
     if (statement.action is None) == (statement.not_action is None):
         raise ValueError("a statement needs either Action or NotAction")
@@ -121,18 +162,16 @@ def _check_statement(statement: PolicyStatement, *, of_bucket: bool) -> None:
         if name != "Null" and _plain(name) not in _TESTS:
             raise ValueError(f"unsupported condition operator {name}")
         for key, wanted in tests.items():
-            if key.lower() not in _KEYS:
+            if key.lower() not in _KEYS and not key.lower().startswith(_TAG_KEYS):
                 raise ValueError(f"unsupported condition key {key}")
             for value in _all(wanted) if name != "Null" else ():
                 _TESTS[_plain(name)](value.partition("/")[0], value)
 
 
-def evaluate(
-    texts: Iterable[str], user: str, action: str, resource: str, facts: Callable[[], Mapping[str, str]]
-) -> str:
+def evaluate(texts: Iterable[str], user: str, action: str, resource: str, facts: Callable[[], Facts]) -> str:
     """Evaluate policies, and return ``Deny``, ``Allow``, or "" if no statement applies.
 
-    An empty ``user`` is anonymous. ``facts`` returns the request's values by lower-case condition key.
+    An empty ``user`` is anonymous.
     """
     effect, action = "", f"s3:{action.lower()}"
     for statement in (each for text in texts for each in _statements(text)):
@@ -154,26 +193,30 @@ def is_public(text: str) -> bool:
 
 
 def _is_about(statement: PolicyStatement, user: str) -> bool:
-    if not isinstance(statement.principal, dict):
-        return True
-    names = [each.rpartition(":user/")[2] for each in _all(statement.principal.get("AWS"))]
-    return "*" in names or (bool(user) and user in names)
+    principal, negated = statement.not_principal or statement.principal, statement.not_principal is not None
+    if not isinstance(principal, dict):
+        return not negated
+    names = [each.rpartition(":user/")[2] for each in _all(principal.get("AWS"))]
+    return ("*" in names or (bool(user) and user in names)) != negated
 
 
 def _covers(these: Names, all_but: Names, fits: Callable[[str], bool]) -> bool:
     return any(map(fits, _all(these))) if all_but is None else not any(map(fits, _all(all_but)))
 
 
-def _holds(name: str, tests: Mapping[str, object], facts: Mapping[str, str], user: str) -> bool:
+def _holds(name: str, tests: Mapping[str, object], facts: Facts, user: str) -> bool:
+    for_all = name.startswith("ForAllValues:") or (":" not in name and "Not" in name)
     for key, wanted in tests.items():
-        found, values = facts.get(key.lower()), [_filled(each, user) for each in _all(wanted)]
+        kind, slash, tag = key.partition("/")
+        found, values = facts.get(kind.lower() + slash + tag), [_filled(each, user) for each in _all(wanted)]
         if name == "Null":
             holds = str(found is None).lower() in map(str.lower, values)
         elif found is None:
-            holds = "Not" in name or name.endswith("IfExists")
+            holds = name.endswith("IfExists") or for_all
         else:
             try:
-                holds = any(_TESTS[_plain(name)](found, value) for value in values) != ("Not" in name)
+                fits = [any(_TESTS[_plain(name)](each, value) for value in values) for each in _all(found)]
+                holds = (all if for_all else any)(fit != ("Not" in name) for fit in fits)
             except ValueError:
                 raise S3Error("InvalidArgument", f"{key} cannot be evaluated with {name}") from None
         if not holds:
@@ -182,12 +225,14 @@ def _holds(name: str, tests: Mapping[str, object], facts: Mapping[str, str], use
 
 
 def _plain(name: str) -> str:
-    return name.removesuffix("IfExists").replace("Not", "", 1)
+    return (
+        name.removeprefix("ForAllValues:").removeprefix("ForAnyValue:").removesuffix("IfExists").replace("Not", "", 1)
+    )
 
 
 def _filled(text: str, user: str) -> str:
     """Substitute the user name. An anonymous user becomes NUL, which no key contains."""
-    return text.replace("${aws:username}", user or "\0")
+    return text.replace("${aws:username}", user or "\0").replace("${aws:userid}", user or "\0")
 
 
 def _all(given: object) -> list[str]:

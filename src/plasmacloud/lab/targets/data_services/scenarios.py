@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import ClassVar
 
+from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.lab.engine.checks import Case, check_completed, data_checks
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.recorder import LOGS
@@ -48,20 +49,21 @@ class _MachineFailure(FailoverScenario):
 
     async def before(self, rig: Rig) -> str:
         """Prepare the trial and return the name of the node to power off."""
-        return await _wait_for_gauge(rig, "leaders", lambda led: led > 0)
+        return await wait_for_gauge(rig, "leaders", lambda led: led > 0)
 
     async def meanwhile(self, rig: Rig, victim: str, fault_ns: int) -> None:
         """Act while the node is down. By default, wipe its disk in every second trial and wait for the loss to show."""
         if rig.trial % 2:
             await asyncio.to_thread(shutil.rmtree, rig.cluster[victim].spec.data_dir / "data")
-        await _wait_for_gauge(rig, "safe", lambda safe: safe == 0)
+            accept_replacement(rig.cluster[victim].spec.data_dir / "data")
+        await wait_for_gauge(rig, "safe", lambda safe: safe == 0)
         rig.record(Observed, what="loss-noticed", ok=True, text=f"{victim}, after {_since_ms(fault_ns):.0f} ms")
 
     async def afterwards(self, rig: Rig) -> None:
         """Act after the node has rejoined."""
 
     def own_checks(self, case: Case) -> list[Check]:
-        return _observations(case)
+        return observations(case)
 
 
 class S3NodeFailure(_MachineFailure):
@@ -93,7 +95,7 @@ class FlarePlacementFailover(_MachineFailure):
     thresholds: ClassVar[Mapping[str, float]] = {**_MachineFailure.thresholds, "placement_max_ms": 10_000}
 
     async def before(self, rig: Rig) -> str:
-        return await _wait_for_gauge(rig, "places", lambda places: places == 1)
+        return await wait_for_gauge(rig, "places", lambda places: places == 1)
 
     async def meanwhile(self, rig: Rig, victim: str, fault_ns: int) -> None:
         successor, took_ms = await self.before(rig), _since_ms(fault_ns)
@@ -108,13 +110,13 @@ class FlareRegionSplit(_MachineFailure):
     must_hold = "regions split, move and merge under load while a machine dies: no sample is lost or duplicated"
 
     async def before(self, rig: Rig) -> str:
-        await _operate(rig, "tenant", "set", "default", "--regions", str(1 + rig.trial % 2 * 2))
+        await operate(rig, "tenant", "set", "default", "--regions", str(1 + rig.trial % 2 * 2))
         await asyncio.sleep(rig.rng.uniform(0, 1.5))
         return await super().before(rig)
 
     async def afterwards(self, rig: Rig) -> None:
         wanted = 1 + rig.trial % 2 * 2
-        await _wait_for_gauge(rig, "replicas", lambda count: count == wanted)
+        await wait_for_gauge(rig, "replicas", lambda count: count == wanted)
         rig.record(Observed, what="regions", ok=await rig.caught_up(), text=f"region count is {wanted}")
 
 
@@ -144,18 +146,18 @@ class FlareCrossCluster(_MachineFailure):
 
     async def before(self, rig: Rig) -> str:
         if rig.trial == 1:
-            await _operate(rig, "tenant", "forward", "default", f"{self._far['n1'].spec.client.url}/api/v1/write")
+            await operate(rig, "tenant", "forward", "default", f"{self._far['n1'].spec.client.url}/api/v1/write")
         self._far.kill_all()
         return await super().before(rig)
 
     async def meanwhile(self, rig: Rig, victim: str, fault_ns: int) -> None:
-        name = await _wait_for_gauge(rig, "forward_lag_seconds", lambda lag_s: lag_s > 2)
+        name = await wait_for_gauge(rig, "forward_lag_seconds", lambda lag_s: lag_s > 2)
         rig.record(Observed, what="lag-shown", ok=True, text=f"reported by {name}")
         self._far["n1"].start()
 
     async def afterwards(self, rig: Rig) -> None:
         since_ns = time.monotonic_ns()
-        await _wait_for_gauge(rig, "forward_lag_seconds", lambda lag_s: 0 < lag_s < _since_ms(since_ns) / 1000 - 1)
+        await wait_for_gauge(rig, "forward_lag_seconds", lambda lag_s: 0 < lag_s < _since_ms(since_ns) / 1000 - 1)
 
 
 class S3SigV4(Scenario):
@@ -184,13 +186,14 @@ class S3SigV4(Scenario):
         await rig.finish(KEY_PREFIX)
 
     def judge(self, case: Case) -> list[Check]:
-        return [*_observations(case), *data_checks(case), check_completed(case, 0)]
+        return [*observations(case), *data_checks(case), check_completed(case, 0)]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:
         return {}
 
 
-def _observations(case: Case) -> list[Check]:
+def observations(case: Case) -> list[Check]:
+    """Return one check for each kind of observation that the scenario recorded."""
     seen, checks = [event for event in case.record.events if isinstance(event, Observed)], []
     for what in dict.fromkeys(event.what for event in seen):
         own = [event for event in seen if event.what == what]
@@ -205,12 +208,13 @@ def _target(rig: Rig) -> DataService:
     return rig.cluster.target
 
 
-async def _operate(rig: Rig, *words: str) -> None:
+async def operate(rig: Rig, *words: str) -> None:
+    """Run an operator command of the service."""
     nodes = [node.spec for node in rig.cluster.nodes.values()]
     await _target(rig).operate(nodes, rig.recorder.directory / LOGS / "operator.log", *words)
 
 
-async def _wait_for_gauge(rig: Rig, gauge: str, holds: Callable[[float], bool]) -> str:
+async def wait_for_gauge(rig: Rig, gauge: str, holds: Callable[[float], bool]) -> str:
     """Wait until the gauge satisfies ``holds`` on some node, and return that node's name."""
     deadline_s = time.monotonic() + rig.plan.recovery_deadline_s
     while time.monotonic() < deadline_s:

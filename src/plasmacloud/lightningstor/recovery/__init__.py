@@ -1,0 +1,1 @@
+"""Recovery of the metadata: keeps the disks' copy of the catalog current, detects a lost store, and rebuilds it."""
