@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Self
 
 SECTOR = 512
-_READ, _WRITE, _FLUSH = 0, 1, 3
+_READ, _WRITE, _FLUSH, _TRIM, _WRITE_ZEROES = 0, 1, 3, 4, 6
 
 
 class Gone(Exception):
@@ -57,6 +57,15 @@ class NbdClient:
     async def write(self, sector: int, data: bytes) -> None:
         await self._request(_WRITE, sector, data.ljust(SECTOR, b"\0"))
 
+    async def fill(self, sector: int, data: bytes) -> None:
+        await self._request(_WRITE, sector, data, len(data))
+
+    async def trim(self, sector: int, length: int) -> None:
+        await self._request(_TRIM, sector, b"", length)
+
+    async def write_zeroes(self, sector: int, length: int) -> None:
+        await self._request(_WRITE_ZEROES, sector, b"", length)
+
     async def flush(self) -> None:
         await self._request(_FLUSH, 0, b"", 0)
 
@@ -71,7 +80,7 @@ class NbdClient:
 
     async def _read(self, count: int) -> bytes:
         try:
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(30):
                 return await self._reader.readexactly(count)
         except (asyncio.IncompleteReadError, ConnectionError) as gone:
             raise Gone(f"{self._export.decode()} is not there") from gone

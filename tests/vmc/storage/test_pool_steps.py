@@ -76,7 +76,7 @@ def test_a_store_that_was_set_back_is_told_of_the_highest_generation():
     closed = step(late, DiskState(exists=True, generation=2))
     assert isinstance(closed, Write)
     assert (closed.export.generation, closed.export.name) == (2, "")
-    assert step(late, DiskState(exists=True, generation=2, open=frozenset({1}))) is None, "not proven yet"
+    assert step(late, DiskState(exists=True, generation=2, open=frozenset({1}))) == Close(frozenset({1}))
 
 
 def test_a_deleted_vm_loses_its_disk_once_no_host_has_it():

@@ -181,3 +181,62 @@ def test_losing_the_secondary_at_any_step_of_a_full_resync_leaves_the_guest_writ
             assert "internal error" not in primary.log()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("node", ["primary", pytest.param("secondary", marks=pytest.mark.extended)])
+def test_a_replica_whose_disk_hangs_is_left_behind_and_returns(store, tmp_path, node):
+    async def main() -> None:
+        async with supervised(store, tmp_path) as (primary, secondary, disks):
+            healthy = secondary if node == "primary" else primary
+            async with NbdClient(primary.address, EXPORT) as guest:
+                await guest.write(4000, b"before the hang")
+                await disks.request(node, SyncAction.DELAY, delay_ms=12_000)
+                with pytest.raises(Gone) if node == "primary" else contextlib.nullcontext():
+                    await guest.flush()
+            await disks.request(node, SyncAction.PASS)
+            await primary.export("web", lambda export: export.address == healthy.address)
+            async with NbdClient(healthy.address, EXPORT) as guest:
+                await guest.write(5000, b"during the hang")
+                await guest.flush()
+                assert (await guest.read(4000)).startswith(b"before the hang")
+            assert "not respond" in primary.log()
+            await primary.copies("web", lambda copies: copies.in_sync)
+            assert filecmp.cmp(primary.disk("web"), secondary.disk("web"), shallow=False)
+
+    asyncio.run(main())
+
+
+@pytest.mark.extended
+def test_no_replica_is_dropped_while_all_disks_are_slow(store, tmp_path):
+    async def main() -> None:
+        async with (
+            supervised(store, tmp_path) as (primary, _, disks),
+            NbdClient(primary.address, EXPORT) as guest,
+        ):
+            before = await primary.copies("web", lambda copies: copies.in_sync)
+            await guest.write(4000, b"slow")
+            for node in ("primary", "secondary"):
+                await disks.request(node, SyncAction.DELAY, delay_ms=7000)
+            await guest.flush()
+            for node in ("primary", "secondary"):
+                await disks.request(node, SyncAction.PASS)
+            assert await primary.copies("web", bool) == before
+
+    asyncio.run(main())
+
+
+def test_the_guest_is_restarted_if_a_sync_of_its_only_replica_fails(store, tmp_path):
+    async def main() -> None:
+        async with supervised(store, tmp_path) as (primary, secondary, disks):
+            secondary.process.stop()
+            await primary.copies("web", lambda copies: not copies.in_sync)
+            async with NbdClient(primary.address, EXPORT) as guest:
+                await fail_a_flush(guest, disks, "primary")
+            await primary.export("web", lambda export: export.writes_lost)
+            await primary.owner("web", 3)
+            async with NbdClient(primary.address, (await primary.proof("web", 3)).name) as guest:
+                assert (await guest.read(4000)).startswith(b"flushed")
+                await guest.write(5000, b"again")
+                await guest.flush()
+
+    asyncio.run(main())

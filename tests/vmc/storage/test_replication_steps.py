@@ -3,9 +3,18 @@
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
-from plasmacloud.vmc.storage.replication.state import Adopt, Commit, PoolView, ReplicaState, Step, StepDown
+from plasmacloud.vmc.storage.replication.state import (
+    Adopt,
+    Commit,
+    MirrorState,
+    MirrorView,
+    PoolView,
+    ReplicaState,
+    Step,
+    StepDown,
+)
 from plasmacloud.vmc.storage.replication.steps import next_step
-from plasmacloud.vmc.storage.steps import DiskState, Make, Vm
+from plasmacloud.vmc.storage.steps import DiskState, Make, Remove, Vm
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")
@@ -100,3 +109,40 @@ def test_a_primary_that_lost_its_file_does_not_recreate_the_disk():
     reported = step(existed, ReplicaState(), disk=gone).export
     assert (reported.generation, reported.name, "is missing on s2" in reported.problem) == (0, "", True)
     assert step(existed, ReplicaState(shared=True), disk=gone).copies.size_bytes == 4096
+
+
+def as_primary(**state):
+    """Return the record and the state of a primary with one in-sync secondary, whose mirror is in this state."""
+    copies = msgspec.structs.replace(COPIES, server=ME, replica=OTHER, term=5, size_bytes=512)
+    mirrors = {OTHER: MirrorView(5, state.pop("mirror", MirrorState.READY))}
+    return copies, ReplicaState(sizes={"": 512}, term=5, shared=True, mirrors=mirrors, **state)
+
+
+def test_a_primary_in_trouble_hands_over_only_to_a_healthy_secondary_unless_it_has_lost_data():
+    peer = {"alive": {OTHER: "a:1"}, "linked": frozenset({OTHER})}
+    assert step(*as_primary(ailing=True), **peer).copies.server == OTHER
+    assert step(*as_primary(), **peer, failing=frozenset({ME})).copies.server == OTHER
+    assert not isinstance(step(*as_primary(ailing=True), **peer, failing=frozenset({OTHER})), Commit)
+    assert step(*as_primary(ailing=True, mirror=MirrorState.BROKEN), **peer).copies.complete == (ME,)
+    assert step(*as_primary(failed=True, mirror=MirrorState.BROKEN)).copies.complete == (OTHER,)
+
+
+def test_a_secondary_on_a_failing_disk_leaves_only_a_healthy_primary():
+    copy, peer = ReplicaState(epoch=5, copied=True), {"alive": {OTHER: "a:1"}, "linked": frozenset({OTHER})}
+    assert step(COPIES, copy, **peer, failing=frozenset({ME})).copies.complete == (OTHER,)
+    assert nothing(COPIES, copy, **peer, failing=frozenset({ME, OTHER}))
+    assert step(COPIES, copy, failing=frozenset({ME})).copies.server == ME
+
+
+def test_nobody_is_replaced_while_the_cluster_shuts_down_or_starts():
+    assert nothing(COPIES, ReplicaState(epoch=5, copied=True), holds=True)
+
+
+def test_a_surplus_replica_is_deleted_only_while_all_others_are_reachable():
+    copies = msgspec.structs.replace(COPIES, replica="s3", holders=("s1", "s2", "s3"))
+    old, both = ReplicaState(epoch=3, copied=True), frozenset({"s1", "s3"})
+    assert step(copies, old, linked=both, may_discard=True) == Remove()
+    assert nothing(copies, old, linked=both)
+    assert nothing(copies, old, linked=frozenset({"s1"}), may_discard=True)
+    assert nothing(copies, old, linked=both, may_discard=True, wanted=3)
+    assert nothing(copies, ReplicaState(epoch=9, copied=True), linked=both, may_discard=True), "a restored store"

@@ -160,7 +160,7 @@ def next_step(
 def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, sizes: dict[str, int], *, tls: bool) -> Step | None:
     """Publish the export of the recorded generation, which is ahead of the owner. The view may just be lagging."""
     if disk.open - {disk.generation}:
-        return None  # Rule 1: an older export is still being closed.
+        return Close(disk.open - {disk.generation})  # Rule 1
     latest = msgspec.structs.replace(owner, generation=disk.generation)
     if not disk.open:
         lost = owner.generation == disk.lost_generation

@@ -15,7 +15,6 @@ stamp count as written::
 The log only saves work. Without it, a resync compares the whole volume, so on any error the file is deleted.
 """
 
-import io
 import os
 import struct
 import threading
@@ -28,6 +27,7 @@ import msgspec
 
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.vmc.storage.engine.chunks import REGION_BYTES, REGION_CHUNKS, chunks_of, read_at, write_at
+from plasmacloud.vmc.storage.engine.shared_file import SharedFile
 
 _HEADER_BYTES: Final = 8192
 _MAX_REGIONS: Final = 1 << 20
@@ -58,7 +58,7 @@ class ChangeLog:
     """
 
     def __init__(self, path: Path, volume: os.stat_result) -> None:
-        self._file = io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+")
+        self._file = SharedFile(path, create=True)
         self._pages: dict[int, array[int]] = {}  # the regions written in this period
         self._saving = threading.Lock()
         header = self._read_header()

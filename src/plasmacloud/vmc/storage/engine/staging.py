@@ -1,7 +1,5 @@
 """The file in which a resync collects its writes to one volume. `replication.staged_resync` says why."""
 
-import io
-import os
 from pathlib import Path
 
 from plasmacloud.vmc.storage.engine.chunks import (
@@ -14,6 +12,7 @@ from plasmacloud.vmc.storage.engine.chunks import (
     runs,
     write_at,
 )
+from plasmacloud.vmc.storage.engine.shared_file import SharedFile
 
 
 class Stage:
@@ -22,7 +21,7 @@ class Stage:
     def __init__(self, path: Path) -> None:
         self.sealed = False
         """Whether the set of chunks is final. Writes then go to the volume as well."""
-        self.file = io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+")
+        self.file = SharedFile(path, create=True)
         self._staged = bytearray()
 
     def write(self, volume: int, offset: int, length: int, data: bytes | None) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import fcntl
-import io
 import os
 import struct
 import threading
@@ -18,6 +17,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.engine import chunks
 from plasmacloud.vmc.storage.engine.change_log import MAX_VOLUME_BYTES, ChangeLog
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, read_at, write_at
+from plasmacloud.vmc.storage.engine.shared_file import SharedFile
 from plasmacloud.vmc.storage.engine.staging import Stage
 from plasmacloud.vmc.storage.engine.workers import spawn
 
@@ -81,7 +81,7 @@ class Volume:
         self.observers: tuple[Observer, ...] = ()
         self._call = activity.call
         self._on_fault = on_fault
-        self._file: io.FileIO | None = None  # Dropped, never closed, because another thread may be using it.
+        self._file: SharedFile | None = None
         self._log: ChangeLog | None = None
         self._error: OSError | None = None
         self._opening = threading.Lock()
@@ -91,16 +91,16 @@ class Volume:
         self._sync_due = _BACKLOG_BYTES
         self._has_nowait = True
 
-    def file(self) -> io.FileIO:
+    def file(self) -> SharedFile:
         """Return the open file. After a failed sync it is refused until `reset`, because its content is unknown."""
         if self._error is not None:
             raise OSError(self._error.errno, self._error.strerror)
         return self._file or self._call(self._open)
 
-    def _open(self) -> io.FileIO:
+    def _open(self) -> SharedFile:
         with self._opening:
             if self._file is None:
-                file = io.FileIO(self.path, "r+")
+                file = SharedFile(self.path)
                 for byte in _QEMU_WRITE_LOCKS:
                     fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
                 try:
@@ -183,7 +183,7 @@ class Volume:
             self._sync_due = self._written + _BACKLOG_BYTES
             spawn(self.sync_quietly)
 
-    def _write(self, file: io.FileIO, offset: int, length: int, data: bytes | None, stage: Stage | None) -> None:
+    def _write(self, file: SharedFile, offset: int, length: int, data: bytes | None, stage: Stage | None) -> None:
         if stage is not None:
             stage.write(file.fileno(), offset, length, data)
             if not stage.sealed:
@@ -267,10 +267,10 @@ class Volume:
         with self._syncing, self._opening:
             self._file = self._log = None
             self.forget_changes()
-            with io.FileIO(self.path, "r+") as file:
-                with contextlib.suppress(OSError):
-                    self._call(os.fdatasync, file.fileno())
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            file = SharedFile(self.path)
+            with contextlib.suppress(OSError):
+                self._call(os.fdatasync, file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             self._error = None
 
     def forget_changes(self) -> None:

@@ -1,0 +1,26 @@
+"""A file descriptor that several threads use."""
+
+import os
+from pathlib import Path
+
+
+class SharedFile:
+    """A file that is open for reading and writing until the last reference to it is dropped. Raises ``OSError``.
+
+    An explicit close could let another file take the descriptor while a thread is about to write to it.
+    """
+
+    def __init__(self, path: Path, *, create: bool = False) -> None:
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o600)
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def truncate(self, size_bytes: int) -> None:
+        os.ftruncate(self._descriptor, size_bytes)
+
+    def __del__(self) -> None:
+        try:
+            os.close(self._descriptor)
+        except (AttributeError, OSError):
+            pass  # It was never opened, or its writeback has failed, which a sync reports.
