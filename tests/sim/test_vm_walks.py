@@ -6,7 +6,12 @@ from click.testing import CliRunner
 from plasmacloud.cli.main import cli
 from plasmacloud.sim.vms.walks import MUTANTS, walks
 
-FIRST_SEED = {"does-not-note-that-it-may-be-replaced": 584, "takes-over-with-an-old-owner": 11647}
+FIRST_SEED = {
+    "adds-a-replica-during-a-grant": 2668,
+    "forgets-its-writes-on-restart": 14236,
+    "does-not-note-that-it-may-be-replaced": 584,
+    "takes-over-with-an-old-owner": 11647,
+}
 """Of the rare ones; if the worlds change, the search goes on from there."""
 
 

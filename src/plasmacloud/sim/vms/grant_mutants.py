@@ -23,6 +23,13 @@ class _GrantsAnyGeneration(GrantLedger):
         return super().grant(instance, known._replace(owner=owner), started_at, now_s)
 
 
+class _KeepsOnePromise(GrantLedger):
+    def grant(self, instance: Instance, known: Known, started_at: int, now_s: float) -> tuple[str, ...]:
+        if instance.generation == known.owner.generation:
+            self._promises.clear()
+        return super().grant(instance, known, started_at, now_s)
+
+
 class _HidesProposals(GrantLedger):
     def propose(self, copies: Copies, before: Copies | None, replaces: int) -> float:
         return super().propose(copies, before, -1)
@@ -54,6 +61,7 @@ class _TrustsAnyLease(LeaseGuard):
 MUTANTS: Final = {
     "fences-during-a-grant": Rules(ledger=_FencesAtOnce),
     "grants-an-old-generation": Rules(ledger=_GrantsAnyGeneration),
+    "remembers-only-its-last-grant": Rules(ledger=_KeepsOnePromise),
     "hides-a-proposed-replica": Rules(ledger=_HidesProposals),
     "adds-a-replica-during-a-grant": Rules(ledger=_AddsAtOnce),
     "forgets-its-grants-on-restart": Rules(ledger=_ForgetsPromises),

@@ -139,6 +139,11 @@ class _World:
                 server.granted_s = self.now_s
                 self._replies = [*self._replies[-5:], (asked, server.name, needed)]
 
+    def answers_a_migration_target(self, server: _Server) -> None:
+        """Grant the next generation, whose guest waits for the fence."""
+        if server.known and server.grants:
+            server.ledger.grant(Instance(_VM, "u", 2), server.known, server.started_at, self.now_s)
+
     def reads_the_store(self, server: _Server) -> None:
         if server.known is None:
             server.started_at = self._store.revision
@@ -207,6 +212,7 @@ def walk(rng: random.Random, rules: Rules) -> tuple[list[str], str]:
     for server in world._servers:
         for its_step, weight in (
             (world.answers_a_request, 2.0),
+            (world.answers_a_migration_target, 0.3),
             (world.reads_the_store, 1.0),
             (world.restarts, 0.2),
             (world.decides_to_write, 1.0),

@@ -26,7 +26,7 @@ class GrantLedger:
     def __init__(self, name: str, promised_until_s: float = 0.0) -> None:
         self._name = name
         self._inherited_until_s = promised_until_s
-        self._promises: dict[str, tuple[Instance, float]] = {}  # by VM
+        self._promises: dict[str, dict[Instance, float]] = {}  # by VM: when each promise ends
         self._proposals: dict[
             str, dict[str, int]
         ] = {}  # by UUID and added server: the revision that the write replaces
@@ -43,7 +43,8 @@ class GrantLedger:
         needed = {*copies.complete, *(server for server, replaces in proposed.items() if replaces >= revision)}
         if revision <= started_at and copies.server == self._name:
             needed |= {*copies.holders, copies.joining} - {""}  # The previous process may have proposed any of these.
-        self._promises[instance.vm] = instance, now_s + PROMISE_S
+        lasting = {other: until_s for other, until_s in self._promises.get(instance.vm, {}).items() if until_s > now_s}
+        self._promises[instance.vm] = {**lasting, instance: now_s + PROMISE_S}
         return tuple(sorted(needed))
 
     def propose(self, copies: Copies, before: Copies | None, replaces: int) -> float:
@@ -55,13 +56,13 @@ class GrantLedger:
         if not added:
             return 0.0
         self._proposals.setdefault(copies.uuid, {}).update(dict.fromkeys(added, replaces))
-        return max(self._inherited_until_s, self._promises[copies.vm][1] if copies.vm in self._promises else 0.0)
+        return max([self._inherited_until_s, *self._promises.get(copies.vm, {}).values()])
 
     def may_fence_at(self, vm: str, export: Export) -> float:
         """Return when an export may be recorded."""
-        instance, until_s = self._promises.get(vm, (None, 0.0))
-        same = instance == Instance(vm, export.uuid, export.generation)
-        return max(self._inherited_until_s, 0.0 if same else until_s)
+        exported = Instance(vm, export.uuid, export.generation)
+        others = (until_s for instance, until_s in self._promises.get(vm, {}).items() if instance != exported)
+        return max([self._inherited_until_s, *others])
 
     def forget(self, uuid: str) -> None:
         """Drop the proposals for a VM whose disk has been deleted."""

@@ -115,6 +115,8 @@ class GuestSandbox:
         user: tuple[int, ...] = ()
         if not self._shares_user:
             try:
+                if vms.stat().st_gid != GUEST_GROUP:
+                    _make_private([*self._directory.iterdir(), *vms.iterdir()])
                 _share(self._directory, 0o710)
                 _share(vms, 0o1730)
                 for file in vms.glob(f"{glob.escape(stem)}.*"):
@@ -173,6 +175,14 @@ class GuestCredentials(TlsCredentials):
         except OSError as error:
             raise ConfigError(f"cannot copy the host's certificate to {self._copies}: {error.strerror}") from error
         self._copied = stamp
+
+
+def _make_private(files: Iterable[Path]) -> None:
+    """Take away the read access that release 0.2.0, which relied on the directory's mode, gave to other users."""
+    for file in files:
+        with contextlib.suppress(FileNotFoundError):
+            if stat.S_ISREG(file.lstat().st_mode):
+                file.chmod(0o600)
 
 
 def _share(directory: Path, mode: int) -> None:
