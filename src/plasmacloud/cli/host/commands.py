@@ -74,7 +74,8 @@ def host() -> None:
     type=Duration(),
     default="3s",
     show_default=True,
-    help="Lease TTL: other hosts may take over this host's VMs after it has been silent for this long.",
+    help="Lease TTL: other hosts may take over this host's VMs after it has been silent for this long. "
+    "`plasma cluster failover set` overrides it.",
 )
 @click.option("--stop-timeout", type=Duration(), default="30s", show_default=True, help="Timeout for guest shutdown.")
 @click.option(
@@ -102,8 +103,9 @@ def run(
     """Run this machine as a VM host, in the foreground.
 
     This process is the keeper: guests are its child processes and exit with it. It also starts the agent, which applies
-    the desired state from the store and can be killed at any time. A host that cannot reach the store pauses its guests
-    before another host may start them, and resumes them if it still owns them. Logs go to stderr.
+    the desired state from the store and can be killed at any time. An isolated host pauses its guests before another host
+    may start them, and resumes them if it still owns them. If the store itself is down, guests keep running. Logs go to
+    stderr.
     """
     from plasmacloud.base.address import parse_address
     from plasmacloud.vmc.host.config import HostConfig, StoreConfig
