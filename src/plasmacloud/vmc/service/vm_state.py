@@ -107,4 +107,5 @@ def _how_far(vm: Vm) -> str:
     departure = transfer(vm.owner, vm.arrival, vm.departure).departure
     if departure is None or not departure.copied_bytes:
         return ""
-    return f": {departure.copied_bytes >> 20} MiB copied, {departure.left_bytes >> 20} MiB left"
+    slowed = f", guest slowed by {departure.throttle_percent} %" if departure.throttle_percent else ""
+    return f": {departure.copied_bytes >> 20} MiB copied, {departure.left_bytes >> 20} MiB left{slowed}"
