@@ -52,6 +52,7 @@ async def open_disk(
     client: "Client", spec: VmSpec, tls: "TlsFiles | None", *, since: str = ""
 ) -> AsyncIterator[OpenDisk]:
     """Fix a point in time of all volumes. Raises `ImageRefused`, also from a read that a failover interrupts."""
+    await refuse_during_rollback(client, spec)
     async with contextlib.AsyncExitStack() as stack:
 
         async def attempt(place: ImageEndpoint, disk: str) -> OpenDisk:
@@ -84,6 +85,12 @@ async def find_copies(client: "Client", spec: VmSpec) -> tuple[str, Copies]:
         if spec.uuid.encode() in kv.value and (copies := decode_record(kv.value, Copies)).uuid == spec.uuid:
             return kv.key.decode().removeprefix(COPIES), copies
     raise ImageRefused(f"{spec.name} has no disk yet, because it has never been started")
+
+
+async def refuse_during_rollback(client: "Client", spec: VmSpec) -> None:
+    """Raise `ImageRefused` while a VM's volumes may be a mixture of their last state and a snapshot."""
+    if spec.rollback and (await find_copies(client, spec))[1].restored != spec.rollback:
+        raise ImageRefused(f"{spec.name} is being rolled back to a snapshot", hint="try again when that has finished")
 
 
 async def on_primary(

@@ -16,7 +16,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
+from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback
 from plasmacloud.vmc.service.freeze import frozen
 from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
 from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
@@ -175,6 +175,7 @@ async def _take(
     client: "Client", spec: VmSpec, name: str, description: str, tls: "TlsFiles | None", progress: Progress
 ) -> Snapshot:
     """Take a snapshot. If the primary fails meanwhile, its successor takes a new one."""
+    await refuse_during_rollback(client, spec)
     keys: list[str] = []
 
     async def attempt(place: ImageEndpoint, disk: str) -> Snapshot:
