@@ -11,6 +11,8 @@ from served_cluster import ServedCluster, http
 MESSAGES = {
     "Label": "bytes name 1, bytes value 2",
     "Sample": "double value 1, int64 time 2",
+    "Span": "sint32 offset 1, uint32 length 2",
+    "Histogram": "uint64 count 1, double sum 3, sint32 schema 4, *Span spans 11, *sint64 deltas 12, int64 time 15",
     "Series": "*Label labels 1, *Sample samples 2, *bytes histograms 4",
     "Write": "*Series series 1",
     "Series2": "*uint32 labels 1, *Sample samples 2, *bytes histograms 3, *bytes exemplars 4",

@@ -39,8 +39,8 @@ def flare(tmp_path_factory):
         receiver.shutdown()
 
 
-def new_tenant(flare):
-    flare.run("flaredb", "tenant", "create", name := f"t{secrets.token_hex(4)}")
+def new_tenant(flare, *flags):
+    flare.run("flaredb", "tenant", "create", name := f"t{secrets.token_hex(4)}", *flags)
     eventually("it has a region", lambda: flare.write([], tenant=name)[0] == 204)
     return name
 
@@ -130,7 +130,7 @@ def test_what_is_wrong_is_named_and_the_rest_is_written(flare):
         "-" * 9000 + "a",
         "a @ 1e18",
         "a[9999999999999999y]",
-        "histogram_sum(a)",
+        "mad_over_time(a[1m])",
     ):
         assert flare.get("query", query=query, status=400)
     assert "more than" in flare.get("query", query="vector(1)[10y:1ms]", status=422)
@@ -144,8 +144,8 @@ def test_lines_and_otlp(flare):
         ("air_open", 60_000): 1,
         ("air_count", 60_000): 3,
     }
-    assert b"line 2" in post(flare, "/write", b"half v=1\nhalf v=x")[1]
-    assert not flare.samples("half_v")
+    assert b"line 2" in post(flare, "/write", b"half v=1\nhalf,n=2 v=2,w=x\nhalf,n=\xff v=1\nhalf,n=4 v=4")[1]
+    assert sorted(flare.samples("half_v").values()) == [1, 4]
     point = {"timeUnixNano": "5000000", "count": "3", "sum": 4, "explicitBounds": [0.5], "bucketCounts": ["1", "2"]}
     metrics = [
         {"name": "http.wait", "unit": "s", "histogram": {"aggregationTemporality": kind, "dataPoints": [point]}}
@@ -186,9 +186,14 @@ def test_rollups_outlive_the_retention(flare):
     flare.write([({"__name__": "r"}, at, value) for at, value in ((0, 5), (1, 1), (59_999, 3))], tenant=raw)
     flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1m:{raw}", code=6)
     flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1m:{rolled}", "--retention", "30d")
-    wanted = {(name, 60_000): value for name, value in {"min": 1, "max": 5, "sum": 9, "count": 3, "last": 3}.items()}
+    wanted = {
+        (name, 60_000): value
+        for name, value in {"min": 1, "max": 5, "sum": 9, "count": 3, "last": 3, "first": 5, "increase": 3}.items()
+    }
     eventually("it has expired", lambda: not flare.samples("r", tenant=raw))
     assert flare.samples("r", "rollup", tenant=rolled) == wanted
+    assert flare.get("query", query="max_over_time(r[1m])", time=60, tenant=raw)["result"][0]["value"] == [60, "5"]
+    assert flare.get("label/__name__/values", tenant=raw) == ["r"]
     flare.run("flaredb", "tenant", "delete", raw, "--yes")
 
 
@@ -199,15 +204,15 @@ def test_samples_that_come_after_their_rollup_get_into_it(flare):
     flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1h:{rolled}", "--retention", "30d")
 
     def of(hours, *values):
-        names = "min", "max", "sum", "count", "last"
+        names = "min", "max", "sum", "count", "last", "first", "increase"
         return {(name, start + hours * hour): value for name, value in zip(names, values, strict=True)}
 
-    untouched = of(3, 5, 5, 5, 1, 5)
+    untouched = of(3, 5, 5, 5, 1, 5, 5, 0)
     eventually(
-        "it is rolled up", lambda: flare.samples("r", "rollup", tenant=rolled) == of(1, 5, 5, 5, 1, 5) | untouched
+        "it is rolled up", lambda: flare.samples("r", "rollup", tenant=rolled) == of(1, 5, 5, 5, 1, 5, 5, 0) | untouched
     )
     flare.write([({"__name__": "r"}, start + at, -2) for at in (20, -24 * hour)], tenant=raw)
-    wanted = of(-23, -2, -2, -2, 1, -2) | of(1, -2, 5, 3, 2, -2) | untouched
+    wanted = of(-23, -2, -2, -2, 1, -2, -2, 0) | of(1, -2, 5, 3, 2, -2, 5, -2) | untouched
     eventually("it is rolled up again", lambda: flare.samples("r", "rollup", tenant=rolled) == wanted)
     flare.write([({"__name__": "r"}, start + 5 * hour, 7)], tenant=raw)  # so soon again it has to wait
     flare.run("flaredb", "tenant", "set", raw, "--retention", "1d")
@@ -222,6 +227,77 @@ def test_version_2_has_no_success_without_its_exemplars(flare):
     assert (status, b"send_exemplars" in body) == (400, True)
     assert [headers[f"X-Prometheus-Remote-Write-{it}-Written"] for it in ("Samples", "Exemplars")] == ["1", "0"]
     assert flare.samples("e", tenant=tenant) == {(None, 1): 2}
+
+
+def test_influxdb_clients_can_set_up(flare):
+    assert http(flare.url() + "/ping")[2]["X-Influxdb-Version"]
+    assert json.loads(http(flare.url() + "/health")[1])["status"] == "pass"
+    assert json.loads(post(flare, "/query", b"q=CREATE+DATABASE+%22home%22")[1]) == {"results": [{"statement_id": 0}]}
+    assert b"InfluxQL" in http(flare.url() + "/query?q=SELECT+1")[1]
+    status, body, _ = flare.write([({"__name__": "seconds"}, int(time.time()), 1)])
+    assert (status, b"must be in milliseconds" in body) == (400, True)
+
+
+def test_an_influxdb_export_is_imported_around_its_bad_lines(flare, tmp_path):
+    now = int(time.time())
+    lines = [
+        "# DDL",
+        "CREATE DATABASE home WITH NAME autogen",
+        "# DML",
+        f"moved v=1 {now}000000000",
+        f"moved v=2 {now}",
+    ]
+    (tmp_path / "export").write_text("\n".join(lines))
+    said = flare.run("flaredb", "import", tmp_path / "export", code=9).output
+    assert ("refused: line 5" in said, "try precision s" in said) == (True, True)
+    assert flare.samples("moved_v") == {(None, now * 1000): 1}
+
+
+def test_ended_series_do_not_count_and_corrections_stay(flare):
+    tenant, now = new_tenant(flare, "--duplicates", "largest"), int(time.time() * 1000)
+    flare.run("flaredb", "tenant", "set", tenant, "--max-series", "1")
+    flare.get("labels", tenant=tenant)
+    writes = [("old", now - 7_200_000, 1), ("new", now, 215), ("new", now, 21.5), ("third", now, 1)]
+    statuses = [flare.write([({"__name__": "air", "n": n}, at, value)], tenant=tenant)[0] for n, at, value in writes]
+    assert (statuses, flare.samples("air", tenant=tenant)["new", now]) == ([204, 204, 204, 400], 215)
+    flare.run("flaredb", "tenant", "set", tenant, "--duplicates", "last")
+    assert flare.samples("air", tenant=tenant)["new", now] == 215
+    flare.write([({"__name__": "air", "n": "new"}, now, 21.5)], tenant=tenant)
+    assert flare.samples("air", tenant=tenant)["new", now] == 21.5
+
+
+def test_native_histograms_are_written_queried_exported_and_forwarded(flare, tmp_path):
+    first, imported, forwarded = (new_tenant(flare) for _ in range(3))
+    sent = [
+        PROTO["Histogram"](
+            count=count, sum=9, spans=[{"offset": 1, "length": 2}], deltas=[1, 2], time=at
+        ).SerializeToString()
+        for count, at in ((4, 1000), (5, 2000))
+    ]
+    old, new = PROTO["Write"](), PROTO["Write2"](symbols=[b"", b"__name__", b"wait", b"n", b"2"])
+    old.series.add(labels=[{"name": b"__name__", "value": b"wait"}], histograms=sent)
+    new.series.add(labels=[1, 2, 3, 4], histograms=sent[:1])
+    status, body, _ = flare.send(old.SerializeToString(), tenant=first)
+    assert (status, b"not the sum of its buckets" in body) == (400, True)
+    status, _, headers = flare.send(new.SerializeToString(), tenant=first, second=True)
+    assert (status, headers["X-Prometheus-Remote-Write-Histograms-Written"]) == (204, "1")
+    point = {"timeUnixNano": "1000000000", "count": "4", "sum": 9, "positive": {"bucketCounts": ["1", "3"]}}
+    point["attributes"] = [{"key": "n", "value": {"stringValue": "otlp"}}]
+    metrics = [{"name": "wait", "exponentialHistogram": {"aggregationTemporality": 2, "dataPoints": [point]}}]
+    body = json.dumps({"resourceMetrics": [{"scopeMetrics": [{"metrics": metrics}]}]}).encode()
+    assert post(flare, "/v1/metrics", body, Content_Type="application/json", X_Scope_OrgID=first)[1] == b"{}"
+    flare.run("flaredb", "export", tmp_path / "all", "--tenant", first)
+    flare.run("flaredb", "import", tmp_path / "all", "--tenant", imported)
+    flare.run("flaredb", "tenant", "forward", first, f"{flare.url()}/api/v1/write", "--as", forwarded)
+    wanted = {"count": "4", "sum": "9", "buckets": [[0, "1", "2", "1"], [0, "2", "4", "3"]]}
+
+    def histograms(tenant):
+        return [each["histograms"] for each in flare.get("query", query="wait[1m]", time=9, tenant=tenant)["result"]]
+
+    assert histograms(first) == histograms(imported) == [[[1, wanted]]] * 3
+    eventually("they are forwarded", lambda: histograms(forwarded) == histograms(first))
+    assert "count 12, sum 27" in flare.run("flaredb", "query", "sum(wait)", "--at", "9", "--tenant", first).output
+    flare.run("flaredb", "tenant", "delete", first, "--yes")
 
 
 def test_rules_record_and_alert(flare, tmp_path):

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import random
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -17,14 +18,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 @contextlib.contextmanager
 def load(cluster, written):
     """As Prometheus does it: a request is repeated until it is taken."""
-    stop, names = threading.Event(), itertools.cycle(list(cluster.servers))
+    stop, names, rng = threading.Event(), itertools.cycle(list(cluster.servers)), random.Random(1)
 
     def run():
         while not stop.wait(0.05):
             at = len(written)
             batch = [({"n": str(n), "__name__": "load"}, at, at + n / 4) for n in range(20)]
+            corrected = rng.randrange(0, at + 1, 20)  # A smaller value replaces an earlier one.
+            batch += [({"n": str(n), "__name__": "load"}, corrected, -at) for n in range(at % 3, 20, 3)]
             eventually("a write", lambda batch=batch: cluster.write(batch, next(names))[0] == 204)
-            written.update({(labels["n"], at): value for labels, _, value in batch})
+            written.update({(labels["n"], at_ms): value for labels, at_ms, value in batch})
 
     def more():
         before = len(written)
@@ -72,8 +75,8 @@ def test_regions_through_bad_days(tmp_path):
         for name in ("n1", "n3", "n4"):
             cluster.servers[name].kill()
         members = regions(cluster)[0]["members"]
-        for file in tmp_path.glob("n1/regions/*/*.parquet"):
-            file.write_bytes(file.read_bytes()[:50] + b"rot" + file.read_bytes()[53:])
+        for file in tmp_path.glob("n1/regions/*/*.*"):
+            file.write_bytes(file.read_bytes()[:5] + b"rot" + file.read_bytes()[8:])
         cluster.start("n1", "n3", "n4")
         eventually("what is damaged is replaced", lambda: regions(cluster)[0]["members"] != members)
         cluster.wait_safe()
@@ -95,6 +98,16 @@ def test_regions_through_bad_days(tmp_path):
         cluster.start("n1", "n5", "n6")
         cluster.run("flaredb", "import", tmp_path / "saved")
         assert cluster.samples("load") == written
+
+        cluster.run("kv", "del", "/plasmacloud/flaredb/v1/tenants/default")  # A missing record deletes nothing.
+        eventually(
+            "status shows it", lambda: any("salvage --unclaimed" in each for each in cluster.status()["problems"])
+        )
+        assert cluster.servers["n5"].stop(30) == 0
+        assert (
+            f": {len(written)} samples"
+            in cluster.run("flaredb", "salvage", tmp_path / "n5", tmp_path / "kept", "--unclaimed").output
+        )
 
 
 @pytest.mark.extended

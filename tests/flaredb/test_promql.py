@@ -5,6 +5,7 @@ from promql_script import run_script
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.promql import windows
+from plasmacloud.flaredb.promql.printer import format_query
 from plasmacloud.flaredb.promql.syntax import parse
 from plasmacloud.flaredb.storage import kernels, parallel
 
@@ -42,6 +43,9 @@ CASES = {
     'label_replace(-staff, "boss", "${1}!", "boss", "k(.*)")': '{town="x",boss="im!"} -4',
     'label_replace(sold, "shop", "", "", "")': "expect fail",
     'absent(sold{shop="c"})': '{shop="c"} 1',
+    "count_over_time(staff[(1m + 20s) / 2] offset (2 * 5s))": '{town="x",boss="kim"} 4',
+    "staff offset 10 + 2 ^ 3 ^ 0 * -1": '{town="x",boss="kim"} 2',
+    r"count(sold{shop=~`\Qa`}) + count(sold{shop=~`\pL{1}|x{,`}) + count(sold{shop=~`(?i)(?P<n>\102)`})": "{} 4",
     "days_in_month(vector(951000000)) + day_of_week()": "{} 33",
 }
 
@@ -59,8 +63,65 @@ def test_results(compiled, monkeypatch):
     assert len(outcomes) == len(CASES) + 1
 
 
-def test_escaped_bytes_are_not_taken_for_characters():
-    for text in (r'"\xc3\xa9"', r"'\303\251'"):
-        with pytest.raises(BadData, match="escapes of bytes"):
-            parse(text)
-    assert [parse(text).val for text in (r'"\x41\u00e9"', r'"\\xff"', r"`\xff`")] == ["Aé", r"\xff", r"\xff"]
+HISTOGRAMS = """load 10s
+  wait{n="a"} {{count:4 sum:6 buckets:[2 2]}}+{{count:4 sum:6 buckets:[2 2]}}x12
+  wait{n="b"} {{schema:1 count:9 sum:9 offset:1 buckets:[4 5]}}x2 {{schema:1 count:2 sum:3 offset:1 buckets:[1 1]}}x9
+  custom {{schema:-53 count:10 sum:30 custom_values:[2 6] buckets:[5 5]}}x12
+  mixed 1 2 3 {{count:1 sum:1 buckets:[1]}}x9
+"""
+OF_HISTOGRAMS = {
+    'rate(wait{n="a"}[1m])': '{n="a"} {{count:0.4 sum:0.6 buckets:[0.2 0.2]}}',
+    "sum(wait)": "{} {{count:30 sum:45 buckets:[14 16]}}",
+    "resets(wait[1m])": '{n="a"} 0; {n="b"} 1',
+    'histogram_count(increase(wait{n="b"}[1m]))': '{n="b"} 2.4',
+    'histogram_quantile(0.75, wait{n="a"})': '{n="a"} 1.4142135',
+    "histogram_quantile(0.75, custom) + histogram_fraction(0, 4, custom) + histogram_avg(custom)": "{} 7.75",
+    "histogram_count(custom </ 4)": "{} 7.5",
+    "-custom / -5": "{} {{schema:-53 count:2 sum:6 custom_values:[2 6] buckets:[1 1]}}",
+    "histogram_count(sum_over_time(custom[30s:10s]))": "{} 30",
+    "max_over_time(mixed[2m]) + count_over_time(mixed[2m])": "{} 10",
+    "count(rate(mixed[2m]) or abs(wait) or wait + 1 or wait + on () group_left custom) or vector(0)": "{} 0",
+}
+
+
+def test_native_histograms():
+    script = HISTOGRAMS + "".join(f"eval instant at 1m {query};{result};" for query, result in OF_HISTOGRAMS.items())
+    assert [outcome for _, outcome in run_script(script.replace(";", "\n"))] == ["right"] * len(OF_HISTOGRAMS)
+
+
+def test_strings_have_the_escapes_of_go():
+    texts = r'"\xc3\xa9"', r"'\303\251'", r'"\u00e9"', "`é`"
+    assert [parse(text).value for text in (*texts, r'"\\xff"', r"`\xff`")] == [*"éééé", r"\xff", r"\xff"]
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (r'"\xff"', "not valid UTF-8"),
+        (r'"\q"', "unknown escape"),
+        ('{a=""}', "non-empty matcher"),
+        ('a{b=~"x)|(y"}', "invalid regular expression"),
+        ('a{__name__="b"}', "set twice"),
+        ("rate(a)", "expected type range vector"),
+        ("round()", "at least 1"),
+        ("1 > 2", "must use bool"),
+        ("a and 1", "expected type instant vector"),
+        ("a offset 1m[5m]", "before any offset"),
+        ("a[1m-1m]", "greater than 0"),
+        ("a[1m1h]", "not a duration"),
+        ("sum(a) offset 1m", "must follow a selector"),
+        ("limitk(1, a)", "experimental"),
+        ("rate(a[1m] anchored)", "experimental"),
+        ("a\n  + ", "2:5: parse error"),
+    ],
+)
+def test_invalid_queries_are_explained(text, said):
+    with pytest.raises(BadData, match=said):
+        parse(text)
+
+
+def test_formatting_keeps_the_meaning():
+    long = " + ".join(f"(sum by (a, b) (rate(metric_{n}[5m] @ end() offset -1h)))" for n in range(3))
+    for text in (*CASES, *OF_HISTOGRAMS, long, '{"a.b", "c d"="é\\n"}', '{__name__="bool"} @ 1.5', "a[(1h+step())/2:]"):
+        assert parse(format_query(parse(text))) == parse(text)
+    assert max(map(len, format_query(parse(long)).splitlines())) <= 100

@@ -9,19 +9,42 @@ import numpy as np
 import pytest
 from flare_cluster import PROTO, wire
 from google.protobuf.message import DecodeError
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
 from promql_script import empty_region, write
 
 from plasmacloud.flaredb.errors import BadData, TooManySamples
 from plasmacloud.flaredb.formats import remote_write
 from plasmacloud.flaredb.formats.line_protocol import read_lines
+from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.labels import LabelMatcher, make_key
 from plasmacloud.flaredb.remote import split_into_requests
-from plasmacloud.flaredb.storage import blocks, checkpoints, kernels, key_index, parallel, region_data
+from plasmacloud.flaredb.storage import (
+    blocks,
+    checkpoints,
+    compaction,
+    kernels,
+    key_index,
+    parallel,
+    parquet_blocks,
+    region_data,
+)
 from plasmacloud.flaredb.storage.commands import DeleteSamples, ExpireSamples, Selection, encode
-from plasmacloud.flaredb.storage.samples import STALE, make_batch, union
+from plasmacloud.flaredb.storage.samples import (
+    STALE,
+    SampleRun,
+    TimeSpan,
+    gather,
+    is_reference,
+    make_batch,
+    only_floats,
+    referenced,
+    union,
+)
 
-RISING = [STALE, math.nan, -math.inf, -(2.0**63), -1.5, -0.0, 0.0, 1e-300, 7.0, 2.0**63, math.inf]
+RISING = [STALE, math.nan, b"a histogram", -math.inf, -(2.0**63), -1.5, -0.0, 0.0, 1e-300, 7.0, 2.0**63, math.inf]
 KEYS = [make_key({"__name__": "m", "n": str(n)}) for n in range(6)]
 
 
@@ -33,49 +56,64 @@ def as_python(module, monkeypatch):
 
 def flat(found):
     return [
-        (key, int(at), value.tobytes())
+        (key, int(at), found.histograms[index] if marked else value.tobytes())
         for key, times, values in found.each()
-        for at, value in zip(times, values, strict=True)
+        for at, value, marked, index in zip(times, values, is_reference(values), referenced(values), strict=True)
     ]
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
-    monkeypatch.setattr(blocks, "_GROUP_ROWS", 16)
+    """The region starts with the files of release 0.2.0, is upgraded, and later lets the last write win."""
+    for module in (blocks, parquet_blocks):
+        monkeypatch.setattr(module, "_GROUP_ROWS", 16)
+    monkeypatch.setattr(blocks, "_SERIES_ROWS", 4)
+    monkeypatch.setattr(compaction, "_PIECE_SAMPLES", 50)
+    monkeypatch.setattr(compaction, "_DAY_MS", 20)
     monkeypatch.setattr(parallel, "PART_SAMPLES", 8)
     monkeypatch.setattr(region_data, "_CHUNK_SAMPLES", 20)
-    for module in (kernels, blocks, region_data) if seed % 2 else ():
+    for module in (kernels, region_data) if seed % 2 else ():
         as_python(module, monkeypatch)
     rng, region, model, floor, sealing = random.Random(seed), empty_region(), {}, 0, None
+    upgraded_at, last_wins_at = 8 * seed, 25 * seed
     for index in range(1, 200):
         (start, end), choice = sorted(rng.randrange(-20, 80) for _ in range(2)), rng.random()
-        if choice < 0.6:
-            new = [(rng.choice(KEYS), rng.randrange(60), rng.randrange(len(RISING))) for _ in range(9)]
-            write(region, [(key, at, RISING[rank]) for key, at, rank in new], index)
+        if choice < 0.5:
+            ranks = [rank for rank, each in enumerate(RISING) if index > upgraded_at or isinstance(each, float)]
+            first = rng.randrange(50)
+            new = [(rng.choice(KEYS), first + rng.randrange(10), rng.choice(ranks)) for _ in range(rng.choice((2, 20)))]
+            write(region, [(key, at, RISING[rank]) for key, at, rank in new], index, index > last_wins_at)
             for key, at, rank in new:
-                model[key, at] = max(rank, model.get((key, at), 0))
-        elif choice < 0.7:
+                model[key, at] = rank if index > last_wins_at else max(rank, model.get((key, at), 0))
+        elif choice < 0.53:
             region.apply(index, encode(DeleteSamples(meant := rng.sample(KEYS, 2), start, end)))
             model = {(key, at): rank for (key, at), rank in model.items() if not (key in meant and start <= at <= end)}
-        elif choice < 0.73:
+        elif choice < 0.55:
             region.apply(index, encode(ExpireSamples(floor := floor + 3)))
         elif sealing is not None:
             sealing.finish(sealing.write(tmp_path))
             checkpoints.remove_unreferenced(tmp_path)
             sealing = None
         else:
-            sealing = checkpoints.CheckpointWriter(region, GroupState(sequence=0, applied=index), None)
+            state = GroupState(sequence=0, applied=index)
+            sealing = checkpoints.CheckpointWriter(region, state, None, parquet=index <= upgraded_at)
             if choice > 0.93:
                 sealing.write(tmp_path)
                 region, sealing = checkpoints.load(tmp_path, checkpoints.read_checkpoint(tmp_path)), None
-        left_out = rng.randrange(6)
-        found = flat(region.view().select(Selection([[LabelMatcher("n", "!~", f"{left_out}|x")]], start, end, 10**6)))
+        left_out, listed, every = rng.randrange(6), rng.choice((None, KEYS[1:])), rng.choice((0, 0, 7))
+        asked = Selection(
+            [[LabelMatcher("n", "!~", f"{left_out}|x")]], start, end, 10**6, every=every, width=3, keys=listed
+        )
         wanted = [
-            (key, at, struct.pack("d", RISING[rank]))
+            (key, at, RISING[rank] if isinstance(RISING[rank], bytes) else struct.pack("d", RISING[rank]))
             for (key, at), rank in model.items()
-            if key != KEYS[left_out] and max(start, floor) <= at <= end
+            if key != KEYS[left_out] and key in (listed or KEYS) and max(start, floor) <= at <= end
+            if not every or (end - at) % every < 3
         ]
-        assert sorted(found, key=lambda each: each[0]) == sorted(wanted)
+        assert sorted(flat(region.view().select(asked)), key=lambda each: each[0]) == sorted(wanted)
+        if not every:
+            assert {*region.view().select(replace(asked, keys_only=True)).keys} == {key for key, _, _ in wanted}
+    assert not any(block.info.file.is_parquet for block in region.blocks)
     with pytest.raises(TooManySamples):
         region.view().select(Selection([[]], 0, 99, 3))
 
@@ -117,11 +155,11 @@ def mangled(rng, data, alphabet=range(256)):
 
 def scanned(data, second):
     try:
-        (keys, run), _ = remote_write.read_remote_write(data, second=second)
+        (keys, run), *_ = remote_write.read_remote_write(data, second=second)
         keys = list(keys)
     except BadData:
         return None
-    return [(keys[number], int(at), value.tobytes()) for number, at, value in zip(*run, strict=True)]
+    return [(keys[number], int(at), value.tobytes()) for number, at, value in zip(*run[:3], strict=True)]
 
 
 @pytest.mark.parametrize("second", [False, True])
@@ -155,8 +193,52 @@ def test_mangled_lines_are_read_or_refused_by_their_number():
     rng, outcomes = random.Random(1), set()
     for _ in range(3000):
         text = mangled(rng, b'a\\ b,c=d e=1i,f="g\\"h" 12\nm v=-1.5e3\n', b'\\",= \n#i9').decode("latin-1")
-        try:
-            outcomes.add(len(make_batch(read_lines(text, "s", 0)).keys))
-        except BadData as error:
-            outcomes.add(str(error)[:6])
+        keys = make_batch(read_lines(text + "\nlast v=1", "s", 0, rejections := Rejections())).keys
+        assert keys[-1] == make_key({"__name__": "last_v"})
+        outcomes |= {len(keys) - 1, str(rejections)[:6]}
     assert {1, 2, "line 1", "line 2"} <= outcomes
+
+
+VALUES = st.floats() | st.integers(-(2**63), 2**63).map(float) | st.decimals(-1e9, 1e9, places=3).map(float)
+
+
+@given(st.lists(st.dictionaries(st.integers(0, 2**48), VALUES, min_size=1), min_size=1, max_size=3))
+def test_a_block_returns_every_bit(tmp_path_factory, series):
+    ids, times, values = zip(*((n, *each) for n, one in enumerate(series) for each in sorted(one.items())), strict=True)
+    run = SampleRun(np.array(ids, np.int32), np.array(times), only_floats(np.array(values)))
+    block = blocks.write_block(tmp_path_factory.getbasetemp(), run, written=1, as_of=1)
+    found = block.read(0, np.ones(len(series), bool), TimeSpan())
+    block.path.unlink()
+    assert [each.tobytes() for each in found[:3]] == [each.tobytes() for each in run[:3]]
+
+
+def test_decimals_are_small_and_damage_is_noticed(tmp_path):
+    rng, rows = np.random.default_rng(1), np.arange(32, dtype=np.int32)
+    values = np.concatenate([rng.poisson((3, 40, 200, 1200)[row % 4], 5760).cumsum() / 100 for row in rows])
+    run = SampleRun(rows.repeat(5760), np.tile(np.arange(5760) * 15_000, 32), values)
+    block, wanted = blocks.write_block(tmp_path, run, written=1, as_of=1), np.ones(32, bool)
+    assert block.info.file.size / len(values) < 0.85
+    groups = block.groups(rows, TimeSpan())
+    assert (
+        gather([block.read(each, wanted, TimeSpan()) for each in groups], [], rows).values.tolist() == values.tolist()
+    )
+    assert len(block.groups(rows, TimeSpan(0, 86_000_000, 43_200_000, 300_000))) * 4 <= len(groups)
+    block.path.write_bytes((data := block.path.read_bytes())[:50] + b"rot" + data[53:])
+    with pytest.raises(blocks.DamagedReplica):
+        block.read(0, wanted, TimeSpan())
+
+
+@pytest.mark.parametrize(
+    ("stamp", "precision", "said"),
+    [
+        (1_790_000_000, "ns", "try precision s"),
+        (1_790_000_000_000, "ns", "try precision ms"),
+        (1_790_000_000, "ms", "try precision s"),
+        (1_790_000_000 * 10**9, "s", "try precision ns"),
+        (60, "s", ""),
+        (1_000_000_000, "s", ""),
+    ],
+)
+def test_timestamps_in_the_wrong_unit_are_named(stamp, precision, said):
+    samples = [*read_lines(f"air v=1 {stamp}", precision, 1_790_000_000_000, rejections := Rejections())]
+    assert (len(samples), str(rejections).rpartition("; ")[2]) == (not said, said)

@@ -4,7 +4,7 @@ from importlib.util import find_spec
 
 from plasmacloud.base.errors import ConfigError
 
-FLAREDB_MODULES = ("cramjam", "duckdb", "numba", "numpy", "opentelemetry", "promql_parser", "pyarrow", "re2")
+FLAREDB_MODULES = ("cramjam", "duckdb", "numba", "numpy", "opentelemetry", "pyarrow", "re2")
 
 
 def flaredb_problem() -> str | None:

@@ -30,8 +30,8 @@ class NoSuchTenant(MetricsError):
 class TooManySamples(MetricsError):
     """The query exceeds the limit on the number of samples."""
 
-    def __init__(self, most: int) -> None:
-        super().__init__(f"the query needs more than {most} samples: select fewer series or a shorter time range")
+    def __init__(self, most: int, what: str = "samples") -> None:
+        super().__init__(f"the query needs more than {most} {what}: select fewer series or a shorter time range")
 
 
 class RegionUnavailable(MetricsError):

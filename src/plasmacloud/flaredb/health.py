@@ -9,15 +9,24 @@ WELL: Final = "well"
 
 
 class MetricsHealth(NamedTuple):
-    """Overall health. ``safe`` means that any one machine may fail; ``serving``, that every region has a leader."""
+    """Overall health. ``safe`` means that any one machine may fail; ``serving``, that every region has a leader.
+
+    ``problems`` lists what else needs the operator, such as failing rules.
+    """
 
     safe: bool
     serving: bool
     sentence: str
+    problems: tuple[str, ...] = ()
 
 
 def judge_metrics(now: RegionMap) -> MetricsHealth:
     """Return the overall health, summarized by the most severe problem."""
+    problems = tuple(problem for store in now.stores.values() for problem in store.problems)
+    return _judge_regions(now)._replace(problems=problems)
+
+
+def _judge_regions(now: RegionMap) -> MetricsHealth:
     regions = [region for _, region in now.regions()]
     if not now.stores or not now.tenants:
         return MetricsHealth(False, False, "No FlareDB store is running")

@@ -31,6 +31,7 @@ async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Te
             raise NoSuchTenant(name)
         after = update(now.tenants[name])
         _check_rollups(now.tenants | {name: after})
+        _check_settings(now, now.tenants[name], after)
         if (await client.txn(write_tenant(now, now.tenants[name], after))).succeeded:
             return
     raise RegionUnavailable(f"too many concurrent updates of tenant {name}; try again")
@@ -49,7 +50,28 @@ async def delete_tenant(client: Client, name: str) -> None:
     if not (await client.txn(txn.then(*gone, *retired, delete(f"{records.CURSORS}{name}/", prefix=True)))).succeeded:
         raise RegionUnavailable(f"tenant {name} was modified concurrently; try again")
     if name == records.DEFAULT_TENANT:
-        await create_tenant(client, Tenant(name=name, copies=copies))
+        await create_tenant(client, Tenant(name=name, copies=copies, last_wins=True))
+
+
+async def set_rules(client: Client, name: str, text: str) -> None:
+    """Store a tenant's rule file, which the caller has validated."""
+    now = await read_map(client)
+    if name not in now.tenants:
+        raise NoSuchTenant(name)
+    if old := [each.name for each in now.stores.values() if each.format < records.FORMAT]:
+        # One file that such a store cannot parse would stop the rules of all tenants.
+        raise ConfigError(f"rules cannot be changed while store {old[0]} runs release 0.2.0", hint="finish the upgrade")
+    await client.put(records.RULES + name, text)
+
+
+def _check_settings(now: RegionMap, before: Tenant, after: Tenant) -> None:
+    if before.last_wins and not after.last_wins:
+        raise ConfigError(
+            f"the last write wins in tenant {before.name}, and that cannot be undone",
+            hint="create a tenant with --duplicates largest",
+        )
+    if not now.upgraded and (before.last_wins, before.replica_labels) != (after.last_wins, after.replica_labels):
+        raise ConfigError("this setting needs all stores to run the current release", hint="upgrade and start them all")
 
 
 def _check_rollups(tenants: dict[str, Tenant]) -> None:

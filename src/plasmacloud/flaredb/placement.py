@@ -14,7 +14,17 @@ from msgspec.structs import replace
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.control.reconciler import Decision, View, Write
 from plasmacloud.flaredb.labels import SLOTS
-from plasmacloud.flaredb.records import RETIRED, STORE_BITS, TENANTS, Region, RegionMap, Tenant, store_of
+from plasmacloud.flaredb.records import (
+    FORMAT,
+    RETIRED,
+    STORE_BITS,
+    TENANTS,
+    UPGRADED,
+    Region,
+    RegionMap,
+    Tenant,
+    store_of,
+)
 
 SPLIT_SERIES: Final = 500_000
 MAX_REGIONS: Final = 32
@@ -47,8 +57,14 @@ class RegionPlacement:
         known = self._away_since if now_s - self._asked_s < 10 else {}  # otherwise left from an earlier term
         self._away_since = {store: known.get(store, now_s) for store in load if store not in now.stores}
         self._asked_s = now_s
+        current = {store.id for store in now.stores.values() if store.format >= FORMAT}
+        if not now.upgraded and current and current | now.replaced >= {*now.stores, *map(store_of, now.members())}:
+            return Decision((Write(Txn().then(put(UPGRADED, str(FORMAT))), "all stores support the current formats"),))
         usable = {
-            store.name: store.id for store in now.stores.values() if not store.full and store.name not in now.drained
+            store.name: store.id
+            for store in now.stores.values()
+            if not (store.full or store.name in now.drained or store.id in now.replaced)
+            and (store.id in current or not now.upgraded)
         }
         free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
         for step in (self._repair, self._resize, self._balance):
@@ -72,6 +88,8 @@ class RegionPlacement:
 
     def _unfit(self, now: RegionMap, member: int) -> str:
         store = now.stores.get(store_of(member))
+        if store_of(member) in now.replaced:
+            return "the store's disk was replaced"
         if store is None:
             return "a store is lost" if self._asked_s - self._away_since[store_of(member)] >= self._grace_s else ""
         if member in store.replicas and store.replicas[member].damaged:

@@ -14,6 +14,12 @@ RETIRED: Final = PREFIX + "retired/"
 """Key prefix of retired member IDs. A store deletes a replica only if it is listed here, never for a missing record."""
 DRAINED: Final = PREFIX + "drained/"
 """Key prefix of the names of drained stores."""
+KNOWN: Final = PREFIX + "known/"
+"""Key prefix of the `KnownStore` records, by store name."""
+UPGRADED: Final = PREFIX + "format"
+"""The key that the placement driver writes once all stores understand `FORMAT`."""
+FORMAT: Final = 2
+"""The version of commands, files and tenant settings that this release understands. Release 0.2.0 has version 1."""
 
 PRIVATE: Final = "/flaredb/v1/"
 SECRET: Final = PRIVATE + "secret"
@@ -22,8 +28,11 @@ REMOTES: Final = PRIVATE + "remotes/"
 CURSORS: Final = PRIVATE + "cursors/"
 RULES: Final = PRIVATE + "rules/"
 RULE_STATES: Final = PRIVATE + "rule-states/"
+"""Key prefix of the rule states that release 0.2.0 reads and writes."""
 
 DEFAULT_TENANT: Final = "default"
+ACTIVE_MS: Final = 3_600_000
+"""How long a series counts towards the limit of its tenant after its last sample."""
 STORE_BITS: Final = 26
 """The size of a store ID. A member ID adds as many random high bits, so that it still fits in a JSON number."""
 
@@ -31,6 +40,11 @@ STORE_BITS: Final = 26
 def store_of(member: int) -> int:
     """Return the ID of the store that hosts a member. A member is one replica of a region; its ID is never reused."""
     return member & ((1 << STORE_BITS) - 1)
+
+
+def floor_key(tenant: str) -> str:
+    """Return the key of a tenant's expiry floor. It is written before the regions expire anything."""
+    return f"{CURSORS}{tenant}/floor"
 
 
 class Region(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +64,7 @@ class Region(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rollup(msgspec.Struct, frozen=True):
-    """A rollup rule, which writes each series' min, max, sum, count and last per interval to the tenant ``into``."""
+    """A rollup rule, which writes a summary of each series and interval to the tenant ``into``."""
 
     every_ms: int
     into: str
@@ -60,7 +74,8 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     """A tenant's settings and regions.
 
     A ``retention_ms`` of 0 keeps samples forever. ``region_count`` is the desired number of regions. ``forward`` is a
-    remote write URL.
+    remote write URL. Of two samples for one series and timestamp, the later write wins if ``last_wins`` is set, and
+    otherwise the larger value. Series that differ only in ``replica_labels`` are one series to queries.
     """
 
     name: str
@@ -70,6 +85,8 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     region_count: int = 1
     rollups: tuple[Rollup, ...] = ()
     forward: str = ""
+    last_wins: bool = False
+    replica_labels: tuple[str, ...] = ("__replica__", "prometheus_replica")
     regions: tuple[Region, ...] = ()
 
 
@@ -89,7 +106,8 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """The status of a replica, as published by its store.
 
     A leader reports in ``settled`` the version of `Region.members` that is in effect, and in ``lagging`` how many
-    members are behind. ``series`` counts the series in the region's slots. ``fetched`` is the progress of a rebuild in
+    members are behind. ``series`` counts the series in the region's slots, and ``ended`` those of them that are
+    no longer active. ``fetched`` is the progress of a rebuild in
     percent.
     """
 
@@ -98,6 +116,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     lagging: int = 0
     damaged: bool = False
     series: int = 0
+    ended: int = 0
     size_bytes: int = 0
     fetched: int | None = None
     forward_lag_s: int = 0
@@ -106,7 +125,8 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     """A store's registration, attached to a lease.
 
-    ``id`` comes from its data directory. ``places`` is true if the store runs the placement driver.
+    ``id`` comes from its data directory. ``places`` is true if the store runs the placement driver and the
+    rules. ``problems`` describes what needs the operator although the replicas are healthy.
     """
 
     id: int
@@ -117,10 +137,26 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     full: bool = False
     places: bool = False
     replicas: dict[int, ReplicaReport] = {}
+    format: int = 1
+    problems: tuple[str, ...] = ()
+
+
+class KnownStore(msgspec.Struct, frozen=True, kw_only=True):
+    """The last data directory of the store with some name, which outlives the store's lease.
+
+    ``parent`` identifies the directory that contains it, unless it is a mount point. ``replaces`` lists the IDs that
+    the name had before; their replicas are rebuilt without waiting for them to return.
+    """
+
+    id: int
+    path: str
+    identity: str
+    parent: str = ""
+    replaces: tuple[int, ...] = ()
 
 
 class RegionMap:
-    """A consistent snapshot of all FlareDB records."""
+    """A consistent snapshot of all FlareDB records. ``upgraded`` is true once `FORMAT` may be used."""
 
     def __init__(self, view: Mapping[str, KeyValue]) -> None:
         def below(prefix: str) -> dict[str, bytes]:
@@ -133,11 +169,22 @@ class RegionMap:
         }
         self.retired = set(map(int, below(RETIRED)))
         self.drained = set(below(DRAINED))
+        self.known = {name: msgspec.json.decode(value, type=KnownStore) for name, value in below(KNOWN).items()}
+        self.replaced = {store for each in self.known.values() for store in each.replaces}
+        self.upgraded = UPGRADED in view
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
 
     def regions(self) -> Iterator[tuple[Tenant, Region]]:
         """Yield every region of every tenant, together with its tenant."""
         return ((tenant, region) for tenant in self.tenants.values() for region in tenant.regions)
+
+    def members(self) -> set[int]:
+        """Return the members of all regions, including those that are leaving."""
+        return {member for _, region in self.regions() for member in (*region.members, *region.leaving)}
+
+    def last_wins(self, tenant: Tenant) -> bool:
+        """Return whether the tenant's last write wins. Stores of release 0.2.0 always keep the larger value."""
+        return tenant.last_wins and self.upgraded
 
     def leader(self, region: Region) -> ReplicaReport | None:
         """Return the report of the region's leader, or None if it has no leader."""

@@ -5,14 +5,14 @@ import contextlib
 import ssl
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import aiohttp
 import msgspec
-import pyarrow as pa
 
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.http_api.http_client import parse_url, proxy_for
 from plasmacloud.common.http_api.token_file import read_token
 from plasmacloud.flaredb.errors import BadData, MetricsError, RegionUnavailable
 from plasmacloud.flaredb.formats.protobuf import snap, write_series
@@ -20,9 +20,13 @@ from plasmacloud.flaredb.operations import read_map
 from plasmacloud.flaredb.records import RemoteAccount
 from plasmacloud.flaredb.storage.samples import SeriesSet
 
+if TYPE_CHECKING:
+    import pyarrow as pa
+
 WRITE: Final = "/api/v1/write"
 Parameters = Sequence[tuple[str, str]]
 _SAMPLES: Final = 20_000
+_BYTES: Final = 4 << 20
 _SERIES: Final = 2000
 _PAUSES_S: Final = (0.25, 0.5, 1, 2, 4)
 _PROTOCOL: Final = {
@@ -35,11 +39,13 @@ _PROTOCOL: Final = {
 class MetricsRemote:
     """An HTTP client to use with ``async with``.
 
-    Failures raise `MetricsError`, and `BadData` in particular if the server permanently rejects a request.
+    Failures raise `MetricsError`, and `BadData` in particular if the server permanently rejects a request. An
+    ``external`` server is outside the cluster, and is reached through the environment's proxy.
     """
 
-    def __init__(self, account: RemoteAccount, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, account: RemoteAccount, tls: ssl.SSLContext | None = None, *, external: bool = False) -> None:
         self._url = account.url
+        self._proxy = proxy_for(parse_url(account.url)) if external else None
         headers = {"X-Scope-OrgID": account.tenant} | (
             {"Authorization": account.authorization} if account.authorization else {}
         )
@@ -72,8 +78,10 @@ class MetricsRemote:
         async with self._post(self._url.replace(WRITE, f"/api/v1/{what}"), data=parameters) as answer:
             return msgspec.json.decode(await answer.read() or b"null")
 
-    async def export(self, parameters: Parameters) -> AsyncIterator[pa.Table]:
+    async def export(self, parameters: Parameters) -> AsyncIterator["pa.Table"]:
         """Yield the exported samples as Arrow tables. A truncated export raises an error."""
+        import pyarrow as pa
+
         async with self._post(self._url.replace(WRITE, "/api/v1/export"), data=parameters) as answer:
             while length := int.from_bytes(await answer.content.readexactly(4)):
                 yield pa.ipc.open_stream(await answer.content.readexactly(length)).read_all()
@@ -81,7 +89,7 @@ class MetricsRemote:
     @contextlib.asynccontextmanager
     async def _post(self, url: str, **options: Any) -> AsyncIterator[aiohttp.ClientResponse]:
         try:
-            async with self._session.post(url, allow_redirects=False, **options) as answer:
+            async with self._session.post(url, allow_redirects=False, proxy=self._proxy, **options) as answer:
                 if (status := answer.status) >= 300:
                     said = (await answer.content.read(4000)).decode(errors="replace").strip()
                     with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError):
@@ -106,11 +114,11 @@ async def own_store(
 
 def split_into_requests(page: SeriesSet) -> Iterator[SeriesSet]:
     """Split series into requests that are small enough for any receiver."""
-    keys, offsets, times, values = page
-    start = 0
+    keys, offsets, times, values, histograms = page
+    start, size = 0, min(_SAMPLES, _BYTES // max([1, *map(len, histograms)]))
     while start < len(times):
         first = int(offsets.searchsorted(start, "right")) - 1
-        bounds = offsets[first : first + _SERIES + 1].clip(start, start + _SAMPLES)
+        bounds = offsets[first : first + _SERIES + 1].clip(start, start + size)
         end = int(bounds[-1])
-        yield SeriesSet(keys[first : first + _SERIES], bounds - start, times[start:end], values[start:end])
+        yield SeriesSet(keys[first : first + _SERIES], bounds - start, times[start:end], values[start:end], histograms)
         start = end

@@ -15,7 +15,8 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.exposition import read_exposition
 from plasmacloud.flaredb.formats.line_protocol import read_lines
-from plasmacloud.flaredb.formats.tables import SCHEMA, from_table
+from plasmacloud.flaredb.formats.rejections import Rejections
+from plasmacloud.flaredb.formats.tables import HISTOGRAM, SCHEMA, from_table
 from plasmacloud.flaredb.remote import MetricsRemote, split_into_requests
 from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch, union
 
@@ -32,9 +33,12 @@ async def export_file(tables: AsyncIterator[pa.Table], file: BinaryIO) -> int:
     """Write tables to a Parquet file and return the number of samples."""
     count = 0
     options = {"use_dictionary": ["name", "labels"], "column_encoding": {"time": "DELTA_BINARY_PACKED"}}
-    with pq.ParquetWriter(file, SCHEMA, compression="zstd", write_page_checksum=True, **options) as writer:
+    with pq.ParquetWriter(
+        file, SCHEMA.append(HISTOGRAM), compression="zstd", write_page_checksum=True, **options
+    ) as writer:
         async for table in tables:
-            writer.write(table)
+            complete = HISTOGRAM.name in table.schema.names
+            writer.write(table if complete else table.append_column(HISTOGRAM, pa.nulls(len(table), HISTOGRAM.type)))
             count += len(table)
     return count
 
@@ -50,7 +54,7 @@ async def import_batches(
     for batch in batches:
         if (batch.run.times < 0).any():
             refusal = refusal or "some samples have timestamps before 1970"
-        for request in split_into_requests(union([batch])):
+        for request in split_into_requests(union([batch], last_wins=True)):
             try:
                 await remote.write(request)
             except BadData as error:
@@ -59,10 +63,13 @@ async def import_batches(
     return count, refusal
 
 
-def read_file(path: Path, kind: str = "lines", precision: str = "ns") -> Iterator[SampleBatch]:
+def read_file(
+    path: Path, kind: str = "lines", precision: str = "ns", rejections: Rejections | None = None
+) -> Iterator[SampleBatch]:
     """Yield the samples of a file in batches, or raise `UnreadableSamples`.
 
-    ``kind`` is the format of a text file: lines, prometheus or openmetrics.
+    ``kind`` is the format of a text file: lines, prometheus or openmetrics. Its invalid lines are noted in
+    ``rejections``; a file that begins with megabytes of them is unreadable.
     """
     try:
         with path.open("rb") as file:
@@ -73,19 +80,24 @@ def read_file(path: Path, kind: str = "lines", precision: str = "ns") -> Iterato
             with io.TextIOWrapper(
                 plain, "utf-16" if plain.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
             ) as text:
-                yield from _read_text(text, kind, precision)
+                yield from _read_text(text, kind, precision, rejections or Rejections())
     except UnicodeError:
         raise UnreadableSamples(f"{path} is neither Parquet nor text in UTF-8 or UTF-16") from None
     except (OSError, EOFError, zlib.error, pa.ArrowException, BadData) as error:
-        hint = "select the text format with --format; repeating the import creates no duplicates"
+        hint = "check --format and --precision; repeating the import creates no duplicates"
         raise UnreadableSamples(f"{path}: {getattr(error, 'strerror', None) or error}", hint=hint) from None
 
 
-def _read_text(file: io.TextIOBase, kind: str, precision: str) -> Iterator[SampleBatch]:
+def _read_text(file: io.TextIOBase, kind: str, precision: str, rejections: Rejections) -> Iterator[SampleBatch]:
     line, now_ms = 1, time.time_ns() // 1_000_000
     while text := file.read(_TEXT_CHARS) + file.readline(_TEXT_CHARS):
         if kind == "lines":
-            yield make_batch(read_lines(text, precision, now_ms, line))
+            batch = make_batch(read_lines(text, precision, now_ms, rejections, line))
         else:
-            yield make_batch(read_exposition(text, now_ms, {}, seconds=kind == "openmetrics", first_line=line))
+            batch = make_batch(
+                read_exposition(text, now_ms, {}, rejections, seconds=kind == "openmetrics", first_line=line)
+            )
+        if line == 1 and rejections.count and not batch.keys:
+            raise BadData(str(rejections))
+        yield batch
         line += text.count("\n")

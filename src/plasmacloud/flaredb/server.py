@@ -1,10 +1,13 @@
 """A FlareDB store: its replicas, its HTTP API and, while it is elected, the placement driver and background jobs."""
 
+import asyncio
 import contextlib
+import ctypes
 import hashlib
 import random
 import secrets
 import sys
+import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 
@@ -33,7 +36,6 @@ from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.flaredb.jobs.forwarding import SampleForwarder
 from plasmacloud.flaredb.jobs.region_merge import merge_regions
 from plasmacloud.flaredb.jobs.retention import RetentionJob
-from plasmacloud.flaredb.jobs.rule_runner import RuleRunner
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed, scrape
 from plasmacloud.flaredb.node.peers import StoreLinks
 from plasmacloud.flaredb.node.querier import Querier
@@ -42,9 +44,13 @@ from plasmacloud.flaredb.node.replica_maintenance import ReplicaMaintenance
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
+from plasmacloud.flaredb.node.store_identity import claim_directory, remember
 from plasmacloud.flaredb.operations import create_tenant
 from plasmacloud.flaredb.placement import RegionPlacement
-from plasmacloud.flaredb.records import MetricsStore, ReplicaReport, Tenant
+from plasmacloud.flaredb.records import MetricsStore, RegionMap, ReplicaReport, Tenant
+from plasmacloud.flaredb.rules.reports import RuleQuery
+from plasmacloud.flaredb.rules.runner import RuleRunner
+from plasmacloud.flaredb.storage.native import load_kernels
 from plasmacloud.rpc.bulk import serve_bulk
 
 log = get_logger("flaredb")
@@ -84,13 +90,18 @@ async def serve(client: Client, config: FlareConfig) -> None:
             bind(address).close()
         secret = await wait_for_store(lambda: _found(client, config.copies))
         mirror = await wait_for_store(lambda: stack.enter_async_context(client.mirror([records.PREFIX])))
-        directory = StoreDirectory(config.data_dir.absolute(), int.from_bytes(hashlib.sha256(secret).digest()[:6]))
+        now, path = RegionMap(mirror.view), config.data_dir.absolute()
+        others = [each for each in now.stores.values() if each.peer != str(config.peer.listen)]
+        _refuse_twins([each for each in others if each.name == config.name])
+        identity = claim_directory(path, known := now.known.get(config.name))
+        directory = StoreDirectory(path, int.from_bytes(hashlib.sha256(secret).digest()[:6]))
         stack.callback(directory.wal.close)
         links = StoreLinks(directory.label.id, mirror, secret, config.peer.client_tls)
         stack.callback(links.close)
-        for other in links.map.stores.values():
-            if other.peer != str(config.peer.listen) and (other.name == config.name or other.id == links.own):
-                raise ConfigError(f"store {other.name} at {other.peer} has the same name or a copy of this directory")
+        _refuse_twins([each for each in others if each.id == links.own])
+        record = remember(now, known, path, identity, links.own)
+        await wait_for_store(lambda: client.put(records.KNOWN + config.name, record))
+        await asyncio.to_thread(load_kernels, path / "cache")
         running = _RunningStore(client, config, RegionStore(directory, links))
         await stack.enter_async_context(
             serve_bulk(bind(config.peer.listen), links.answer, secret, config.peer.server_tls)
@@ -102,10 +113,21 @@ async def serve(client: Client, config: FlareConfig) -> None:
         await running.run()
 
 
+def _refuse_twins(twins: list[MetricsStore]) -> None:
+    for other in twins:
+        raise ConfigError(f"store {other.name} at {other.peer} has the same name or a copy of this directory")
+
+
+async def _release_memory() -> None:
+    """Return freed memory to the system. The allocator of glibc otherwise keeps what the largest query has needed."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        await asyncio.to_thread(trim, 0)
+
+
 async def _found(client: Client, copies: int) -> bytes:
     """Create the stores' shared secret and the default tenant if they are missing, and return the secret."""
     await client.txn(Txn().when(missing(records.SECRET)).then(put(records.SECRET, secrets.token_hex(32))))
-    await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=copies))
+    await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=copies, last_wins=True))
     return (await client.get(records.SECRET)).kvs[0].value
 
 
@@ -117,7 +139,7 @@ class _RunningStore:
         self._store = store
         self._links = store.links
         self._forwarder = SampleForwarder(client, store, router)
-        self._places = False
+        self._rules: RuleRunner | None = None  # set while this store runs the placement driver
 
     async def run(self) -> None:
         client = self.backend.client
@@ -132,6 +154,7 @@ class _RunningStore:
             repeat("writing a checkpoint", upkeep.seal, 0.25),
             repeat("rebuilding a replica", upkeep.fetch, 0.25),
             repeat("scrubbing", upkeep.scrub, 86_400),
+            repeat("releasing memory", _release_memory, 10.0),
         )
 
     def collect(self) -> Iterator[Metric]:
@@ -142,7 +165,7 @@ class _RunningStore:
                 "1 if FlareDB can survive the loss of any one machine.",
                 judge_metrics(self._links.map).safe and self._links.own in self._links.map.stores,
             ),
-            ("places", "1 if this store runs the placement driver.", self._places),
+            ("places", "1 if this store runs the placement driver.", self._rules is not None),
             ("full", "1 if this store's disk is full or nearly full.", self._is_full()),
             ("replicas", "Replicas hosted by this store.", len(groups)),
             ("leaders", "Regions led by this store.", sum(each.leads for each in groups.values())),
@@ -167,6 +190,17 @@ class _RunningStore:
             "Forwarded requests that the destination rejected in whole or in part.",
             forwarder.refused,
         )
+        if self._rules is not None:
+            yield from self._rules.collect()
+
+    def _problems(self) -> tuple[str, ...]:
+        now, problems = self._links.map, [] if self._rules is None else self._rules.problems()
+        if unclaimed := self._store.replicas.keys() - now.members() - now.retired:
+            problems.append(
+                f"store {self._config.name} keeps {len(unclaimed)} replicas that no tenant refers to; "
+                "restore ChainFire, or export them with: plasma flaredb salvage --unclaimed"
+            )
+        return tuple(problems)
 
     def _is_full(self) -> bool:
         with contextlib.suppress(OSError):
@@ -175,16 +209,19 @@ class _RunningStore:
 
     def _describe(self) -> bytes:
         store, config = self._store, self._config
+        active_ms = int(time.time()) // 60 * 60_000 - records.ACTIVE_MS
         reports = dict.fromkeys(store.damaged, ReplicaReport(damaged=True))
         for _, region in self._links.map.regions():
             for member in store.replicas.keys() & {*region.members, *region.leaving}:
                 replica = store.replicas[member]
+                series, active = (replica.data.series.count(region.first, region.end, each) for each in (0, active_ms))
                 reports[member] = ReplicaReport(
                     leads=replica.group.leads and not store.full,
                     settled=replica.group.settled,
                     lagging=len(replica.group.lagging()),
                     damaged=member in store.damaged,
-                    series=replica.data.series.count(region.first, region.end),
+                    series=series,
+                    ended=series - active,
                     size_bytes=sum(file.size for file in replica.saved.files()),
                     fetched=replica.fetched,
                     forward_lag_s=int(self._forwarder.lag_s(member)),
@@ -197,20 +234,17 @@ class _RunningStore:
                 peer=str(config.peer.listen),
                 hour=this_hour(),
                 full=self._is_full(),
-                places=self._places,
+                places=self._rules is not None,
+                format=records.FORMAT,
+                problems=self._problems(),
                 replicas=reports,
             )
         )
 
     async def _lead(self, leadership: Leadership) -> None:
-        (client, router, writer, querier), config = self.backend, self._config
+        (client, router, writer, _), config = self.backend, self._config
         own, feed = config.monitoring, SeriesFeed(writer)
-        rules = RuleRunner(client, querier, writer, own.rules if own else "", config.alert_urls)
-
-        async def evaluate_rules() -> None:
-            # otherwise all fail until the next interval
-            if any(tenant.regions for tenant in self._links.map.tenants.values()):
-                await rules.step()
+        rules = RuleRunner(client, router, writer, own.rules if own else "", config.alert_urls)
 
         async def scrape_platform() -> None:
             if own is not None and judge_metrics(self._links.map).serving:
@@ -219,7 +253,8 @@ class _RunningStore:
                 }
                 await scrape(feed, targets, None if own.tls is None else own.tls.context)
 
-        self._places = True
+        self._rules = rules
+        self._store.on_rules = lambda head: rules.answer(msgspec.msgpack.decode(head, type=RuleQuery))
         try:
             await run_until_first_ends(
                 reconcile(
@@ -230,8 +265,8 @@ class _RunningStore:
                 ),
                 repeat("merging regions", lambda: merge_regions(client, router, writer), 0.5),
                 repeat("rollups and retention", RetentionJob(client, router, writer).step, 2.0),
-                repeat("rule evaluation", evaluate_rules, 0.5),
+                rules.run(),
                 repeat("scraping", scrape_platform, 15.0),
             )
         finally:
-            self._places = False
+            self._rules = self._store.on_rules = None

@@ -9,7 +9,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 
@@ -70,7 +70,7 @@ def flaredb() -> None:
     "--seal-every",
     "seal_every_s",
     default="30m",
-    help="Write recent samples to Parquet blocks at least this often.",
+    help="Write recent samples to compressed blocks at least this often.",
     **_TIME,
 )
 @click.option(
@@ -102,7 +102,10 @@ def serve(
     """Run a FlareDB store in the foreground. The log goes to stderr.
 
     Run one store on each machine. The stores discover each other through ChainFire, and any of them can serve any
-    request. The first start on a machine takes a few seconds to compile the query kernels.
+    request. The first start of a release on a machine compiles its kernels, which takes about 15 seconds.
+
+    A store refuses to start if its data directory has become empty, because the disk is probably not mounted. If the
+    disk was replaced, run `plasma disk replaced DIR`; the store's replicas are then rebuilt at once.
     """
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.common.http_api.access import make_access
@@ -149,7 +152,7 @@ def _monitoring(settings: Settings) -> "Monitoring":
 def status(settings: Settings) -> None:
     """Show the regions and their stores. A star marks each region's leader.
 
-    The exit code is 0 only if FlareDB can survive the loss of any one machine.
+    The exit code is 0 only if FlareDB can survive the loss of any one machine and no rule is failing or late.
     """
     import msgspec
 
@@ -159,12 +162,14 @@ def status(settings: Settings) -> None:
     now = settings.run(read_map)
     health = judge_metrics(now)
     if settings.output == "table":
-        click.echo(health.sentence)
+        click.echo(health.sentence + ("; but there are other problems:" if health.problems else ""))
+        for problem in health.problems:
+            click.echo(f"  {printable(problem.encode())}")
         table(["TENANT", "REGION", "STORES", "SERIES", "SEALED", "STATE"], region_rows(now))
     else:
         facts = {"stores": list(now.stores.values()), "tenants": list(now.tenants.values())}
         emit(msgspec.json.decode(msgspec.json.encode(health._asdict() | facts)), settings.output)
-    if not health.safe:
+    if not health.safe or health.problems:
         raise click.exceptions.Exit(ExitCode.FAILED)
 
 
@@ -198,8 +203,11 @@ def drain(settings: Settings, name: str, *, undo: bool) -> None:
 @click.argument("data_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.argument("file", type=FILE)
 @click.option("--tenant", default="default", show_default=True, help="Tenant whose samples to export.")
+@click.option(
+    "--unclaimed", is_flag=True, help="Export the replicas that no tenant refers to, as after the loss of ChainFire."
+)
 @cluster_command
-def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str) -> None:
+def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str, *, unclaimed: bool) -> None:
     """Export the samples of a stopped store after its regions have permanently lost quorum.
 
     Run this on every surviving store. Then delete the tenant, create it again on three stores, and import the files.
@@ -212,9 +220,18 @@ def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str) -> None
     from plasmacloud.flaredb.sample_files import export_file
 
     async def work(client: "Client") -> int:
-        if (found := (await read_map(client)).tenants.get(tenant)) is None:
+        now = await read_map(client)
+        if not unclaimed and tenant not in now.tenants:
             raise NoSuchTenant(tenant)
+
+        def choose(present: list[int]) -> list[int]:
+            if unclaimed:
+                return [member for member in present if member not in now.members() | now.retired]
+            regions = now.tenants[tenant].regions
+            return [member for each in regions for member in (*each.members, *each.leaving) if member in present]
+
+        what = "unclaimed replica" if unclaimed else f"region of tenant {tenant}"
         with private_file(file) as output:
-            return await export_file(read_store(data_dir, found), output)
+            return await export_file(read_store(data_dir, choose, what), output)
 
     click.echo(f"{file}: {settings.run(work)} samples", err=True)

@@ -58,8 +58,19 @@ def _run(settings: Settings, given: dict[str, Any], work: "Callable[[MetricsRemo
     return settings.run(connected)
 
 
+def _points(series: dict[str, Any]) -> list[Any]:
+    single = [series[name] for name in ("value", "histogram") if name in series]
+    return [*single, *series.get("values", ()), *series.get("histograms", ())]
+
+
+def _value_text(value: str | dict[str, Any]) -> str:
+    if isinstance(value, str):
+        return value
+    return f"histogram: count {value['count']}, sum {value['sum']}, {len(value.get('buckets', ()))} buckets"
+
+
 def _show(settings: Settings, answer: Any, header: list[str], rows: list[list[Any]]) -> None:
-    for warning in answer.get("warnings", ()):
+    for warning in (*answer.get("warnings", ()), *answer.get("infos", ())):
         say(warning, color="yellow")
     if settings.output != "table":
         emit(answer["data"], settings.output)
@@ -81,9 +92,9 @@ def query(settings: Settings, expression: str, at: str, **given: Any) -> None:
     found = answer["data"]["result"]
     series = found if answer["data"]["resultType"] in ("vector", "matrix") else [{"metric": {}, "value": found}]
     rows = [
-        [describe(make_key(each["metric"])), time.strftime("%FT%TZ", time.gmtime(at_s)), value]
+        [describe(make_key(each["metric"])), time.strftime("%FT%TZ", time.gmtime(at_s)), _value_text(value)]
         for each in series
-        for at_s, value in each.get("values") or [each["value"]]
+        for at_s, value in sorted(_points(each), key=lambda point: point[0])
     ]
     _show(settings, answer, ["SERIES", "TIME", "VALUE"], rows)
 
@@ -129,13 +140,14 @@ def sql(settings: Settings, statement: str, **given: Any) -> None:
 def import_samples(settings: Settings, file: Path, kind: str, precision: str, **given: Any) -> None:
     """Import samples from a Parquet file written by `export`, or from a text file (optionally gzipped).
 
-    Exit code 9 means that some samples were rejected. Repeating an import does not duplicate samples that have a
-    timestamp.
+    Invalid lines are skipped and named; exit code 9 means that some were. Repeating an import does not duplicate
+    samples that have a timestamp.
     """
     need_flaredb()
+    from plasmacloud.flaredb.formats.rejections import Rejections
     from plasmacloud.flaredb.sample_files import import_batches, read_file
 
-    told_s = time.monotonic()
+    told_s, rejections = time.monotonic(), Rejections()
 
     def tell(count: int) -> None:
         nonlocal told_s
@@ -144,8 +156,9 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
             say(f"{count} samples so far")
 
     count, refusal = _run(
-        settings, given, lambda remote: import_batches(remote, read_file(file, kind, precision), tell)
+        settings, given, lambda remote: import_batches(remote, read_file(file, kind, precision, rejections), tell)
     )
+    refusal = "; ".join(filter(None, (str(rejections), refusal)))
     click.echo(
         f"{count} samples were sent" + (f"; some were refused: {printable(refusal.encode())}" if refusal else "")
     )
@@ -165,7 +178,7 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
 def export(settings: Settings, file: Path, **given: Any) -> None:
     """Export samples to a Parquet file.
 
-    The file is written atomically and has the columns name, labels (JSON), time (UTC) and value.
+    The file is written atomically and has the columns name, labels (JSON), time (UTC), value and histogram.
     """
     need_flaredb()
     from plasmacloud.flaredb.sample_files import export_file

@@ -7,7 +7,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.extras import need_flaredb
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.units import parse_duration
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
@@ -31,15 +31,22 @@ def tenant() -> None:
 
 @tenant.command(epilog=examples("plasma flaredb tenant create shop"))
 @click.argument("name")
+@click.option(
+    "--duplicates",
+    type=click.Choice(["last", "largest"]),
+    default="last",
+    show_default=True,
+    help="Which of two samples for one series and timestamp wins.",
+)
 @cluster_command
-def create(settings: Settings, name: str) -> None:
+def create(settings: Settings, name: str, duplicates: str) -> None:
     """Create a tenant with the same replica count as the tenant `default`."""
     from plasmacloud.flaredb.operations import create_tenant, read_map
     from plasmacloud.flaredb.records import DEFAULT_TENANT, Tenant
 
     async def work(client: "Client") -> bool:
         copies = (await read_map(client)).tenants.get(DEFAULT_TENANT, Tenant(name="")).copies
-        return await create_tenant(client, Tenant(name=name, copies=copies))
+        return await create_tenant(client, Tenant(name=name, copies=copies, last_wins=duplicates == "last"))
 
     if not settings.run(work):
         raise ConfigError(f"tenant {name} already exists")
@@ -55,7 +62,11 @@ def create(settings: Settings, name: str) -> None:
 )
 @click.argument("name")
 @click.option("--retention", metavar="TIME", help="Delete older samples, including existing ones; or 'forever'.")
-@click.option("--max-series", type=click.IntRange(1, 10**9), help="Reject new series beyond this number.")
+@click.option(
+    "--max-series",
+    type=click.IntRange(1, 10**9),
+    help="Reject new series while this many have had samples in the last hour.",
+)
 @click.option(
     "--regions", "region_count", type=click.IntRange(1, 32), help="Split or merge regions to reach this number."
 )
@@ -64,10 +75,30 @@ def create(settings: Settings, name: str) -> None:
     "rollups",
     multiple=True,
     metavar="TIME:TENANT",
-    help="Write min, max, sum, count and last of each interval to TENANT; 'none' removes all rollups.",
+    help="Summarize each interval in TENANT, for queries after the retention; 'none' removes all rollups.",
+)
+@click.option(
+    "--duplicates",
+    type=click.Choice(["last"]),
+    help="From now on, let the last write for a series and timestamp win. This cannot be undone.",
+)
+@click.option(
+    "--replica-label",
+    "replica_labels",
+    multiple=True,
+    metavar="NAME",
+    help="Merge series that differ only in this label, as from an HA pair of Prometheus; or 'none'.",
 )
 @cluster_command
-def set_tenant(settings: Settings, name: str, retention: str | None, rollups: tuple[str, ...], **given: Any) -> None:
+def set_tenant(
+    settings: Settings,
+    name: str,
+    retention: str | None,
+    rollups: tuple[str, ...],
+    duplicates: str | None,
+    replica_labels: tuple[str, ...],
+    **given: Any,
+) -> None:
     """Change a tenant's settings without downtime."""
     from msgspec.structs import replace
 
@@ -80,6 +111,12 @@ def set_tenant(settings: Settings, name: str, retention: str | None, rollups: tu
     if rollups:
         pairs = [each.partition(":") for each in rollups if each != "none"]
         changes["rollups"] = tuple(Rollup(_between(every, "--rollup", "1m", "1d"), into) for every, _, into in pairs)
+    if duplicates:
+        changes["last_wins"] = True
+    if replica_labels:
+        if {"", "__name__", "le", "rollup"} & {*replica_labels}:
+            raise click.UsageError("--replica-label must not be empty, __name__, le or rollup")
+        changes["replica_labels"] = tuple(each for each in replica_labels if each != "none")
     if not changes:
         raise click.UsageError("specify at least one setting to change")
     settings.run(lambda client: update_tenant(client, name, lambda old: replace(old, **changes)))
@@ -89,7 +126,7 @@ def set_tenant(settings: Settings, name: str, retention: str | None, rollups: tu
 @tenant.command("list", epilog=examples("plasma flaredb tenant list"))
 @cluster_command
 def list_tenants(settings: Settings) -> None:
-    """Show all tenants."""
+    """Show all tenants, with the number of series that have had samples in the last hour."""
     import msgspec
 
     from plasmacloud.flaredb.operations import read_map
@@ -101,14 +138,15 @@ def list_tenants(settings: Settings) -> None:
     rows = [
         [
             each.name,
-            f"{sum(leader.series for leader in map(now.leader, each.regions) if leader)} of {each.max_series}",
+            f"{sum(one.series - one.ended for one in map(now.leader, each.regions) if one)} of {each.max_series}",
             f"{each.retention_ms / 86_400_000:g}d" if each.retention_ms else "forever",
             " ".join(f"{rollup.every_ms / 60_000:g}m:{rollup.into}" for rollup in each.rollups),
             each.forward,
+            "last" if now.last_wins(each) else "largest",
         ]
         for each in now.tenants.values()
     ]
-    table(["TENANT", "SERIES", "RETENTION", "ROLLUPS", "FORWARDED TO"], rows)
+    table(["TENANT", "SERIES", "RETENTION", "ROLLUPS", "FORWARDED TO", "DUPLICATES"], rows)
 
 
 @tenant.command(epilog=examples("plasma flaredb tenant rules default rules.yml"))
@@ -118,20 +156,16 @@ def list_tenants(settings: Settings) -> None:
 def rules(settings: Settings, name: str, file: Path) -> None:
     """Replace a tenant's recording and alerting rules with those in a Prometheus rule file.
 
-    A file that contains `groups: []` removes all rules.
+    The file is checked first, as by `promtool check rules`. A file that contains `groups: []` removes all rules.
     """
     need_flaredb()
-    from plasmacloud.flaredb.jobs.rule_file import read_rules
-    from plasmacloud.flaredb.operations import update_tenant
-    from plasmacloud.flaredb.records import RULES
+    from plasmacloud.flaredb.operations import set_rules
+    from plasmacloud.flaredb.rules.rule_file import read_rules
 
-    groups = read_rules(text := decode_text(file.read_bytes()))
-
-    async def work(client: "Client") -> None:
-        await update_tenant(client, name, lambda same: same)
-        await client.put(RULES + name, text)
-
-    settings.run(work)
+    if not (text := read_text_file(file, "the rules")).strip():
+        raise ConfigError(f"{file} is empty", hint="to remove all rules, use a file that contains: groups: []")
+    groups = read_rules(text)
+    settings.run(lambda client: set_rules(client, name, text))
     click.echo(f"tenant {name} has {sum(len(group.rules) for group in groups)} rules")
 
 

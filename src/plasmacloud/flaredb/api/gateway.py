@@ -12,7 +12,7 @@ from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
-from plasmacloud.flaredb.api import queries, tabular, writes
+from plasmacloud.flaredb.api import influx, queries, tabular, writes
 from plasmacloud.flaredb.api.auth import admit
 from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
@@ -37,6 +37,7 @@ _ROUTES: Final[dict[str, tuple[str, Handler]]] = {
     "/api/v1/write": (_WRITE, writes.remote_write),
     "/write": (_WRITE, writes.write_lines),
     "/api/v2/write": (_WRITE, writes.write_lines),
+    "/query": (_WRITE, influx.query),
     "/v1/metrics": (_WRITE, writes.write_otlp),
     "/api/v1/otlp/v1/metrics": (_WRITE, writes.write_otlp),
     "/api/v1/admin/tsdb/delete_series": ("metrics.delete", writes.delete_series),
@@ -88,10 +89,10 @@ class MetricsGateway:
     async def _answer(self, http: web.BaseRequest) -> web.StreamResponse:
         route = _ROUTES.get(http.path) or _ROUTES.get(_LABEL.sub("NAME", http.path))
         if route is None:
-            return self._about_itself(http.path)
+            return self._about_itself(http)
         (action, answer), request = route, MetricsRequest(http, self._backend)
         reads = action in (_READ, "metrics.sql")
-        if http.method not in ("POST", "GET" if reads else "PUT"):
+        if http.method not in ("POST", "GET" if reads or answer is influx.query else "PUT"):
             return _refusal(405, "bad_data", "method not allowed; use POST")
         admit(http, self._access, self._verifier, action, request.tenant)
         if self._at_work > _MAX_REQUESTS:
@@ -103,13 +104,20 @@ class MetricsGateway:
             await request.read_form()
         return await answer(request)
 
-    def _about_itself(self, path: str) -> web.Response:
+    def _about_itself(self, http: web.BaseRequest) -> web.Response:
         links = self._backend.router.links
-        match path:
+        match http.path:
             case "/metrics":
                 return web.Response(body=self._metrics(), headers={"Content-Type": CONTENT_TYPE})
-            case "/livez" | "/-/healthy" | "/ping":
-                return web.Response(status=204) if path == "/ping" else web.Response(text="ok\n")
+            case "/ping":
+                return influx.ping(http)
+            case "/livez" | "/-/healthy":
+                return web.Response(text="ok\n")
+            case "/health":
+                tenant = links.map.tenants.get(MetricsRequest(http, self._backend).tenant)
+                return influx.health(
+                    ready=bool(tenant and tenant.regions and all(map(links.map.leader, tenant.regions)))
+                )
             case "/readyz" | "/-/ready":
                 ready = judge_metrics(links.map).serving and links.own in links.map.stores
                 return web.Response(
@@ -119,4 +127,7 @@ class MetricsGateway:
 
 
 def _refusal(status: int, kind: str, why: str) -> web.Response:
-    return web.json_response({"status": "error", "errorType": kind, "error": why}, status=status)
+    """Return an error. Clients of InfluxDB 2 read ``code`` and ``message``, and all others ``error``."""
+    return web.json_response(
+        {"status": "error", "errorType": kind, "error": why, "code": kind, "message": why}, status=status
+    )

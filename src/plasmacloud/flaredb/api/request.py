@@ -46,6 +46,7 @@ class MetricsRequest:
         self.tenant = http.headers.get("X-Scope-OrgID", DEFAULT_TENANT)[:100].encode(errors="replace").decode()
         self.now_ms = time.time_ns() // 1_000_000
         self.warnings: list[str] = []
+        self.infos: list[str] = []
         self.parameters = parse_qs(http.rel_url.raw_query_string.encode(errors="replace").decode())
 
     async def body(self, most_bytes: int = MAX_BYTES) -> bytes:
@@ -116,5 +117,6 @@ class MetricsRequest:
 
     def success(self, data: object) -> web.Response:
         """Return a success response in the Prometheus JSON envelope."""
-        said = {"status": "success", "data": data} | ({"warnings": self.warnings} if self.warnings else {})
+        said = {"status": "success", "data": data}
+        said |= {name: texts for name, texts in (("warnings", self.warnings), ("infos", self.infos)) if texts}
         return web.Response(body=msgspec.json.encode(said), content_type="application/json")

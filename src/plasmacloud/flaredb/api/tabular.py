@@ -1,21 +1,20 @@
-"""The tabular endpoints: SQL queries and Arrow export."""
+"""The tabular endpoints: SQL queries and Arrow export. Their large libraries are imported on first use."""
 
 import asyncio
 import threading
 from typing import Any, Final
 
 import msgspec
-import pyarrow as pa
+import numpy as np
 from aiohttp import web
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.flaredb.api.request import MetricsRequest
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
-from plasmacloud.flaredb.formats.tables import to_table
 from plasmacloud.flaredb.node.querier import QUERY_S
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES
 from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES
-from plasmacloud.flaredb.storage.samples import SeriesSet
+from plasmacloud.flaredb.storage.samples import SeriesSet, is_reference
 
 _MAX_ROWS: Final = 100_000
 _SANDBOX: Final = {
@@ -28,16 +27,21 @@ _SANDBOX: Final = {
 
 
 async def sql(request: MetricsRequest) -> web.Response:
-    """Run one SELECT on the table ``samples``, which holds the data chosen by ``match[]``, ``start`` and ``end``."""
+    """Run one SELECT on the table ``samples``, which holds the floats chosen by ``match[]``, ``start`` and ``end``."""
     text, selection = request.text("query"), request.selection(MAX_SAMPLES)
     return request.success(
-        await request.backend.querier.run(request.tenant, lambda select: _ask(text, select(selection)))
+        await request.backend.querier.run(
+            request.tenant, lambda source: _ask(text, source.select(selection)), slow=True
+        )
     )
 
 
 def _ask(text: str, found: SeriesSet) -> msgspec.Raw:
     import duckdb
 
+    from plasmacloud.flaredb.formats.tables import to_table
+
+    found = found.without(np.flatnonzero(is_reference(found.values)))
     with duckdb.connect(config=dict[str, Any](_SANDBOX)) as database:
         database.register("samples", to_table(found.without_stale()))
         database.execute("SET temp_directory = ''; SET enable_external_access = false; SET lock_configuration = true")
@@ -85,6 +89,10 @@ async def _send(request: MetricsRequest, answer: web.StreamResponse, page: bytes
 
 
 def _encode(page: SeriesSet) -> bytes:
+    import pyarrow as pa
+
+    from plasmacloud.flaredb.formats.tables import to_table
+
     table, sink = to_table(page), pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="lz4")) as stream:
         stream.write(table)

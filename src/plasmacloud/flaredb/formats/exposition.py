@@ -4,14 +4,20 @@ from collections.abc import Iterator, Mapping
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.labels import NAME, make_key
 
 
 def read_exposition(
-    text: str, now_ms: int, labels: Mapping[str, str], *, seconds: bool = False, first_line: int = 1
+    text: str,
+    now_ms: int,
+    labels: Mapping[str, str],
+    rejections: Rejections,
+    *,
+    seconds: bool = False,
+    first_line: int = 1,
 ) -> Iterator[tuple[bytes, int, float]]:
-    """Yield the series key, timestamp and value of each sample.
+    """Yield the series key, timestamp and value of each sample. Invalid lines are noted in ``rejections``.
 
     ``labels`` are added to every series. A conflicting label of the series is renamed to ``exported_NAME``.
     """
@@ -26,4 +32,4 @@ def read_exposition(
             own = {f"exported_{name}" if name in labels else name: value for name, value in sample.labels.items()}
             yield make_key({**own, **labels, NAME: sample.name}), at_ms, float(sample.value)
         except (ValueError, IndexError, OverflowError):
-            raise BadData(f'line {number}: expected NAME{{LABEL="TEXT"}} NUMBER TIME') from None
+            rejections.add(number, 'expected NAME{LABEL="TEXT"} NUMBER TIME')

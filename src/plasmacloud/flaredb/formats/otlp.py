@@ -11,6 +11,8 @@ from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as serv
 from opentelemetry.proto.metrics.v1 import metrics_pb2
 
 from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.formats.histograms import accept_histogram, encode_histogram
+from plasmacloud.flaredb.histogram import SCHEMAS, Histogram
 from plasmacloud.flaredb.labels import NAME, make_key
 from plasmacloud.flaredb.storage.samples import STALE
 
@@ -41,18 +43,18 @@ _UNITS: Final = {
     "%": "percent",
 }
 _PER: Final = {"s": "second", "m": "minute", "h": "hour", "d": "day", "w": "week", "mo": "month", "y": "year"}
-Sample = tuple[bytes, int, float]
+Sample = tuple[bytes, int, float | bytes]
 
 
 class OtlpExport:
     """One OTLP export request.
 
-    After `samples` is exhausted, ``refused`` counts the unsupported delta and exponential histogram points.
+    After `samples` is exhausted, ``refused`` counts the delta points and the invalid exponential histograms.
     """
 
     def __init__(self, body: bytes, *, as_json: bool) -> None:
         self.refused = 0
-        self._as_json = as_json
+        self._as_json, self._why = as_json, "metrics with delta temporality are not supported"
         self._request = service.ExportMetricsServiceRequest()
         try:
             if as_json:
@@ -84,7 +86,7 @@ class OtlpExport:
         answer = service.ExportMetricsServiceResponse()
         if refused or self.refused:
             answer.partial_success.rejected_data_points = refused + self.refused
-            answer.partial_success.error_message = why or "deltas and exponential histograms are not supported"
+            answer.partial_success.error_message = why or self._why
         return json_format.MessageToJson(answer).encode() if self._as_json else answer.SerializeToString()
 
     def _of_metric(self, metric: Any, target: dict[str, str]) -> Iterator[Sample]:
@@ -94,7 +96,7 @@ class OtlpExport:
             _name(metric, kind),
             metrics_pb2.AGGREGATION_TEMPORALITY_CUMULATIVE,
         )
-        if kind == "exponential_histogram" or getattr(data, "aggregation_temporality", cumulative) != cumulative:
+        if getattr(data, "aggregation_temporality", cumulative) != cumulative:
             self.refused += len(data.data_points)
             return
         for point in data.data_points:
@@ -102,7 +104,12 @@ class OtlpExport:
                 _labels(point.attributes) | target,
                 point.flags & metrics_pb2.DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK,
             )
-            for suffix, more, value in _values(kind, point):
+            try:
+                values = [("", {}, _native(point))] if kind == "exponential_histogram" else [*_values(kind, point)]
+            except BadData as error:
+                self.refused, self._why = self.refused + 1, f"{name}: {error}"
+                continue
+            for suffix, more, value in values:
                 yield (
                     make_key({**labels, **more, NAME: name + suffix}),
                     point.time_unix_nano // 10**6,
@@ -110,7 +117,29 @@ class OtlpExport:
                 )
 
 
-def _values(kind: str, point: Any) -> Iterator[tuple[str, dict[str, str], float]]:
+def _native(point: Any) -> float | bytes:
+    """Convert an exponential histogram. Its bucket indexes are one lower than those of Prometheus."""
+    sides = point.positive, point.negative
+    if not SCHEMAS[0] <= point.scale <= 52 or any(
+        abs(each.offset) + len(each.bucket_counts) >= 2**30 for each in sides
+    ):
+        raise BadData(f"an exponential histogram has a scale below {SCHEMAS[0]}, or its buckets are out of range")
+    positive, negative = (
+        {at: float(count) for at, count in enumerate(each.bucket_counts, each.offset + 1) if count} for each in sides
+    )
+    found = Histogram(
+        point.scale,
+        float(point.count),
+        point.sum,
+        positive,
+        negative,
+        point.zero_threshold or 1e-128,
+        float(point.zero_count),
+    )
+    return accept_histogram(encode_histogram(found.reduced(min(point.scale, SCHEMAS[-1]))))[1]
+
+
+def _values(kind: str, point: Any) -> Iterator[tuple[str, dict[str, str], float | bytes]]:
     if kind in ("gauge", "sum"):
         yield "", {}, point.as_int if point.HasField("as_int") else point.as_double
         return

@@ -12,7 +12,7 @@ import numpy as np
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import LabelMatcher
-from plasmacloud.flaredb.storage.samples import SeriesSet
+from plasmacloud.flaredb.storage.samples import SeriesSet, is_reference, referenced
 
 MAX_BYTES: Final = 32 << 20
 _OPS: Final = ("=", "!=", "=~", "!~")
@@ -69,6 +69,10 @@ def write_series(found: SeriesSet) -> bytes:
     for key, times, values in found.each():
         pairs = (pair.partition(b"\xff") for pair in key.split(b"\xfd")[1:])
         labels = [nested(1, nested(1, name) + nested(2, value)) for name, _, value in pairs]
+        if found.histograms and (marked := is_reference(values)).any():
+            points = zip(times[marked].tolist(), referenced(values[marked]).tolist(), strict=True)
+            labels += [nested(4, b"%b\x78%b" % (found.histograms[each], _varint(at_ms))) for at_ms, each in points]
+            times, values = times[~marked], values[~marked]
         samples = zip(times.tolist(), values.view("i8").tolist(), strict=True)
         encoded = [nested(2, struct.pack("<BqB", 9, bits, 0x10) + _varint(at_ms)) for at_ms, bits in samples]
         pieces.append(nested(1, b"".join(labels + encoded)))

@@ -4,14 +4,16 @@ The kernels have no automatic bounds checks, so every length is checked against 
 against its buffer size.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from plasmacloud.flaredb.errors import BadData
-from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
+from plasmacloud.flaredb.formats.histograms import accept_histogram
+from plasmacloud.flaredb.labels import NAME, label_value
 from plasmacloud.flaredb.storage.key_index import PackedKeys
-from plasmacloud.flaredb.storage.samples import PackedBatch, SampleRun
+from plasmacloud.flaredb.storage.native import Array, helper, kernel
+from plasmacloud.flaredb.storage.samples import PackedBatch, SampleRun, make_batch, only_floats
 
 MAX_SAMPLES: Final = 1_000_000
 _MAX_KEY_BYTES: Final = 64 << 20
@@ -21,12 +23,22 @@ _PROBLEMS: Final = {
     _NO_TEXT: "a label is not UTF-8",
     _NO_ROOM: f"the request exceeds {MAX_SAMPLES} samples or {_MAX_KEY_BYTES} bytes of labels",
 }
-_HISTOGRAMS: Final = "native histograms are not supported"
 _EXEMPLARS: Final = "the samples were written, but exemplars are not supported: set send_exemplars to false"
 
 
-def read_remote_write(data: bytes | memoryview, *, second: bool) -> tuple[PackedBatch, str]:
-    """Decode a request. Return its samples and, if it has data that is not stored, a message for the sender.
+class RemoteWrite(NamedTuple):
+    """A decoded request. ``not_kept`` tells the sender about data that is not stored.
+
+    ``histograms`` has the series number and the message of each native histogram; see `with_histograms`.
+    """
+
+    batch: PackedBatch
+    not_kept: str
+    histograms: list[tuple[int, bytes]]
+
+
+def read_remote_write(data: bytes | memoryview, *, second: bool) -> RemoteWrite:
+    """Decode a request, except for its native histograms.
 
     ``second`` selects version 2, which forbids reporting success when exemplars are dropped. Version 1 labels stay in
     wire format, which is enough to look up a known series. They are decoded, and may raise `BadData`, only when a key
@@ -36,12 +48,33 @@ def read_remote_write(data: bytes | memoryview, *, second: bool) -> tuple[Packed
     text, tally = np.empty(_MAX_KEY_BYTES if second else 0, np.uint8), np.zeros(3, np.int64)
     ids, times, values = np.empty(room, np.int32), np.empty(room, np.int64), np.empty(room)
     symbols, spans = np.empty(len(data) if second else 0, np.int32), np.empty(2 * room, np.int64)
-    known = _scan_symbols(wire, symbols) if second else 0
-    series = _checked(_scan(wire, second, symbols[:known], text, spans, ids, times, values.view(np.uint8), tally))
-    (samples, histograms, exemplars), spans = tally.tolist(), spans[: 2 * series].copy()
+    symbols, places = symbols[: _scan_symbols(wire, symbols) if second else 0], np.empty(0, np.int64)
+    series = _checked(_scan(wire, second, symbols, text, spans, ids, times, values.view(np.uint8), places, tally))
+    if tally[1]:  # Scan again, with room for the positions of the histograms.
+        places, tally = (
+            np.empty(3 * _checked(tally[1] if tally[1] <= MAX_SAMPLES else _NO_ROOM), np.int64),
+            np.zeros(3, np.int64),
+        )
+        _scan(wire, second, symbols, text, spans, ids, times, values.view(np.uint8), places, tally)
+    (samples, _, exemplars), spans = tally.tolist(), spans[: 2 * series].copy()
     keys = PackedKeys(text, spans) if second else PackedKeys(wire, spans, _read_labels)
-    run = SampleRun(ids[:samples].copy(), times[:samples].copy(), values[:samples].copy())
-    return PackedBatch(keys, run), _HISTOGRAMS if histograms else _EXEMPLARS if exemplars else ""
+    run = SampleRun(ids[:samples].copy(), times[:samples].copy(), only_floats(values[:samples].copy()))
+    histograms = [(number, bytes(data[first:end])) for number, first, end in places.reshape(-1, 3).tolist()]
+    return RemoteWrite(PackedBatch(keys, run), _EXEMPLARS if exemplars else "", histograms)
+
+
+def with_histograms(request: RemoteWrite) -> RemoteWrite:
+    """Validate a request's native histograms and add the valid ones to its batch. This is slow enough for a thread."""
+    (keys, run), not_kept, numbers, samples = request.batch, request.not_kept, [], []
+    for number, message in request.histograms:
+        try:
+            samples.append((b"", *accept_histogram(message)))
+            numbers.append(number)
+        except BadData as error:
+            not_kept = f"{label_value(keys[number], NAME)[:200].decode(errors='replace')}: {error}"
+    more = make_batch(samples).run._replace(ids=np.array(numbers, np.int32))
+    ids, times, values = map(np.concatenate, zip(run[:3], more[:3], strict=True))
+    return RemoteWrite(PackedBatch(keys, SampleRun(ids, times, values, more.histograms)), not_kept, [])
 
 
 def _read_labels(wire: Array) -> bytes:
@@ -169,7 +202,9 @@ def _scan_symbols(wire: Array, symbols: Array) -> int:
     return used
 
 
-@kernel("uint8[]", "boolean", "int32[]", "uint8[]!", "int64[]!", "int32[]!", "int64[]!", "uint8[]!", "int64[]!")
+@kernel(
+    "uint8[]", "boolean", "int32[]", "uint8[]!", "int64[]!", "int32[]!", "int64[]!", "uint8[]!", "int64[]!", "int64[]!"
+)
 def _scan(
     wire: Array,
     second: bool,
@@ -179,12 +214,13 @@ def _scan(
     ids: Array,
     times: Array,
     values: Array,
+    histograms: Array,
     tally: Array,
 ) -> int:
     """Decode a request and return the number of series, or an error code.
 
     ``spans`` receives the position of each series' labels in ``wire`` or ``text``. ``tally`` receives the numbers of
-    samples, histograms and version 2 exemplars.
+    samples, histograms and version 2 exemplars, and ``histograms`` the series, start and end of as many as fit.
     """
     end = used = series = samples = 0
     while end < len(wire):
@@ -215,6 +251,9 @@ def _scan(
                 used = _symbol(wire, symbols, first, references, text, used)
                 references += 1
             elif tag == (0x1A if second else 0x22):
+                if 3 * tally[1] < len(histograms):
+                    histograms[3 * tally[1]], histograms[3 * tally[1] + 1] = series, first
+                    histograms[3 * tally[1] + 2] = at
                 tally[1] += 1
             elif tag == 0x22:
                 tally[2] += 1

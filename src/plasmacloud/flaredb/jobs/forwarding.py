@@ -19,6 +19,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client
 from plasmacloud.control.duties import repeat
 from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.labels import slot_of
 from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.records import CURSORS, REMOTES, Region, RemoteAccount
@@ -89,7 +90,7 @@ class SampleForwarder:
         applied, began_s = replica.group.raft.applied, time.time()
         if cursor.index < applied:
             self._behind_since.setdefault(member, cursor.at_s)
-            async with MetricsRemote(msgspec.json.decode(account.value, type=RemoteAccount)) as other:
+            async with MetricsRemote(msgspec.json.decode(account.value, type=RemoteAccount), external=True) as other:
                 async for page in self._unsent(name, region, replica, cursor.index, applied):
                     for request in split_into_requests(page):
                         await self._send(other, request)
@@ -106,22 +107,35 @@ class SampleForwarder:
     async def _unsent(
         self, name: str, region: Region, replica: HostedReplica, sent: int, applied: int
     ) -> AsyncIterator[SeriesSet]:
+        tenant = self._router.tenant(name)
+        last_wins, region = (
+            self._router.links.map.last_wins(tenant),
+            next((each for each in tenant.regions if each.id == region.id), region),
+        )
         while replica.group.log.first_index() <= sent + 1 <= applied:
             entries = replica.group.log.entries(sent + 1, applied + 1, _LOG_BYTES)
-            yield await asyncio.to_thread(_samples, entries, replica.data.series.keys)
+            page = await asyncio.to_thread(_samples, entries, replica.data.series.keys, last_wins=last_wins)
+            if (
+                last_wins
+                and tenant.regions[1:]
+                and not all(region.first <= slot_of(key) < region.end for key in page.keys)
+            ):
+                break  # Another region receives these series now, and may have corrected their samples.
+            yield page
             sent = entries[-1].index
         if sent < applied and (start := replica.data.view().oldest_since(sent)) is not None:
-            async for page in self._router.scan(name, Selection([[]], start, FOREVER, PAGE_SAMPLES), region):
+            selection = Selection([[]], start, FOREVER, PAGE_SAMPLES)
+            async for page in self._router.scan(name, selection, None if last_wins else region):
                 yield page
 
 
-def _samples(entries: list[Entry], keys: list[bytes]) -> SeriesSet:
+def _samples(entries: list[Entry], keys: list[bytes], *, last_wins: bool) -> SeriesSet:
     batches = []
     for entry in entries:
         if entry.kind is EntryKind.COMMANDS and isinstance(command := decode_command(entry.data), AppendSamples):
-            run = unpack_run(command.run)
+            run = unpack_run(command.run)._replace(histograms=command.histograms)
             run = run.take(np.array([bool(keys[each]) for each in run.ids.tolist()]))
             batches.append(
                 SampleBatch([keys[each] for each in run.ids.tolist()], run._replace(ids=np.arange(len(run.ids))))
             )
-    return union(batches)
+    return union(batches, last_wins=last_wins)

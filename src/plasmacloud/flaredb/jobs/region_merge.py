@@ -1,4 +1,4 @@
-"""Region merges: copy the samples of a region that owns no slots into the other regions, then remove it."""
+"""Region merges: copy the samples of a region that owns no slots into the preceding region, then remove it."""
 
 import functools
 
@@ -18,8 +18,9 @@ async def merge_regions(client: Client, router: RegionRouter, writer: SampleWrit
     for tenant, region in router.links.map.regions():
         if region.first == region.end:
             await router.propose(tenant.name, region, FreezeRegion())
+            heir = next(each for each in tenant.regions if each.first < region.first <= each.end)
             async for page in router.scan(tenant.name, Selection([[]], 0, FOREVER, PAGE_SAMPLES), region):
-                await writer.write(tenant.name, page.as_batch(), limited=False)
+                await writer.write(tenant.name, page.as_batch(), limited=False, into=heir)
             await update_tenant(client, tenant.name, functools.partial(_without, region.id))
             await client.delete(f"{CURSORS}{tenant.name}/forward/{region.id}")
 

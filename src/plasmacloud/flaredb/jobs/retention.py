@@ -1,25 +1,23 @@
 """Retention and rollups.
 
-A rollup writes the min, max, sum, count and last value of each series and interval to another tenant, as series with a
-``rollup`` label. A short retention on the source and a long one on the target gives downsampling.
+A rollup writes a summary of each series and interval to another tenant; see `plasmacloud.flaredb.promql.rollups`.
+A short retention on the source and a long one on the target gives downsampling.
 """
 
 import asyncio
 import time
 from typing import Final
 
-import numpy as np
-
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.control.duties import agreed_ms
-from plasmacloud.flaredb.labels import make_key
 from plasmacloud.flaredb.node import late_samples
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
-from plasmacloud.flaredb.records import CURSORS, Rollup, Tenant
+from plasmacloud.flaredb.promql.rollups import summarize
+from plasmacloud.flaredb.records import CURSORS, Rollup, Tenant, floor_key
 from plasmacloud.flaredb.storage.commands import ExpireSamples, Selection
-from plasmacloud.flaredb.storage.samples import SampleBatch, SampleRun, SeriesSet
 
 _REST_S: Final = 300.0
 _REST_TIMES: Final = 10
@@ -45,17 +43,37 @@ class RetentionJob:
         """Compute rollups and then expire samples, so that no sample expires before it is rolled up."""
         now = self._router.links.map
         now_ms = agreed_ms(each.hour for each in now.stores.values())
+        failures = []
         for tenant in now.tenants.values():
             if tenant.regions and len(now.stores) > tenant.copies // 2:
                 due_ms = now_ms - tenant.retention_ms if tenant.retention_ms else 0
-                waiting = await self._roll_up_late(tenant, due_ms) if tenant.rollups else []
-                rolled = [await self._roll_up(tenant.name, rollup, now_ms) for rollup in tenant.rollups]
-                await self._expire(tenant, min([due_ms, *waiting, *rolled]))
+                try:
+                    waiting = await self._roll_up_late(tenant) if tenant.rollups else []
+                    rolled = [await self._roll_up(tenant.name, rollup, now_ms) for rollup in tenant.rollups]
+                    await self._expire(tenant, min([due_ms, *waiting, *rolled]))
+                except PlasmaError as error:  # The other tenants must not wait for this one.
+                    failures.append(error)
+        if failures:
+            raise failures[0]
+
+    async def _complete_from(self, name: str, rollup: Rollup) -> int:
+        """Return the start of the first interval of which nothing has expired.
+
+        The regions are asked, because the records in ChainFire may be missing or come from a backup. Trusting them
+        could replace a complete rollup with one of the remaining samples.
+        """
+        floors = [
+            await self._router.propose(name, each, ExpireSamples(0)) for each in self._router.tenant(name).regions
+        ]
+        floor_ms = max(
+            [await self._read(floor_key(name), 0), *(int.from_bytes(each) for each in floors if len(each) == 8)]
+        )
+        return -(-floor_ms // rollup.every_ms) * rollup.every_ms
 
     async def _expire(self, tenant: Tenant, floor_ms: int) -> None:
         regions = [region for region in tenant.regions if self._floors.get(region.id, 0) < floor_ms]
-        if regions and floor_ms > await self._read(_floor_key(tenant.name), 0):
-            await self._client.put(_floor_key(tenant.name), str(floor_ms))
+        if regions and floor_ms > await self._read(floor_key(tenant.name), 0):
+            await self._client.put(floor_key(tenant.name), str(floor_ms))
         for region in regions:
             if self._router.tenant(tenant.name) == tenant:
                 await self._router.propose(tenant.name, region, ExpireSamples(floor_ms))
@@ -67,11 +85,11 @@ class RetentionJob:
         end = (now_ms - late_samples.ROLLED_AFTER_MS) // rollup.every_ms * rollup.every_ms
         if start >= end or not await self._router.refresh(name):
             return start
-        await self._summarize(name, rollup, start, end, again=False)
+        await self._summarize(name, rollup, max(start, await self._complete_from(name, rollup)), end, again=False)
         await self._client.put(_done_key(name, rollup), str(end))
         return end
 
-    async def _roll_up_late(self, tenant: Tenant, due_ms: int) -> list[int]:
+    async def _roll_up_late(self, tenant: Tenant) -> list[int]:
         """Recompute the intervals that received late samples, unless some of their samples have expired.
 
         Return the start times of the intervals that have to wait.
@@ -82,9 +100,9 @@ class RetentionJob:
         spans = [(each, span) for each in tenant.rollups for span in late_samples.intervals(notes, each.every_ms)]
         if began_s < self._rested_s.get(name, 0) or not await self._router.refresh(name):
             return [start for _, (start, _) in spans]
-        floor_ms, worked = await self._read(_floor_key(name), due_ms), False
+        worked = False
         for rollup, (start, end) in spans:
-            start = max(start, -(-floor_ms // rollup.every_ms) * rollup.every_ms)
+            start = max(start, await self._complete_from(name, rollup))
             if start < (end := min(end, await self._read(_done_key(name, rollup), 0))):
                 await self._summarize(name, rollup, start, end, again=True)
                 worked = True
@@ -97,7 +115,7 @@ class RetentionJob:
         everything = Selection([[]], start, end - 1, PAGE_SAMPLES)
         async for page in self._router.scan(name, everything, unit_ms=rollup.every_ms):
             for batch in await asyncio.to_thread(summarize, page, rollup.every_ms):
-                if again and len(times := batch.run.times):  # delete first, or the larger value would win
+                if again and len(times := batch.run.times):  # in case the larger value wins
                     await self._router.delete_series(rollup.into, batch.keys, int(times.min()), int(times.max()))
                 if refusal := (await self._writer.write(rollup.into, batch, limited=False)).refusal:
                     log.warning("rollup is incomplete: some samples were rejected", tenant=rollup.into, problem=refusal)
@@ -109,25 +127,3 @@ class RetentionJob:
 
 def _done_key(name: str, rollup: Rollup) -> str:
     return f"{CURSORS}{rollup.into}/rollup/{name}/{rollup.every_ms}"
-
-
-def _floor_key(name: str) -> str:
-    """Return the key of the expiry floor. It is written before the regions expire, so no later sample has expired."""
-    return f"{CURSORS}{name}/floor"
-
-
-def summarize(page: SeriesSet, every_ms: int) -> list[SampleBatch]:
-    """Compute the rollup samples of a page. Each is timestamped with the exclusive end of its interval."""
-    keys, (ids, times, values) = page.without_stale().as_batch()
-    ends = (times // every_ms + 1) * every_ms
-    firsts = np.flatnonzero(np.diff(ids, prepend=-1) | np.diff(ends, prepend=-1))
-    counts = np.diff(firsts, append=len(ids))
-    with np.errstate(all="ignore"):
-        found = {
-            name: op.reduceat(values, firsts) for name, op in (("min", np.fmin), ("max", np.fmax), ("sum", np.add))
-        }
-    found |= {"count": counts.astype(float), "last": values[firsts + counts - 1]}
-    return [
-        SampleBatch([key + make_key({"rollup": name}) for key in keys], SampleRun(ids[firsts], ends[firsts], each))
-        for name, each in found.items()
-    ]

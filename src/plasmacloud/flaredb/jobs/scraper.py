@@ -1,6 +1,7 @@
 """The scraper that collects ``/metrics`` from the platform's own machines into the default tenant."""
 
 import asyncio
+import itertools
 import ssl
 import time
 from collections.abc import Mapping
@@ -10,12 +11,14 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.common.http_api.http_client import fetch, parse_url
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.exposition import read_exposition
+from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.labels import NAME, make_key
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.records import DEFAULT_TENANT
 from plasmacloud.flaredb.storage.samples import STALE, make_batch
 
 _JOB: Final = "plasma"
+_AT_ONCE: Final = 10_000
 
 
 class SeriesFeed:
@@ -25,13 +28,20 @@ class SeriesFeed:
         self._writer = writer
         self._last: dict[tuple[str, str], list[bytes]] = {}
 
-    async def write(self, tenant: str, source: str, values: dict[bytes, float], at_ms: int) -> None:
+    async def write(self, tenant: str, source: str, values: Mapping[bytes, float | bytes], at_ms: int) -> None:
         """Write one source's current values. Raises `MetricsError` if samples are rejected or cannot be written."""
-        both = dict.fromkeys(self._last.get((tenant, source), ()), STALE) | values
-        _, refusal = await self._writer.write(tenant, make_batch((key, at_ms, value) for key, value in both.items()))
+        both = {**dict.fromkeys(self._last.get((tenant, source), ()), STALE), **values}
+        samples, refusal = ((key, at_ms, value) for key, value in both.items()), ""
+        for _ in range(0, len(both), _AT_ONCE):
+            batch = make_batch(itertools.islice(samples, _AT_ONCE))
+            refusal = (await self._writer.write(tenant, batch)).refusal or refusal
         self._last[tenant, source] = [*values]
         if refusal:
             raise BadData(refusal)
+
+    def adopt(self, tenant: str, source: str, keys: list[bytes]) -> None:
+        """Take over the series that an earlier process has written for a source."""
+        self._last[tenant, source] = keys
 
 
 async def scrape(feed: SeriesFeed, targets: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
@@ -43,7 +53,7 @@ async def scrape(feed: SeriesFeed, targets: Mapping[str, str], tls: ssl.SSLConte
         try:
             answer = await fetch("GET", parse_url(url).below("/metrics"), timeout_s=10, tls=tls)
             samples = read_exposition(
-                answer.body.decode(errors="replace") if answer.status == 200 else "", at_ms, labels
+                answer.body.decode(errors="replace") if answer.status == 200 else "", at_ms, labels, Rejections()
             )
             values = await asyncio.to_thread(lambda: {key: value for key, _, value in samples})
         except PlasmaError:

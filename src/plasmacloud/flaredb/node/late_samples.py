@@ -11,7 +11,7 @@ import numpy as np
 
 from plasmacloud.client import Client, KeyValue, Txn, delete, mod_revision, put
 from plasmacloud.flaredb.records import CURSORS
-from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.native import Array
 
 HOUR_MS: Final = 3_600_000
 ROLLED_AFTER_MS: Final = 2 * HOUR_MS

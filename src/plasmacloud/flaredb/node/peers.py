@@ -7,6 +7,8 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Final
 
+import msgspec
+
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Mirror
@@ -19,15 +21,23 @@ _PING_S: Final = 1.5
 class StoreCall(IntEnum):
     """The RPC methods between stores.
 
-    Each head is a MessagePack array. For PROPOSE and later methods, it starts with the ID of the target member.
+    Each head is a MessagePack array. From PROPOSE to FILE, it starts with the ID of the target member.
     """
 
     PING = 1
     RAFT = 2  # encoded messages; no answer
     PROPOSE = 3  # the body is a command -> the body is its result
-    SELECT = 4  # a `Selection` -> keys, or empty if over the limit; the body has offsets, times and values
+    SELECT = 4  # a `Selection` -> keys or `SelectedKeys`, or empty if over the limit; body: offsets, times, values
     CHECKPOINT = 5  # -> the member's last checkpoint
     FILE = 6  # name, offset -> the body is the next part
+    RULES = 7  # a `RuleQuery`, for the placement leader -> the body is JSON
+
+
+class SelectedKeys(msgspec.Struct):
+    """The head of the answer to SELECT if the result has native histograms."""
+
+    keys: list[bytes]
+    histograms: list[bytes]
 
 
 class StoreLinks:

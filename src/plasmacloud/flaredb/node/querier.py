@@ -1,47 +1,113 @@
-"""Query execution on a small thread pool, which bounds memory use and keeps Raft heartbeats running."""
+"""Query execution on threads, in two lanes, so that slow queries cannot hold up quick ones or exhaust memory."""
 
 import asyncio
+import contextlib
+import functools
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
-from plasmacloud.flaredb.errors import RegionUnavailable
+from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.node.router import RegionRouter
+from plasmacloud.flaredb.promql.reader import SampleSource
+from plasmacloud.flaredb.promql.rollups import RollupTier
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.samples import SeriesSet
 
 T = TypeVar("T")
-Select = Callable[[Selection], SeriesSet]
 QUERY_S: Final = 120.0
-_AT_ONCE: Final = 3
+_QUICK_S: Final = 0.5
 _WAITING: Final = 200
 
 
 class Querier:
-    """The query thread pool, with a limit on the number of queued queries."""
+    """A pool that runs ``quick`` and ``slow`` queries at a time, and accepts ``most`` including the queued ones.
 
-    def __init__(self, router: RegionRouter) -> None:
-        self._router = router
-        self._threads = ThreadPoolExecutor(_AT_ONCE)
-        self._waiting = 0
+    Every query starts as a quick one. Once it has run for half a second or needs several slices, it gives up its place,
+    and waits for one among the slow queries before it reads more samples.
+    """
 
-    async def run(self, tenant: str, work: Callable[[Select], T]) -> T:
-        """Run ``work`` on a pool thread, where it may block and select the tenant's samples.
+    def __init__(self, router: RegionRouter, *, quick: int = 3, slow: int = 2, most: float = _WAITING) -> None:
+        self._router, self._most = router, most
+        self._quick, self._slow = asyncio.Semaphore(quick), threading.Semaphore(slow)
+        self._threads = ThreadPoolExecutor(_WAITING, "query")
+        self._running = 0
 
-        May raise `MetricsError`.
-        """
-        loop = asyncio.get_running_loop()
-
-        def select(selection: Selection) -> SeriesSet:
-            try:
-                return asyncio.run_coroutine_threadsafe(self._router.select(tenant, selection), loop).result(QUERY_S)
-            except TimeoutError:
-                raise RegionUnavailable("timed out reading samples from the regions") from None
-
-        if self._waiting >= _WAITING:
-            raise RegionUnavailable(f"the store is overloaded: {_WAITING} queries are already queued")
-        self._waiting += 1
+    async def run(self, tenant: str, work: Callable[[SampleSource], T], *, slow: bool = False) -> T:
+        """Run ``work`` on a pool thread, where it may block and read the tenant's samples. May raise `MetricsError`."""
+        if self._running >= self._most:
+            raise RegionUnavailable(f"the store is overloaded: {self._running} queries are already queued")
+        self._running += 1
         try:
-            return await loop.run_in_executor(self._threads, work, select)
+            settings, floors = self._router.tenant(tenant), await self._router.floors(tenant)
+            await self._quick.acquire()
+            query = _Query(self._router, self._quick, self._slow)
+            tiers = [
+                RollupTier(each.every_ms, floors[each.into], functools.partial(query.select, each.into))
+                for each in sorted(settings.rollups, key=lambda each: each.every_ms)
+                if each.into in floors
+            ]
+            source = SampleSource(
+                functools.partial(query.select, tenant),
+                settings.replica_labels,
+                floors.get(tenant, 0) if tiers else 0,
+                tiers,
+            )
+            timer = query.loop.call_later(_QUICK_S, query.demote)
+            try:
+                if slow:
+                    query.demote()
+                return await query.loop.run_in_executor(self._threads, query.run, work, source)
+            finally:
+                timer.cancel()
+                query.demote()
+                query.abandoned = True
         finally:
-            self._waiting -= 1
+            self._running -= 1
+
+
+class _Query:
+    """The place of one query in the lanes."""
+
+    def __init__(self, router: RegionRouter, quick: asyncio.Semaphore, slow: threading.Semaphore) -> None:
+        self.loop, self.abandoned = asyncio.get_running_loop(), False
+        self._router, self._quick, self._slow = router, quick, slow
+        self._is_quick, self._is_slow = True, False
+
+    def demote(self) -> None:
+        """Give up the place among the quick queries. Call this on the event loop."""
+        if self._is_quick:
+            self._is_quick = False
+            self._quick.release()
+
+    def run(self, work: Callable[[SampleSource], T], source: SampleSource) -> T:
+        try:
+            return work(source)
+        finally:
+            if self._is_slow:
+                self._slow.release()
+
+    def select(self, tenant: str, selection: Selection) -> SeriesSet:
+        for _ in range(int(QUERY_S)):
+            if self._is_quick or self._is_slow or self.abandoned:
+                break
+            self._is_slow = self._slow.acquire(timeout=1)
+        else:
+            raise RegionUnavailable("the store is overloaded: the query timed out behind other slow queries")
+        if self.abandoned:
+            raise MetricsError("the query was cancelled")
+        future = asyncio.run_coroutine_threadsafe(self._select(tenant, selection), self.loop)
+        for _ in range(int(QUERY_S)):
+            with contextlib.suppress(TimeoutError):
+                return future.result(1)
+            if self.loop.is_closed() or self.abandoned:
+                break
+        raise RegionUnavailable("timed out reading samples from the regions")
+
+    async def _select(self, tenant: str, selection: Selection) -> SeriesSet:
+        try:
+            return await self._router.select(tenant, selection)
+        except TooManySamples:
+            self.demote()
+            raise

@@ -3,7 +3,8 @@
 import asyncio
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +16,7 @@ from plasmacloud.flaredb.errors import RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.groups.group_member import GroupMember, Outcome
 from plasmacloud.flaredb.groups.multi_raft import MultiRaft
-from plasmacloud.flaredb.node.peers import StoreCall, StoreLinks
+from plasmacloud.flaredb.node.peers import SelectedKeys, StoreCall, StoreLinks
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
 from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.blocks import DamagedReplica
@@ -33,6 +34,7 @@ from plasmacloud.storage.entry_codec import make_entry
 TICK_S: Final = 0.05
 COMMIT_S: Final = 5.0
 _PART_BYTES: Final = 4 << 20
+_READERS: Final = 16
 _ROOM_BYTES: Final = 4 << 20
 
 log = get_logger("flaredb")
@@ -52,7 +54,7 @@ class RegionStore:
     """The replicas hosted by this process.
 
     ``damaged`` lists the members that the placement driver must replace. While the disk is ``full``, the store stops
-    participating in Raft, so that other stores take over leadership.
+    participating in Raft, so that other stores take over leadership. ``on_rules`` is set while it runs the rules.
     """
 
     def __init__(self, directory: StoreDirectory, links: StoreLinks) -> None:
@@ -63,6 +65,8 @@ class RegionStore:
         self.full = False
         self._failure: Exception | None = None
         self._turn_due = False
+        self._readers = ThreadPoolExecutor(_READERS, "select")
+        self.on_rules: Callable[[Bytes], Awaitable[bytes]] | None = None
         self.wal.on_fatal, links.answer, links.on_lost = self.fail, self._answer, self.groups.store_lost
         self._recover()
 
@@ -111,10 +115,14 @@ class RegionStore:
     async def select(self, member: int, selection: Selection) -> SeriesSet:
         """Select samples with a linearizable read. Failures raise `PlasmaError`."""
         await self._wait(self._replica(member).group.read)
+        view = self._replica(member).data.view()
         try:
-            return await asyncio.to_thread(self._replica(member).data.view().select, selection)
+            return await asyncio.get_running_loop().run_in_executor(self._readers, view.select, selection)
         except DamagedReplica as error:
-            self.note_damage(member, error)
+            if {*view.blocks} <= {
+                *self._replica(member).data.blocks
+            }:  # Otherwise a compaction may have removed the file.
+                self.note_damage(member, error)
             raise
 
     def _recover(self) -> None:
@@ -202,11 +210,16 @@ class RegionStore:
                     found = await self.select(*msgspec.msgpack.decode(head, type=tuple[int, Selection]))
                 except TooManySamples:
                     return b"", b""
-                return encode(found.keys), b"".join([found.offsets.data, found.times.data, found.values.data])
+                keys = SelectedKeys(found.keys, [*found.histograms]) if found.histograms else found.keys
+                return encode(keys), b"".join([found.offsets.data, found.times.data, found.values.data])
             case StoreCall.CHECKPOINT:
                 return encode(self._replica(msgspec.msgpack.decode(head)[0]).saved), b""
             case StoreCall.FILE:
                 return b"", await self._part(*msgspec.msgpack.decode(head))
+            case StoreCall.RULES:
+                if self.on_rules is None:
+                    raise RegionUnavailable("this store does not evaluate the rules")
+                return b"", await self.on_rules(head)
             case _ if method != StoreCall.PING:
                 raise RegionUnavailable(f"this release does not support the store call {method}")
         return b"", b""

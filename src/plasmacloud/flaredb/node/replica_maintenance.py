@@ -23,8 +23,9 @@ from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.blocks import DamagedReplica, StoredFile
 from plasmacloud.flaredb.storage.checkpoints import CheckpointWriter, RegionCheckpoint
 from plasmacloud.flaredb.storage.commands import encode
+from plasmacloud.flaredb.storage.compaction import due_blocks
 
-_HEAD_SAMPLES: Final = 4_000_000
+_HEAD_SAMPLES: Final = 2_000_000
 _HEAD_ENTRIES: Final = 100_000
 _KEPT_BYTES: Final = 2 << 20
 _WAIT_S: Final = 30.0
@@ -47,7 +48,9 @@ class ReplicaMaintenance:
     async def follow_placement(self) -> None:
         """Create and delete replicas to match the placement, and give each its desired membership."""
         now, store = self._links.map, self._store
-        for member in now.retired:
+        if now.upgraded and self._directory.label.format < records.FORMAT:
+            await asyncio.to_thread(self._directory.upgrade)
+        for member in now.retired and now.retired - now.members():  # Records from a backup may contradict each other.
             if store_of(member) == self._links.own and not self._locks[member].locked():
                 await self._delete(member)
         for _, region in now.regions():
@@ -112,6 +115,10 @@ class ReplicaMaintenance:
         await asyncio.to_thread(self._directory.note, member, has=False)
         await self._client.delete(f"{records.RETIRED}{member}")
 
+    @property
+    def _writes_parquet(self) -> bool:
+        return self._directory.label.format < records.FORMAT
+
     def _is_unsaved(self, member: int) -> bool:
         return self._store.groups.written.get(member, 0) > self._store.replicas[member].saved.group.sequence
 
@@ -123,14 +130,17 @@ class ReplicaMaintenance:
             or (self._is_unsaved(member) and time.monotonic() - replica.saved_s >= self._seal_every_s)
             or (
                 member not in self._store.damaged
-                and bool(checkpoints.due_blocks(data.blocks, data.tombstones, data.floor_ms))
+                and bool(due_blocks(data.blocks, data.tombstones, data.floor_ms, parquet=self._writes_parquet))
             )
         )
 
     async def _seal(self, member: int, replica: HostedReplica) -> None:
         state, changes = replica.group.capture(self._store.groups.sequence), replica.data.series.changes
         sealing = CheckpointWriter(
-            replica.data, state, replica.saved.keys if changes == replica.saved_changes else None
+            replica.data,
+            state,
+            replica.saved.keys if changes == replica.saved_changes else None,
+            parquet=self._writes_parquet,
         )
         await self._durable(state.sequence)
         path = self._directory.of(member)

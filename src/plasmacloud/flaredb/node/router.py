@@ -13,9 +13,9 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.labels import LabelMatcher
-from plasmacloud.flaredb.node.peers import StoreCall
+from plasmacloud.flaredb.node.peers import SelectedKeys, StoreCall
 from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
-from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
+from plasmacloud.flaredb.records import TENANTS, Region, Tenant, floor_key, store_of
 from plasmacloud.flaredb.storage.commands import OUTDATED, DeleteSamples, RegionCommand, Selection, encode
 from plasmacloud.flaredb.storage.samples import FOREVER, SeriesSet, union
 
@@ -39,6 +39,7 @@ class RegionRouter:
         self._client = client
         self._store = store
         self._leaders: dict[int, int] = {}
+        self._floors: dict[str, int] = {}
 
     def tenant(self, name: str) -> Tenant:
         """Return a tenant from the cached region map, which is recent enough for writes."""
@@ -60,6 +61,26 @@ class RegionRouter:
             return False
         return found is None or await self.links.mirror.reached(found.mod_revision, 1.0)
 
+    async def floors(self, name: str) -> dict[str, int]:
+        """Return the times before which the samples of a tenant and of its rollups have expired, if it has rollups.
+
+        While ChainFire is unreachable nothing expires, so the last known times are used.
+        """
+        tenants = self.links.map.tenants
+        targets = [
+            each.into for each in self.tenant(name).rollups if each.into in tenants and tenants[each.into].regions
+        ]
+        names = [name, *targets] if targets else []
+        try:
+            for each in names:
+                found = (await self._client.get(floor_key(each), timeout=1.0)).first
+                self._floors[each] = 0 if found is None else int(found.value)
+        except ClientError:
+            for each in names:
+                retention_ms = tenants[each].retention_ms
+                self._floors.setdefault(each, retention_ms and time.time_ns() // 1_000_000 - retention_ms)
+        return {each: self._floors[each] for each in names}
+
     async def propose(self, name: str, region: Region, command: RegionCommand) -> bytes:
         """Propose a command to a region, retrying across leader changes."""
         data = encode(command)
@@ -77,7 +98,11 @@ class RegionRouter:
             return OUTDATED
 
     async def select(self, name: str, selection: Selection, only: Region | None = None) -> SeriesSet:
-        """Select samples from all of a tenant's regions in turn. The sample limit applies to the total."""
+        """Select samples from all of a tenant's regions in turn. The sample limit applies to the total.
+
+        If the last write wins, so does the later region: a split gives the upper slots to the new region, and a merge
+        copies into the preceding one, so a series' newer writes are never in an earlier region than its older ones.
+        """
         found, left = [], selection.most
         try:
             for region in self.tenant(name).regions if only is None else [only]:
@@ -89,9 +114,10 @@ class RegionRouter:
             if only is not None:
                 raise
             return await self.select(name, selection)
-        return (
-            found[0] if len(found) == 1 else await asyncio.to_thread(lambda: union([each.as_batch() for each in found]))
-        )
+        if len(filled := [each for each in found if each.keys]) < 2:
+            return (filled or found)[0]
+        last_wins = self.links.map.last_wins(self.tenant(name))
+        return await asyncio.to_thread(lambda: union([each.as_batch() for each in filled], last_wins=last_wins))
 
     async def scan(
         self, name: str, selection: Selection, only: Region | None = None, *, unit_ms: int = _HOUR_MS
@@ -106,7 +132,7 @@ class RegionRouter:
             try:
                 page = await self.select(name, part, only)
             except TooManySamples:
-                pending += reversed(_halves(part, unit_ms))
+                pending += reversed(halves(part, unit_ms))
             else:
                 if page.keys:
                     yield page
@@ -152,9 +178,11 @@ class RegionRouter:
             )
             if not head:
                 raise TooManySamples(selection.most)
-            keys, numbers = msgspec.msgpack.decode(head), np.frombuffer(body, np.int64).copy()
+            named = msgspec.msgpack.decode(head, type=list[bytes] | SelectedKeys)
+            keys, histograms = (named, []) if isinstance(named, list) else (named.keys, named.histograms)
+            numbers = np.frombuffer(body, np.int64).copy()
             times, values = np.split(numbers[len(keys) + 1 :], 2)
-            return SeriesSet(keys, numbers[: len(keys) + 1], times, values.view(np.float64))
+            return SeriesSet(keys, numbers[: len(keys) + 1], times, values.view(np.float64), histograms)
 
         return await self._persist(name, region.id, ask, lambda member: store_of(member) == self.links.own)
 
@@ -177,7 +205,8 @@ class RegionRouter:
         raise RegionUnavailable(f"region {number} of tenant {name} is unavailable: {problem}")
 
 
-def _halves(part: Selection, unit_ms: int) -> list[Selection]:
+def halves(part: Selection, unit_ms: int = _HOUR_MS) -> list[Selection]:
+    """Split a selection that has too many samples: by time, else by slots. If neither is possible, raise its limit."""
     first, end = part.slots
     if part.start // unit_ms < part.end // unit_ms:
         middle = (part.start // unit_ms + part.end // unit_ms + 1) // 2 * unit_ms

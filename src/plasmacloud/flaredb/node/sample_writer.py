@@ -2,6 +2,7 @@
 
 import asyncio
 import bisect
+import contextlib
 import functools
 import time
 from collections import Counter, defaultdict
@@ -9,6 +10,7 @@ from itertools import repeat
 from typing import Final, NamedTuple
 
 import numpy as np
+from msgspec.structs import replace
 
 from plasmacloud.base.batcher import Batcher
 from plasmacloud.client import Client
@@ -16,21 +18,37 @@ from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.labels import NAME, SLOTS, checked_key, label_value, slot_of
 from plasmacloud.flaredb.node.late_samples import LATE_AFTER_MS, note_late
 from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_PER_COMMAND, RegionRouter
-from plasmacloud.flaredb.records import Region, Tenant
-from plasmacloud.flaredb.storage.commands import OUTDATED, AppendSamples, RegisterSeries
+from plasmacloud.flaredb.records import ACTIVE_MS, Region, Tenant
+from plasmacloud.flaredb.storage.commands import OUTDATED, AppendSamples, RegisterSeries, Selection
 from plasmacloud.flaredb.storage.key_index import KeyIndex, PackedKeys
-from plasmacloud.flaredb.storage.samples import FOREVER, PackedBatch, SampleBatch, SampleRun, pack_run
+from plasmacloud.flaredb.storage.samples import (
+    FOREVER,
+    PackedBatch,
+    SampleBatch,
+    SampleRun,
+    is_reference,
+    pack_run,
+    pooled,
+    referenced,
+    union,
+)
 
 AHEAD_MS: Final = 86_400_000
 _MAX_KNOWN_BYTES: Final = 4 << 30
 _SAMPLES_A_COMMAND: Final = 100_000
+_BYTES_A_COMMAND: Final = 2 << 20
+_MONTH_S: Final = 30 * 86_400
 
 
 class WriteOutcome(NamedTuple):
-    """The result of a write: the number of samples ``written``, and the ``refusal`` that explains any others."""
+    """The result of a write: the number of samples ``written``, and the ``refusal`` that explains any others.
+
+    ``histograms`` is how many of the written samples are native histograms.
+    """
 
     written: int
     refusal: str
+    histograms: int = 0
 
 
 class _Outdated(Exception):
@@ -40,8 +58,8 @@ class _Outdated(Exception):
 class _Routes:
     """A tenant's route cache. ``known`` maps labels, as sent, to ``region index << 32 | series ID``."""
 
-    def __init__(self, tenant: Tenant, router: RegionRouter) -> None:
-        self.regions = [region for region in tenant.regions if region.first < region.end]
+    def __init__(self, tenant: Tenant, router: RegionRouter, only: Region | None = None) -> None:
+        self.regions = [only] if only else [region for region in tenant.regions if region.first < region.end]
         self.appends = [Batcher(functools.partial(_append, router, tenant.name, each), 64) for each in self.regions]
         self.known = KeyIndex()
         self._shape = _shape(tenant)
@@ -61,18 +79,23 @@ class SampleWriter:
         self._router = router
         self._routes: dict[str, _Routes] = {}
 
-    async def write(self, name: str, batch: SampleBatch | PackedBatch, *, limited: bool = True) -> WriteOutcome:
+    async def write(
+        self, name: str, batch: SampleBatch | PackedBatch, *, limited: bool = True, into: Region | None = None
+    ) -> WriteOutcome:
         """Write all valid samples of a batch durably to a majority of replicas.
 
         With ``limited=False``, the time and series limits are not enforced and late samples do not trigger new rollups.
-        After a `MetricsError` or `ClientError`, part of the batch may have been written.
+        ``into`` overrides the choice of regions by slot. After a `MetricsError` or `ClientError`, part of the batch may
+        have been written.
         """
         deadline_s, batch = time.monotonic() + DEADLINE_S, PackedBatch(PackedKeys.of(batch.keys), batch.run)
         while True:
             tenant = self._router.tenant(name)
             if any(map(self._router.links.map.is_full, tenant.regions)):
                 raise RegionUnavailable(f"the disks of tenant {name} are full: delete samples or shorten the retention")
-            routes = self._routes.get(name)
+            routes = self._routes.get(name) if into is None else _Routes(tenant, self._router, into)
+            if into is None and self._router.links.map.last_wins(tenant):
+                await self._wait_for_merges(tenant, batch)
             if routes is None or not routes.serve(tenant):
                 routes = self._routes[name] = _Routes(tenant, self._router)
             try:
@@ -88,12 +111,36 @@ class SampleWriter:
                 self.refused += len(batch.run.ids) - outcome.written
                 return outcome
 
+    async def _wait_for_merges(self, tenant: Tenant, batch: PackedBatch) -> None:
+        """Refuse to correct samples of a region that is being merged, because their copy would undo the correction."""
+        for region in tenant.regions:
+            if region.first < region.end or not len(times := batch.run.times):
+                continue
+            selection = Selection([[]], int(times.min()), int(times.max()), FOREVER, keys_only=True)
+            if not (await self._router.select(tenant.name, selection, region)).keys:
+                continue
+            keys = await asyncio.to_thread(_canonical, batch.keys)
+            old = await self._router.select(tenant.name, replace(selection, keys_only=False, keys=keys), region)
+            if await asyncio.to_thread(_contradict, old.as_batch(), SampleBatch(keys, batch.run)):
+                raise RegionUnavailable(
+                    f"samples of tenant {tenant.name} cannot be corrected until its regions are merged"
+                )
+
     async def _write(self, tenant: Tenant, routes: _Routes, batch: PackedBatch, limited: bool) -> WriteOutcome:
         (keys, run), refusals, now_ms = batch, list[str](), time.time_ns() // 1_000_000
+        if limited and (seconds := np.abs(run.times - now_ms // 1000 + _MONTH_S // 2) < _MONTH_S).any():
+            at = int(seconds.argmax())
+            why = "lies in 1970: its timestamp seems to be in seconds, but must be in milliseconds"
+            refusals.append(f"a sample of {_metric(keys[run.ids[at]])} at {run.times[at]} ms {why}")
+            run = run.take(~seconds)
+        if run.histograms and not self._router.links.map.upgraded:
+            refusals.append("native histograms need all stores to run the current release")
+            run = run.take(~is_reference(run.values))._replace(histograms=())
         oldest = max(0, now_ms - tenant.retention_ms) if tenant.retention_ms else 0
         if limited and not (timely := (run.times >= oldest) & (run.times <= now_ms + AHEAD_MS)).all():
             at = int(timely.argmin())
             why = "is older than the retention period" if run.times[at] < oldest else "is more than a day in the future"
+            why += "; check the unit of its timestamp" * bool(not now_ms / 100 < run.times[at] < 100 * now_ms)
             refusals.append(f"a sample of {_metric(keys[run.ids[at]])} at {run.times[at]} ms {why}")
             run = run.take(timely)
         found = routes.known.find(keys).take(run.ids)
@@ -119,7 +166,11 @@ class SampleWriter:
             await note_late(self._client, tenant.name, run.times[late])
         if written < len(found):
             refusals.append("some samples are in a time range that has already expired")
-        return WriteOutcome(written, refusals[0] if refusals else "")
+        return WriteOutcome(
+            written,
+            refusals[0] if refusals else "",
+            min(written, int(is_reference(run.values).sum()) if run.histograms else 0),
+        )
 
     async def _register(
         self, tenant: Tenant, routes: _Routes, sent: list[bytes], numbers: dict[bytes, int], most: int, at_ms: int
@@ -130,13 +181,17 @@ class SampleWriter:
         for each in sent:
             try:
                 key = checked_key(each)
-                by_place[bisect.bisect(firsts, slot_of(key)) - 1][each] = key
+                by_place[max(0, bisect.bisect(firsts, slot_of(key)) - 1)][each] = key
             except BadData as error:
                 refusals.append(str(error))
+        # Series that ended before these samples do not count, so backfill is limited like live ingestion.
+        active_ms = (
+            max(0, min(at_ms, time.time_ns() // 1_000_000) - ACTIVE_MS) if self._router.links.map.upgraded else 0
+        )
         for place, keys in by_place.items():
             region = routes.regions[place]
             share = -(-most * (region.end - region.first) // SLOTS)
-            command = RegisterSeries([*keys.values()], at_ms, (region.first, region.end), share)
+            command = RegisterSeries([*keys.values()], at_ms, (region.first, region.end), share, active_ms)
             if (result := await self._router.propose(tenant.name, region, command)) == OUTDATED:
                 raise _Outdated
             for each, number in zip(keys, np.frombuffer(result, np.int32).tolist(), strict=True):
@@ -145,16 +200,25 @@ class SampleWriter:
                 else:
                     numbers[each] = place << 32 | number
         for metric, count in beyond.most_common(1):
-            refusals.append(f"tenant {tenant.name} is limited to {most} series: refused {count} new series of {metric}")
+            refusals.append(
+                f"tenant {tenant.name} is limited to {most} active series: refused {count} new series of {metric}"
+            )
         await asyncio.sleep(0)
         return refusals[-1:]
 
 
 async def _append(router: RegionRouter, tenant: str, region: Region, runs: list[SampleRun]) -> list[int]:
     """Append the runs of concurrent requests together, and return how many samples of each run were stored."""
-    floor_ms, run = 0, runs[0] if len(runs) == 1 else SampleRun(*map(np.concatenate, zip(*runs, strict=True)))
-    for at in range(0, len(run.ids), _SAMPLES_A_COMMAND):
-        command = AppendSamples(pack_run(run.take(slice(at, at + _SAMPLES_A_COMMAND))))
+    floor_ms, run, pool, size = 0, runs[0], list[bytes](), _SAMPLES_A_COMMAND
+    if runs[1:]:
+        ids, times, values = map(np.concatenate, zip(*(each[:3] for each in pooled(runs, pool)), strict=True))
+        run = SampleRun(ids, times, values, pool)
+    if run.histograms:
+        size = min(size, _BYTES_A_COMMAND // max(1, *map(len, run.histograms)))
+    last_wins = router.links.map.last_wins(router.tenant(tenant))
+    for at in range(0, len(run.ids), size):
+        (part,) = pooled([run.take(slice(at, at + size))], histograms := list[bytes]())
+        command = AppendSamples(pack_run(part), histograms, last_wins)
         if (result := await router.propose(tenant, region, command)) == OUTDATED:
             raise _Outdated
         floor_ms = int.from_bytes(result)
@@ -167,3 +231,22 @@ def _shape(tenant: Tenant) -> list[tuple[int, int]]:
 
 def _metric(key: bytes) -> str:
     return label_value(key, NAME)[:200].decode(errors="replace")
+
+
+def _canonical(sent: PackedKeys) -> list[bytes]:
+    keys = [b""] * len(sent)
+    for at in range(len(sent)):
+        with contextlib.suppress(BadData):
+            keys[at] = checked_key(sent[at])
+    return keys
+
+
+def _contradict(old: SampleBatch, new: SampleBatch) -> bool:
+    """Return whether two batches have different values for some series and timestamp."""
+    outcomes = []
+    for order in ([old, new], [new, old]):
+        found = union([SampleBatch(old.keys + new.keys, old.run.take(slice(0))), *order], last_wins=True)
+        marked = is_reference(found.values)
+        histograms = [found.histograms[each] for each in referenced(found.values[marked]).tolist()]
+        outcomes.append((marked.tobytes(), found.values[~marked].tobytes(), histograms))
+    return outcomes[0] != outcomes[1]

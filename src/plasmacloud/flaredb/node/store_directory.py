@@ -5,6 +5,7 @@
     store.json        `StoreLabel`
     wal/              the log shared by all replicas, in ChainFire's format; an entry is a list of `GroupWrite`
     regions/MEMBER/   see `checkpoints`
+    cache/            compiled kernels, if no other cache directory is writable
 """
 
 import os
@@ -18,12 +19,12 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.directories import contents
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.identity import accept_command
 from plasmacloud.flaredb.groups.group_log import GroupWrite
-from plasmacloud.flaredb.records import STORE_BITS
+from plasmacloud.flaredb.records import FORMAT, STORE_BITS
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_format import Identity
 
-FORMAT: Final = 1
 _LABEL: Final = "store.json"
 
 
@@ -55,7 +56,7 @@ class StoreDirectory:
                     raise ConfigError(
                         f"{path} is neither empty nor a FlareDB data directory", hint="use an empty directory"
                     )
-                new = StoreLabel(FORMAT, installation, 1 + secrets.randbelow((1 << STORE_BITS) - 1))
+                new = StoreLabel(1, installation, 1 + secrets.randbelow((1 << STORE_BITS) - 1))
                 write_durably(path / _LABEL, msgspec.json.encode(new))
                 sync_directory(path.parent)
             self.label = msgspec.json.decode((path / _LABEL).read_bytes(), type=StoreLabel)
@@ -68,7 +69,8 @@ class StoreDirectory:
             raise ConfigError(f"{path} belongs to another cloud", hint="check --endpoints")
         if self.label.members and not any(path.glob("wal/*[0-9]*")):
             raise ConfigError(
-                f"{path} has no write-ahead log", hint="empty the directory; the other stores rebuild its replicas"
+                f"{path} has no write-ahead log",
+                hint=f"empty the directory and run `{accept_command(path)}`; the other stores rebuild its replicas",
             )
         self.wal = Wal.open(
             path / "wal",
@@ -84,6 +86,12 @@ class StoreDirectory:
         """Durably record whether this store hosts a replica."""
         label = msgspec.structs.replace(self.label, members=self.label.members | {member: has})
         sync_directory(self.path / "regions")
+        write_durably(self.path / _LABEL, msgspec.json.encode(label))
+        self.label = label
+
+    def upgrade(self) -> None:
+        """Durably mark the directory as having the current format, which makes release 0.2.0 refuse it."""
+        label = msgspec.structs.replace(self.label, format=FORMAT)
         write_durably(self.path / _LABEL, msgspec.json.encode(label))
         self.label = label
 

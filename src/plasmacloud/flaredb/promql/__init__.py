@@ -1,4 +1,4 @@
-"""A PromQL engine compatible with Prometheus 3, for float samples.
+"""A PromQL engine compatible with the stable language of Prometheus 3.
 
-Each expression is evaluated for all steps at once.
+Each expression is evaluated for many steps at once.
 """

@@ -4,23 +4,25 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import promql_parser
 
-from plasmacloud.flaredb.errors import BadData, MetricsError
+from plasmacloud.flaredb.errors import MetricsError
+from plasmacloud.flaredb.histogram import Histogram, summed
 from plasmacloud.flaredb.labels import NAME, make_key, projection, read_key
-from plasmacloud.flaredb.promql import windows
-from plasmacloud.flaredb.promql.vectors import Vector, check_size, format_value, group_rows, new_vector
-from plasmacloud.flaredb.storage.kernels import Array
-from plasmacloud.flaredb.storage.samples import offsets_of
+from plasmacloud.flaredb.promql import tree, windows
+from plasmacloud.flaredb.promql.context import MIXED_KINDS, MIXED_SCHEMAS, Context
+from plasmacloud.flaredb.promql.vectors import Vector, check_size, format_short, format_value, group_rows, new_vector
+from plasmacloud.flaredb.storage.native import Array
+from plasmacloud.flaredb.storage.samples import offsets_of, referenced
 
 
-def aggregate(node: Any, vector: Vector, parameter: Any) -> Vector:
+def aggregate(context: Context, node: tree.Aggregation, vector: Vector, parameter: Any = None) -> Vector:
     """Evaluate an aggregation. ``parameter`` is a scalar, a string or None."""
-    op, steps = str(node.op), vector.values.shape[1]
-    by = node.modifier is None or node.modifier.type == promql_parser.AggModifierType.By
-    names = [*(node.modifier.labels if node.modifier else ()), *(() if by else (NAME,))]
+    op, steps, by = node.op, vector.values.shape[1], not node.without
+    names = [*node.labels, *(() if by else (NAME,))]
     if op == "count_values":
-        return _count_values(vector, parameter, projection([*names, parameter] if by else names, keep=by))
+        return _count_values(context, vector, parameter, projection([*names, parameter] if by else names, keep=by))
+    if op not in ("sum", "avg", "count", "group"):
+        vector = context.floats(vector, op)
     groups = group_rows(map(projection(names, keep=by), vector.keys))
     if op in ("topk", "bottomk"):
         return _extremes(vector, groups, parameter, -1 if op == "topk" else 1)
@@ -29,19 +31,42 @@ def aggregate(node: Any, vector: Vector, parameter: Any) -> Vector:
     order = np.array([row for rows in groups.values() for row in rows], np.int64)
     result.nameless[:] = np.logical_or.reduceat(vector.nameless[order], offsets[:-1])
     if op == "quantile":
+        check_quantile(context, parameter)
         for at, rows in enumerate(groups.values()):
             result.values[at] = quantiles(parameter, vector.values[rows], vector.present[rows])
             result.present[at] = vector.present[rows].any(axis=0)
-    elif (code := windows.OVER_TIME.get("present" if op == "group" else op)) is not None:
-        given = vector.values.ravel(), vector.present.ravel()
-        results = result.values.ravel(), result.present.ravel()
-        if code == windows.SUM:
-            windows.sum_across(offsets, order, *given, np.empty(steps), *results)
-        else:
-            windows.across(code, offsets, order, *given, steps, np.empty(len(order)), *results)
+        return result
+    given = vector.values.ravel(), vector.present.ravel()
+    results = result.values.ravel(), result.present.ravel()
+    if op == "sum":
+        windows.sum_across(offsets, order, *given, np.empty(steps), *results)
     else:
-        raise BadData(f"{op} is not supported")
+        code = windows.OVER_TIME["present" if op == "group" else op]
+        windows.across(code, offsets, order, *given, steps, np.empty(len(order)), *results)
+    if context.histograms and op in ("sum", "avg"):
+        _add_histograms(context, vector, [*map(np.array, groups.values())], result, mean=op == "avg")
+        return result.only(result.present)
     return result
+
+
+def check_quantile(context: Context, wanted: Array) -> Array:
+    """Warn about quantiles that are out of range, and return them all."""
+    if not ((wanted >= 0) & (wanted <= 1)).all():
+        context.warn("a quantile must be between 0 and 1")
+    return wanted
+
+
+def _add_histograms(context: Context, vector: Vector, groups: list[Array], result: Vector, *, mean: bool) -> None:
+    marked = context.has_histogram(vector)
+    for at, step in context.cells(np.array([marked[rows].any(axis=0) for rows in groups])):
+        rows, found = groups[at][vector.present[groups[at], step]], None
+        if not marked[rows, step].all():
+            context.warn(MIXED_KINDS)
+        elif (
+            found := summed([context.histograms[each] for each in referenced(vector.values[rows, step])], mean=mean)
+        ) is None:
+            context.warn(MIXED_SCHEMAS)
+        context.put(result, at, step, found)
 
 
 def quantiles(wanted: Array, values: Array, present: Array) -> Array:
@@ -69,16 +94,28 @@ def _extremes(vector: Vector, groups: dict[bytes, list[int]], counts: Array, sig
     return vector.take(np.array(order, int)).only(chosen[order])
 
 
-def _count_values(vector: Vector, label: str, project: Callable[[bytes], bytes]) -> Vector:
+def _count_values(context: Context, vector: Vector, label: str, project: Callable[[bytes], bytes]) -> Vector:
     if not label:
         raise MetricsError("count_values needs a label name")
     steps, counts = vector.values.shape[1], dict[bytes, Array]()
     for key, values, present in zip(vector.keys, vector.values, vector.present, strict=True):
-        for value in np.unique(values[present]):
-            group = project(make_key(read_key(key) | {label: format_value(value)}))
-            counts[group] = counts.get(group, 0) + (
-                present & (np.isnan(values) if np.isnan(value) else values == value)
-            )
+        context.check_time()
+        for bits in np.unique(values.view(np.int64)[present]):
+            value = context.value(bits.view(np.float64))
+            text = describe_histogram(value) if isinstance(value, Histogram) else format_value(value)
+            group = project(make_key(read_key(key) | {label: text}))
+            counts[group] = counts.get(group, 0) + (present & (values.view(np.int64) == bits))
             check_size(len(counts), steps)
     found = np.array([*counts.values()], float).reshape(len(counts), steps)
     return Vector([*counts], found, found > 0, np.zeros(len(counts), bool))
+
+
+def describe_histogram(histogram: Histogram) -> str:
+    """Format a histogram as Prometheus does in labels and templates."""
+    parts = [f"count:{format_short(histogram.observed)}", f"sum:{format_short(histogram.total)}"]
+    for each in histogram.buckets():
+        opening, closing = "(" if each.side > 0 and each.lower != -np.inf else "[", ")" if each.side < 0 else "]"
+        parts.append(
+            f"{opening}{format_short(each.lower)},{format_short(each.upper)}{closing}:{format_short(each.observed)}"
+        )
+    return f"{{{', '.join(parts)}}}"

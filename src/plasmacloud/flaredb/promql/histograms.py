@@ -1,4 +1,4 @@
-"""Quantiles and fractions of classic histograms, which have one series per bucket with its upper bound in ``le``."""
+"""Quantiles and fractions of histograms. A classic one has a series per bucket, with its upper bound in ``le``."""
 
 import contextlib
 from collections.abc import Callable
@@ -6,12 +6,57 @@ from collections.abc import Callable
 import numpy as np
 
 from plasmacloud.flaredb.labels import label_value, projection
-from plasmacloud.flaredb.promql.aggregations import within_bounds
+from plasmacloud.flaredb.promql import estimates
+from plasmacloud.flaredb.promql.aggregations import check_quantile, within_bounds
+from plasmacloud.flaredb.promql.context import Context
 from plasmacloud.flaredb.promql.vectors import Vector, group_rows, new_vector
-from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.native import Array
 
 
-def histogram_quantile(wanted: Array, buckets: Vector) -> Vector:
+def histogram_quantile(context: Context, wanted: Array, vector: Vector) -> Vector:
+    """Estimate a quantile of each native and each classic histogram."""
+    check_quantile(context, wanted)
+    native = context.of_histograms(vector, lambda each, step: estimates.quantile(each, float(wanted[step])))
+    return _both(context, native, _classic_quantile(wanted, _classic(context, vector)))
+
+
+def histogram_fraction(context: Context, lower: Array, upper: Array, vector: Vector) -> Vector:
+    """Estimate the fraction of observations between two values, for each native and each classic histogram."""
+    native = context.of_histograms(
+        vector, lambda each, step: estimates.fraction(each, float(lower[step]), float(upper[step]))
+    )
+    return _both(context, native, _classic_fraction(lower, upper, _classic(context, vector)))
+
+
+def _classic(context: Context, vector: Vector) -> Vector:
+    buckets = context.floats(vector)
+    if np.isnan(_bounds(buckets)).any():
+        context.warn('the bucket label "le" is missing or is not a number')
+    return buckets
+
+
+def _bounds(buckets: Vector) -> Array:
+    bounds = np.full(len(buckets.keys), np.nan)
+    for row, key in enumerate(buckets.keys):
+        with contextlib.suppress(ValueError):
+            bounds[row] = float(label_value(key, "le"))
+    return bounds
+
+
+def _both(context: Context, native: Vector, classic: Vector) -> Vector:
+    """Combine the results, leaving out any histogram that exists in both forms at the same step."""
+    if not native.keys:
+        return classic
+    both = Vector(native.keys + classic.keys, *map(np.concatenate, zip(native[1:], classic[1:], strict=True)))
+    for rows in group_rows(both.keys).values():
+        if rows[1:] and (twice := both.present[rows].sum(axis=0) > 1).any():
+            context.warn("a histogram that is both classic and native was left out of the result")
+            both.present[rows] &= ~twice
+    both = both.only(both.present)
+    return both.relabelled(both.keys)
+
+
+def _classic_quantile(wanted: Array, buckets: Vector) -> Vector:
     """Estimate a quantile by linear interpolation within the bucket that contains its rank."""
 
     def find(bounds: Array, counts: Array, steps: Array) -> Array:
@@ -31,7 +76,7 @@ def histogram_quantile(wanted: Array, buckets: Vector) -> Vector:
     return found.computed(within_bounds(wanted, found.values))
 
 
-def histogram_fraction(lower: Array, upper: Array, buckets: Vector) -> Vector:
+def _classic_fraction(lower: Array, upper: Array, buckets: Vector) -> Vector:
     """Estimate the fraction of observations between two values."""
 
     def find(bounds: Array, counts: Array, steps: Array) -> Array:
@@ -58,10 +103,7 @@ def _each_histogram(buckets: Vector, find: Callable[[Array, Array, Array], Array
     ``find`` receives the ascending bounds (ending with infinity), their counts, and the steps at which exactly these
     buckets are present.
     """
-    bounds = np.full(len(buckets.keys), np.nan)
-    for row, key in enumerate(buckets.keys):
-        with contextlib.suppress(ValueError):
-            bounds[row] = float(label_value(key, "le"))
+    bounds = _bounds(buckets)
     groups = group_rows(map(projection(["le"], keep=False), buckets.keys))
     result = new_vector([*groups], buckets.values.shape[1])
     for at, listed in enumerate(groups.values()):

@@ -1,14 +1,19 @@
 """PromQL binary operators. Labels are matched once, but the uniqueness of a match is checked at each step."""
 
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-import promql_parser
 
-from plasmacloud.flaredb.errors import BadData, MetricsError
+from plasmacloud.flaredb import histogram
+from plasmacloud.flaredb.errors import MetricsError
+from plasmacloud.flaredb.histogram import Histogram
 from plasmacloud.flaredb.labels import NAME, describe, make_key, projection, read_key
+from plasmacloud.flaredb.promql import tree
+from plasmacloud.flaredb.promql.context import MIXED_SCHEMAS, Context, Value
+from plasmacloud.flaredb.promql.estimates import trimmed
 from plasmacloud.flaredb.promql.vectors import Vector, check_size, group_rows, without_name
-from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.native import Array
+from plasmacloud.flaredb.storage.samples import is_reference
 
 _COMPARISONS: Final[dict[str, np.ufunc]] = {
     "==": np.equal,
@@ -28,50 +33,86 @@ _ALL: Final[dict[str, np.ufunc]] = {
     "^": np.power,
     "atan2": np.arctan2,
 }
-_CARD: Final = promql_parser.VectorMatchCardinality
+_TRIMS: Final = ("</", ">/")
 
 
-def binary(node: Any, left: Vector | Array, right: Vector | Array) -> Vector | Array:
+def binary(context: Context, node: tree.Binary, left: Vector | Array, right: Vector | Array) -> Vector | Array:
     """Evaluate a binary operator on scalars or vectors."""
-    op, modifier = str(node.op), node.modifier or promql_parser.BinModifier(_CARD.OneToOne, False)
-    if modifier.fill_values.lhs is not None or modifier.fill_values.rhs is not None:
-        raise BadData("fill is not supported")
     if isinstance(left, Vector) and isinstance(right, Vector):
-        return _of_vectors(op, modifier, left, right)
-    found: Array = _ALL[op](*(side.values if isinstance(side, Vector) else side for side in (left, right)))
-    vector = left if isinstance(left, Vector) else right
-    if not isinstance(vector, Vector):
-        return found.astype(float)
-    return (
-        vector.only(found) if op in _COMPARISONS and not modifier.return_bool else vector.computed(found.astype(float))
+        return _of_vectors(context, node, left, right)
+    sides, vector = (
+        [side.values if isinstance(side, Vector) else side for side in (left, right)],
+        left if isinstance(left, Vector) else right,
     )
+    if not isinstance(vector, Vector):
+        return np.asarray(_ALL[node.op](*sides), float)
+    found = _computed(context, node, vector, *sides)
+    return found.only(found.present)
 
 
-def _of_vectors(op: str, modifier: Any, left: Vector, right: Vector) -> Vector:
-    on = modifier.matching is not None and modifier.matching.type == promql_parser.LabelModifierType.Include
-    names = modifier.matching.labels if modifier.matching else []
+def _computed(context: Context, node: tree.Binary, vector: Vector, left: Array, right: Array) -> Vector:
+    """Apply an operator to matched values. ``vector`` has the labels, and the values that a filter keeps."""
+    filters = node.op in _COMPARISONS and not node.returns_bool
+    if node.op in _TRIMS:
+        result = vector._replace(values=np.zeros(vector.values.shape), present=np.zeros_like(vector.present))
+    elif filters:
+        result = vector._replace(present=vector.present & _ALL[node.op](left, right))
+    else:
+        result = vector.computed(_ALL[node.op](left, right).astype(float, copy=False))
+    if not context.histograms:
+        return result
+    left, right = np.broadcast_arrays(left, right)
+    result = result._replace(values=result.values.copy(), present=result.present.copy())
+    for row, step in context.cells(vector.present & (is_reference(left) | is_reference(right))):
+        found = _of_histograms(context, node.op, context.value(left[row, step]), context.value(right[row, step]))
+        if filters:
+            result.present[row, step] = bool(found)
+        else:
+            context.put(result, row, step, found)
+    return result
+
+
+def _of_histograms(context: Context, op: str, left: Value, right: Value) -> Value | None:
+    match left, op, right:
+        case Histogram(), "+" | "-", Histogram():
+            if (found := histogram.summed([left, right]) if op == "+" else histogram.difference(left, right)) is None:
+                context.warn(MIXED_SCHEMAS)
+            return found
+        case Histogram(), "==" | "!=", Histogram():
+            return float(left.equals(right) == (op == "=="))
+        case Histogram(), "*" | "/", float():
+            return left.times(right) if op == "*" else left.divided(right)
+        case float(), "*", Histogram():
+            return right.times(left)
+        case Histogram(), "</" | ">/", float():
+            return trimmed(left, right, keep_below=op == "</")
+    context.inform(f"ignored histograms in the operator {op}, which does not apply to them")
+    return None
+
+
+def _of_vectors(context: Context, node: tree.Binary, left: Vector, right: Vector) -> Vector:
+    op, on, names = node.op, node.matching == "on", node.labels
     signature = projection(names if on else [*names, NAME], keep=on)
-    swapped = modifier.card == _CARD.OneToMany or op == "or"
+    swapped = node.group == "group_right" or op == "or"
     many, one = (right, left) if swapped else (left, right)
     signatures, partners = [*map(signature, many.keys)], group_rows(map(signature, one.keys))
-    if op not in _ALL:
+    if op in tree.SET_OPERATORS:
         return _of_sets(op, many, signatures, one, partners)
     _check_unique(partners, one.present & many.present.any(axis=0), "many-to-many matching not allowed")
     check_size(sum(len(partners.get(each, ())) for each in signatures), many.values.shape[1])
     pairs = [(row, other) for row, each in enumerate(signatures) for other in partners.get(each, ())]
     many, one = many.take(np.array([row for row, _ in pairs], int)), one.take(np.array([row for _, row in pairs], int))
     first, second = (one, many) if swapped else (many, one)
-    found, present = _ALL[op](first.values, second.values), many.present & one.present
-    filters = op in _COMPARISONS and not modifier.return_bool
+    present, filters = many.present & one.present, op in _TRIMS or (op in _COMPARISONS and not node.returns_bool)
     keys = many.keys if filters else [*map(without_name, many.keys)]
-    if modifier.card == _CARD.OneToOne:
+    if not node.group:
         _check_unique(group_rows(signatures[row] for row, _ in pairs), present, "many-to-one matching must be explicit")
         keys = [*map(projection(names, keep=on), keys)]
-    elif included := modifier.group_labels:
+    elif included := node.included:
         taken = ({name: labels.get(name, "") for name in included} for labels in map(read_key, one.keys))
         keys = [make_key(read_key(key) | more) for key, more in zip(keys, taken, strict=True)]
-    result = Vector(keys, first.values if filters else found.astype(float), present, many.nameless & filters)
-    result = result.only(found if filters else present)
+    result = _computed(context, node, Vector(keys, first.values, present, many.nameless), first.values, second.values)
+    result = result._replace(nameless=many.nameless & filters).only(result.present)
     return result.relabelled(result.keys)
 
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from plasmacloud.flaredb.errors import MetricsError, TooManySamples
 from plasmacloud.flaredb.labels import NAME, describe, projection
-from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.native import Array
 
 MAX_SAMPLES: Final = 20_000_000
 without_name: Final = projection([NAME, "__type__", "__unit__"], keep=False)
@@ -17,8 +17,9 @@ without_name: Final = projection([NAME, "__type__", "__unit__"], keep=False)
 class Vector(NamedTuple):
     """An instant vector with one row per series and one column per step.
 
-    ``values`` is meaningful only where ``present`` is true, since NaN is an ordinary value. ``nameless`` marks the rows
-    whose metric name is dropped from the final result; until then the name keeps them distinct.
+    ``values`` is meaningful only where ``present`` is true, since NaN is an ordinary value. A cell may refer
+    to a native histogram of the query's `Context`. ``nameless`` marks the rows whose
+    metric name is dropped from the final result; until then the name keeps them distinct.
     """
 
     keys: list[bytes]
@@ -65,6 +66,42 @@ class Vector(NamedTuple):
         return self.relabelled(keys)
 
 
+class VectorParts:
+    """A vector that is assembled from parts, each for some of its series and a range of its steps."""
+
+    def __init__(self, steps: int, most_cells: int) -> None:
+        self._steps, self._most_cells = steps, most_cells
+        self._rows: dict[tuple[bytes, bool], int] = {}
+        self._parts: list[tuple[int, Vector]] = []
+        self._numbered: list[list[int]] = []
+
+    def add(self, first_step: int, part: Vector) -> None:
+        """Add a part. Raises `TooManySamples` if the whole would have too many cells."""
+        self._parts.append((first_step, part))
+        if self._numbered or len(self._parts) > 1 or part.values.shape[1] < self._steps:
+            self._number()
+            self._parts[-1] = first_step, part._replace(keys=[])
+        if max(len(self._rows), len(part.keys)) * self._steps > self._most_cells:
+            raise TooManySamples(self._most_cells)
+
+    def joined(self) -> Vector:
+        """Return the whole vector."""
+        if len(self._parts) == 1 and not self._numbered:
+            return self._parts[0][1]
+        whole = new_vector([key for key, _ in self._rows], self._steps)
+        whole.nameless[:] = [nameless for _, nameless in self._rows]
+        for (first, part), rows in zip(self._parts, self._numbered, strict=True):
+            steps = slice(first, first + part.values.shape[1])
+            whole.values[rows, steps], whole.present[rows, steps] = part.values, part.present
+        return whole
+
+    def _number(self) -> None:
+        rows = self._rows
+        for _, part in self._parts[len(self._numbered) :]:
+            names = zip(part.keys, part.nameless.tolist(), strict=True)
+            self._numbered.append([rows.setdefault(each, len(rows)) for each in names])
+
+
 def new_vector(keys: list[bytes], steps: int) -> Vector:
     """Allocate a vector with no values present. Raises `TooManySamples` if it would exceed the sample limit."""
     check_size(len(keys), steps)
@@ -93,5 +130,14 @@ def group_rows(keys: Iterable[bytes]) -> dict[bytes, list[int]]:
 def format_value(value: float) -> str:
     """Format a sample value as Prometheus does."""
     if math.isfinite(value):
+        if "e" not in (text := repr(float(value))):
+            return text.removesuffix(".0")
         return np.format_float_positional(value, trim="-")
     return "NaN" if math.isnan(value) else "+Inf" if value > 0 else "-Inf"
+
+
+def format_short(value: float) -> str:
+    """Format a float as Go's ``%v`` does in templates: its shortest form, with an exponent from a million on."""
+    if not math.isfinite(value) or not value or 1e-4 <= abs(value) < 1e6:
+        return format_value(value)
+    return np.format_float_scientific(value, trim="-", exp_digits=2)

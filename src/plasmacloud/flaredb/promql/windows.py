@@ -5,7 +5,7 @@ from typing import Final
 
 import numpy as np
 
-from plasmacloud.flaredb.storage.kernels import Array, helper, kernel, unordered_helper
+from plasmacloud.flaredb.storage.native import Array, helper, kernel, unordered_helper
 
 LAST, FIRST, TIME, COUNT, PRESENT, SUM, AVG, MIN, MAX, STDVAR, STDDEV, CHANGES, RESETS = range(13)
 RATE, INCREASE, DELTA, IRATE, IDELTA, DERIV, PREDICT = range(13, 20)  # these need two samples

@@ -1,1 +1,1 @@
-"""The storage engine of one replica: recent samples in memory, older samples in Parquet blocks."""
+"""The storage engine of one replica: recent samples in memory, older samples in compressed blocks."""

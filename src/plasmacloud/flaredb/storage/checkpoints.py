@@ -3,38 +3,37 @@
 ::
 
     checkpoint   CRC-32 (4 bytes), then `RegionCheckpoint` in MessagePack; replaced atomically, after the other files
-    *.parquet    sample blocks; the series keys by ID; the timestamp of each series' last sample
+    *.block      sample blocks; see `blocks`
+    *.keys       the series keys by ID, each followed by 0xFE, compressed with Zstandard
+    *.newest     the timestamp of each series' last sample (int64), compressed with Zstandard
+    *.parquet    any of these three in the format of release 0.2.0; see `parquet_blocks`
 """
 
-import math
-from collections import defaultdict
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+import cramjam
 import msgspec
-import pyarrow as pa
-import pyarrow.parquet as pq
+import numpy as np
 
 from plasmacloud.base.checksum import crc32
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.flaredb.groups.group_log import GroupState
+from plasmacloud.flaredb.storage import parquet_blocks
 from plasmacloud.flaredb.storage.blocks import (
     BlockInfo,
     DamagedReplica,
+    PackedBlock,
     SampleBlock,
     StoredFile,
-    write_block,
-    write_table,
+    write_file,
 )
-from plasmacloud.flaredb.storage.region_data import RegionData, RegionView, Tombstone
-from plasmacloud.flaredb.storage.samples import FOREVER, ordered
+from plasmacloud.flaredb.storage.compaction import due_blocks, rewrite
+from plasmacloud.flaredb.storage.region_data import RegionData, Tombstone
 from plasmacloud.flaredb.storage.series_table import SeriesTable
 
 _NAME: Final = "checkpoint"
-_DAY_MS: Final = 86_400_000
-_MERGED: Final = 4
-_LARGEST_SAMPLES: Final = 20_000_000
+_END_OF_KEY: Final = b"\xfe"
 
 
 class RegionCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +46,7 @@ class RegionCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     tombstones: list[Tombstone] = []
     floor_ms: int = 0
     frozen: bool = False
+    last_wins: bool = False
 
     def files(self) -> list[StoredFile]:
         """Return all files of the checkpoint, those that change least often first."""
@@ -77,37 +77,49 @@ def remove_unreferenced(directory: Path) -> None:
 
 def load(directory: Path, checkpoint: RegionCheckpoint) -> RegionData:
     """Load a checkpoint's series into memory and open its blocks."""
-    keys, newest = (
-        pa.array([], pa.int64()) if file is None else pq.ParquetFile(pa.BufferReader(file.read(directory))).read()[0]
-        for file in (checkpoint.keys, checkpoint.newest)
-    )
-    data = RegionData(SeriesTable(keys.to_pylist(), newest.to_numpy()))
-    data.blocks = [SampleBlock(directory, info) for info in checkpoint.blocks]
-    data.tombstones, data.floor_ms, data.frozen = [*checkpoint.tombstones], checkpoint.floor_ms, checkpoint.frozen
+    keys, newest = list[bytes](), np.empty(0, np.int64)
+    if (file := checkpoint.keys) is not None:
+        content = file.read(directory)
+        keys = (
+            parquet_blocks.read_column(content).to_pylist()
+            if file.is_parquet
+            else _unpacked(content).split(_END_OF_KEY)[:-1]
+        )
+    if (file := checkpoint.newest) is not None:
+        content = file.read(directory)
+        newest = (
+            parquet_blocks.read_column(content).to_numpy()
+            if file.is_parquet
+            else np.frombuffer(_unpacked(content), np.int64)
+        )
+    data = RegionData(SeriesTable(keys, newest))
+    data.blocks = [
+        (parquet_blocks.ParquetBlock if info.file.is_parquet else PackedBlock)(directory, info)
+        for info in checkpoint.blocks
+    ]
+    for block in data.blocks:
+        block.check()
+    data.tombstones, data.floor_ms = [*checkpoint.tombstones], checkpoint.floor_ms
+    data.frozen, data.last_wins = checkpoint.frozen, checkpoint.last_wins
     return data
 
 
-def due_blocks(blocks: Iterable[SampleBlock], tombstones: Iterable[Tombstone], floor_ms: int) -> list[SampleBlock]:
-    """Return the blocks to compact next: one with deleted or expired samples, or four of similar size from one day."""
-    alike = defaultdict(list)
-    for block in blocks:
-        info = block.info
-        expired = info.end < floor_ms or info.start < floor_ms - _DAY_MS
-        if expired or any(each.hits(info.as_of, info.start, info.end) for each in tombstones):
-            return [block]
-        if info.samples * _MERGED <= _LARGEST_SAMPLES:
-            alike[info.end // _DAY_MS, int(math.log(info.samples, _MERGED))].append(block)
-    return next((found[:_MERGED] for found in alike.values() if len(found) >= _MERGED), [])
+def _unpacked(data: bytes) -> bytes:
+    return bytes(cramjam.zstd.decompress(data))
 
 
 class CheckpointWriter:
     """One checkpoint in progress. Create and finish it on the thread that owns ``data``, and write it on another.
 
-    ``keys`` is the existing file of series keys, if they have not changed since it was written.
+    ``keys`` is the existing file of series keys, if they have not changed since it was written. ``parquet`` selects the
+    file formats of release 0.2.0, unless the region's content shows that the upgrade is already complete.
     """
 
-    def __init__(self, data: RegionData, group: GroupState, keys: StoredFile | None) -> None:
+    def __init__(self, data: RegionData, group: GroupState, keys: StoredFile | None, *, parquet: bool = False) -> None:
         data.close_chunk()
+        self._last_wins = data.last_wins
+        newer = data.last_wins or any(chunk.run.histograms for chunk in data.chunks)
+        self._parquet = parquet and not newer and all(block.info.file.is_parquet for block in data.blocks)
         self._data, self._group, self._keys, self._frozen = data, group, keys, data.frozen
         self._view = data.view()
         self._newest = data.series.newest[: len(self._view.slots)].copy()
@@ -116,25 +128,26 @@ class CheckpointWriter:
     def write(self, directory: Path, *, compact: bool = True) -> RegionCheckpoint:
         """Write the in-memory samples as a block, optionally compact the due blocks, and write the checkpoint."""
         view = self._view
-        due = due_blocks(view.blocks, view.tombstones, view.floor_ms) if compact else []
+        due = due_blocks(view.blocks, view.tombstones, view.floor_ms, parquet=self._parquet) if compact else []
+        parts = [view._replace(chunks=(), blocks=tuple(due))] + [
+            view._replace(blocks=(), chunks=tuple(each for each in view.chunks if each.replaces == replaces))
+            for replaces in (False, True)
+        ]
         blocks = [block for block in view.blocks if block not in due]
-        blocks += self._block(directory, view._replace(chunks=(), blocks=tuple(due)))
-        blocks += self._block(directory, view._replace(blocks=()))
+        blocks += filter(None, (rewrite(directory, each, self._group.applied, parquet=self._parquet) for each in parts))
         self._blocks = sorted(blocks, key=lambda block: block.info.start)
         infos = [block.info for block in self._blocks]
-        if self._keys is None:
-            known = view.columns.keys[: len(view.slots)]  # convert in parts, so the event loop can get the GIL
-            parts = [pa.array(known[at : at + 5000], pa.large_binary()) for at in range(0, len(known), 5000)]
-            keys = pa.chunked_array(parts, pa.large_binary())
-            self._keys = write_table(directory, pa.table({"key": keys}))
+        if self._keys is None or (self._keys.is_parquet and not self._parquet):
+            self._keys = self._write_keys(directory)
         checkpoint = RegionCheckpoint(
             group=self._group,
             keys=self._keys,
-            newest=write_table(directory, pa.table({"newest": self._newest})),
+            newest=self._write_newest(directory),
             blocks=infos,
             tombstones=[each for each in view.tombstones if any(each.hits(i.as_of, i.start, i.end) for i in infos)],
             floor_ms=view.floor_ms,
             frozen=self._frozen,
+            last_wins=self._last_wins,
         )
         write_checkpoint(directory, checkpoint)
         return checkpoint
@@ -145,11 +158,16 @@ class CheckpointWriter:
         del self._data.chunks[: len(self._view.chunks)]
         self._data.tombstones[: len(self._view.tombstones)] = checkpoint.tombstones
 
-    def _block(self, directory: Path, part: RegionView) -> list[SampleBlock]:
-        runs = list(part.runs((part.floor_ms, FOREVER)))
-        run = ordered(runs, len(part.slots), part.floor_ms)
-        runs.clear()
-        if not len(run.ids):
-            return []
-        written = max([block.info.written for block in part.blocks] + [chunk.as_of for chunk in part.chunks])
-        return [write_block(directory, run, written=written, as_of=self._group.applied)]
+    def _write_keys(self, directory: Path) -> StoredFile:
+        keys = self._view.columns.keys[: len(self._view.slots)]
+        if self._parquet:
+            return parquet_blocks.write_keys(directory, keys)
+        packer = cramjam.zstd.Compressor(1)
+        for at in range(0, len(keys), 5000):  # in parts, so that the event loop can get the GIL
+            packer.compress(_END_OF_KEY.join([*keys[at : at + 5000], b""]))
+        return write_file(directory, "keys", bytes(packer.finish()))
+
+    def _write_newest(self, directory: Path) -> StoredFile:
+        if self._parquet:
+            return parquet_blocks.write_newest(directory, self._newest)
+        return write_file(directory, "newest", bytes(cramjam.zstd.compress(self._newest.tobytes(), 1)))

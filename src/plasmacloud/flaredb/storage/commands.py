@@ -1,4 +1,8 @@
-"""The commands in a region's Raft log, and its read requests, as MessagePack arrays. Every command is idempotent."""
+"""The commands in a region's Raft log, and its read requests, as MessagePack arrays.
+
+Every command is idempotent. Release 0.2.0 ignores the fields that have defaults, so commands set them only once
+`RegionMap.upgraded` is true.
+"""
 
 from typing import Final
 
@@ -13,19 +17,26 @@ OUTDATED: Final = b"?"
 class RegisterSeries(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Command that assigns IDs to series.
 
-    The result has one int32 per key: its ID, or -1 if ``slots`` would exceed ``most`` series.
+    The result has one int32 per key: its ID, or -1 if ``slots`` would exceed ``most`` series with a sample at or after
+    ``active_ms``.
     """
 
     keys: list[bytes]
     at_ms: int
     slots: tuple[int, int]
     most: int
+    active_ms: int = 0
 
 
 class AppendSamples(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Command that appends samples encoded by `samples.pack_run`. The result is the expiry floor, if there is one."""
+    """Command that appends samples encoded by `samples.pack_run`. The result is the expiry floor, if there is one.
+
+    From the first command with ``last_wins`` on, the region's new samples replace earlier ones with the same timestamp.
+    """
 
     run: bytes
+    histograms: list[bytes] = []
+    last_wins: bool = False
 
 
 class DeleteSamples(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -37,7 +48,7 @@ class DeleteSamples(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class ExpireSamples(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Command that expires all samples before ``floor_ms``."""
+    """Command that expires all samples before ``floor_ms``. The result is the floor that is then in effect."""
 
     floor_ms: int
 
@@ -47,7 +58,11 @@ class FreezeRegion(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Selection(msgspec.Struct, frozen=True, array_like=True):
-    """A read request for the series that match any selector and have samples from ``start`` to ``end`` inclusive."""
+    """A read request for the series that match any selector and have samples from ``start`` to ``end`` inclusive.
+
+    ``every`` and ``width`` are those of `TimeSpan`, unless ``keys_only`` is set.
+    ``keys`` narrows the selection to these series. Release 0.2.0 ignores these three fields and returns more.
+    """
 
     selectors: list[list[LabelMatcher]]
     start: int
@@ -55,6 +70,9 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
     most: int
     keys_only: bool = False
     slots: tuple[int, int] = (0, SLOTS)
+    every: int = 0
+    width: int = 0
+    keys: list[bytes] | None = None
 
 
 RegionCommand = RegisterSeries | AppendSamples | DeleteSamples | ExpireSamples | FreezeRegion

@@ -1,49 +1,12 @@
-"""Loops over samples that numba compiles at import time. They release the GIL and do no bounds checking."""
+"""Kernels that count, copy and decode runs of samples."""
 
-from collections.abc import Callable
-from typing import Any, TypeVar, cast
-
-import numba
 import numpy as np
-from numpy.typing import NDArray
 
-Array = NDArray[Any]
-F = TypeVar("F", bound=Callable[..., Any])
-_OPTIONS: dict[str, Any] = {"nogil": True, "error_model": "numpy", "_nrt": False}
-"""Numba options. Kernels allocate nothing, so reference counting, which would dominate their cost, is disabled."""
+from plasmacloud.flaredb.storage.native import Array, helper, kernel
+
 STALE_BITS = 0x7FF0000000000002
 """The bit pattern of the NaN that Prometheus uses as its stale marker."""
 DISORDERED = 2**63 - 1
-
-
-def kernel(*arguments: str) -> Callable[[F], F]:
-    """Return a decorator that compiles a kernel for the given argument types.
-
-    ``int64`` is a scalar, ``int64[]`` a read-only array and ``int64[]!`` a writable array.
-    """
-
-    def kind(text: str) -> Any:
-        element = getattr(numba.types, text.partition("[")[0])
-        return numba.types.Array(element, 1, "C", readonly="!" not in text) if "[" in text else element
-
-    def build(function: F) -> F:
-        signature = [tuple(map(kind, arguments))]
-        try:
-            return cast(F, numba.njit(signature, **_OPTIONS, cache=True)(function))
-        except (RuntimeError, OSError):  # no writable cache directory
-            return cast(F, numba.njit(signature, **_OPTIONS)(function))
-
-    return build
-
-
-def helper(function: F) -> F:
-    """Compile an inlined helper. Use it only in its own file, since the kernel cache misses changes in other files."""
-    return cast(F, numba.njit(**_OPTIONS, forceinline=True)(function))
-
-
-def unordered_helper(function: F) -> F:
-    """Compile a helper whose sums may be reordered, which allows vectorization."""
-    return cast(F, numba.njit(**_OPTIONS, forceinline=True, fastmath={"reassoc"})(function))
 
 
 @helper
@@ -158,12 +121,3 @@ def decode_deltas(id_steps: Array, time_steps: Array, gone: int, newest: Array, 
     for at in range(len(id_steps)):
         newest[np.uint32(ids[at])] = max(newest[np.uint32(ids[at])], times[at])
     return True
-
-
-@kernel("float64[]!", "int64[]!")
-def move_whole(values: Array, whole: Array) -> None:
-    """Move the non-zero integers from ``values`` to ``whole``, leaving zeros behind."""
-    for at in range(len(values)):
-        number = int(values[at]) if abs(values[at]) < 2.0**62 else 0
-        is_whole = number != 0 and number == values[at]
-        whole[at], values[at] = (number, 0.0) if is_whole else (0, values[at])

@@ -8,10 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import numpy as np
-from numba import types
-from numba.extending import intrinsic, overload
 
-from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
+from plasmacloud.flaredb.storage.native import Array, helper, kernel, word_at
 
 _SECRET_WORDS: Final = 2048
 _SECRET: Final = np.frombuffer(os.urandom(8 * _SECRET_WORDS), np.int64)
@@ -76,33 +74,15 @@ class KeyIndex:
         if (least := 4 * (self.count + len(places))) > len(self._slots):
             old, self._slots = self._slots, np.zeros(1 << least.bit_length(), np.int64)
             _move(old, self._slots)
-        self._used, added = _add(keys.text, spans.ravel(), numbers, _SECRET, self._slots, self._entries, self._used)
-        self.count += added
-
-
-def _word(text: Array, at: int) -> Any:
-    """Load eight bytes from a possibly unaligned offset."""
-    return text[at : at + 8].view(np.int64)[0]
-
-
-def _load_unaligned(_typing: Any, text: Any, at: Any) -> Any:
-    def generate(context: Any, builder: Any, _signature: Any, given: Any) -> Any:
-        first = builder.gep(context.make_array(text)(context, builder, given[0]).data, [given[1]])
-        return builder.load(builder.bitcast(first, context.get_value_type(types.int64).as_pointer()), align=1)
-
-    return types.int64(text, at), generate
-
-
-_OPTIONS: Any = {"_nrt": False}
-_load: Any = intrinsic(_load_unaligned)
-overload(_word, strict=False, jit_options=_OPTIONS)(lambda text, at: lambda text, at: _load(text, at))
+        self.count += _add(keys.text, spans.ravel(), numbers, _SECRET, self._slots, self._entries, self._used)
+        self._used = int(self._entries[0])
 
 
 @helper
 def _tail(text: Array, first: int, end: int) -> Any:
     """Return a word that contains the bytes after the span's last whole word."""
     if end - first >= 8:
-        return _word(text, end - 8)
+        return word_at(text, end - 8)
     word = np.int64(0)
     for at in range(first, end):
         word = word << 8 | text[at]
@@ -118,7 +98,7 @@ def _product(word: Any, secret: Any) -> Any:
 def _hash(text: Array, first: int, end: int, secret: Array) -> Any:
     hashed = _product(_tail(text, first, end), secret[0]) + (end - first)
     for at in range(min((end - first) >> 3, _SECRET_WORDS - 2)):
-        hashed += _product(_word(text, first + 8 * at), secret[np.uint64(at + 2)])
+        hashed += _product(word_at(text, first + 8 * at), secret[np.uint64(at + 2)])
     return (hashed ^ hashed >> 32) * (secret[1] | 1) >> 24
 
 
@@ -132,7 +112,7 @@ def _slot(text: Array, first: int, end: int, hashed: int, slots: Array, entries:
         if slots[slot] == hashed and entries[entry + 1] == end - first:
             differs = entries[entry + _HEAD_WORDS + words] ^ tail
             for at in range(words):
-                differs |= entries[np.uint64(entry + _HEAD_WORDS + at)] ^ _word(text, first + 8 * at)
+                differs |= entries[np.uint64(entry + _HEAD_WORDS + at)] ^ word_at(text, first + 8 * at)
             if not differs:
                 break
         slot = (slot + 2) & mask
@@ -157,9 +137,8 @@ def _find(text: Array, spans: Array, secret: Array, slots: Array, entries: Array
 
 
 @kernel("uint8[]", "int64[]", "int64[]", "int64[]", "int64[]!", "int64[]!", "int64")
-def _add(
-    text: Array, spans: Array, numbers: Array, secret: Array, slots: Array, entries: Array, used: int
-) -> tuple[int, int]:
+def _add(text: Array, spans: Array, numbers: Array, secret: Array, slots: Array, entries: Array, used: int) -> int:
+    """Store the spans and return how many were new. The first word of ``entries`` receives the words used."""
     added = 0
     for place in range(len(numbers)):
         first, end = spans[2 * place], spans[2 * place + 1]
@@ -169,12 +148,13 @@ def _add(
             slots[slot], slots[slot + 1], entries[used + 1] = hashed, used, end - first
             used += _HEAD_WORDS
             for at in range(first, end - 7, 8):
-                entries[used] = _word(text, at)
+                entries[used] = word_at(text, at)
                 used += 1
             entries[used] = _tail(text, first, end)
             used, added = used + 1, added + 1
         entries[slots[slot + 1]] = numbers[place]
-    return used, added
+    entries[0] = used
+    return added
 
 
 @kernel("int64[]", "int64[]!")

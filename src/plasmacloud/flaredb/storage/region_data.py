@@ -1,6 +1,6 @@
 """A region's replicated state machine. All replicas have the same samples, but each chooses its own file layout."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -10,10 +10,25 @@ from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.storage import commands
 from plasmacloud.flaredb.storage.blocks import SampleBlock
 from plasmacloud.flaredb.storage.commands import OUTDATED, Selection
-from plasmacloud.flaredb.storage.kernels import Array, decode_deltas
-from plasmacloud.flaredb.storage.samples import SampleRun, SeriesSet, count, gather, unpack_steps
+from plasmacloud.flaredb.storage.kernels import decode_deltas
+from plasmacloud.flaredb.storage.native import Array
+from plasmacloud.flaredb.storage.parallel import CORES, in_threads
+from plasmacloud.flaredb.storage.samples import (
+    SampleRun,
+    SeriesSet,
+    TimeSpan,
+    count,
+    gather,
+    is_reference,
+    only_floats,
+    pooled,
+    unpack_steps,
+)
 from plasmacloud.flaredb.storage.series_table import GONE, LabelColumns, SeriesTable
 
+HISTOGRAM_AS_SAMPLES: Final = 30
+"""How many float samples a native histogram counts as towards limits on memory."""
+_GROUPS_AT_ONCE: Final = 16
 _CHUNK_SAMPLES: Final = 1 << 18
 _SERIES_AS_SAMPLES: Final = 20
 """How many samples the labels of one series count as towards a query's limit."""
@@ -33,18 +48,20 @@ class Tombstone(msgspec.Struct, frozen=True):
 
 
 class HeadChunk(NamedTuple):
-    """In-memory samples in arrival order, all written at or before log index ``as_of``."""
+    """In-memory samples in arrival order, all written at or before log index ``as_of``. See `BlockInfo`."""
 
     run: SampleRun
     as_of: int
     start: int
     end: int
+    replaces: bool
 
 
 class RegionView(NamedTuple):
-    """A snapshot of a region that another thread can read."""
+    """A snapshot of a region that another thread can read. ``ids`` may also have series that are newer than it."""
 
     columns: LabelColumns
+    ids: dict[bytes, int]
     slots: Array
     chunks: tuple[HeadChunk, ...]
     blocks: tuple[SampleBlock, ...]
@@ -54,44 +71,86 @@ class RegionView(NamedTuple):
     def select(self, selection: Selection) -> SeriesSet:
         """Return the selected series. May raise `TooManySamples`, `BadData` or `DamagedReplica`."""
         first, end = selection.slots
-        fits = self.columns.match(selection.selectors, len(self.slots)) & (self.slots >= first) & (self.slots < end)
-        wanted, row_of = np.flatnonzero(fits), np.full(len(fits), -1, np.int32)
-        row_of[wanted] = np.arange(len(wanted))
-        span = max(selection.start, self.floor_ms), selection.end
+        wanted = self.columns.match(selection.selectors, len(self.slots)) & (self.slots >= first) & (self.slots < end)
+        if selection.keys is not None:
+            listed = np.zeros(len(wanted) + 1, bool)
+            listed[[min(self.ids.get(key, -1), len(wanted)) for key in selection.keys]] = True
+            wanted &= listed[:-1]
+        span = TimeSpan(max(selection.start, self.floor_ms), selection.end, selection.every, selection.width)
         if selection.keys_only:
-            found = wanted[count(self.runs(span, wanted), row_of, span) > 0]
-            offsets, times, values = np.zeros(len(found) + 1, np.int64), np.empty(0, np.int64), np.empty(0)
+            ids = np.flatnonzero(self._present(wanted, TimeSpan(span.start, span.end)))
+            found = SeriesSet([], np.zeros(len(ids) + 1, np.int64), np.empty(0, np.int64), np.empty(0))
         else:
-            offsets, times, values = gather(lambda ids: self.runs(span, ids), row_of, span, selection.most)
-            filled = np.diff(offsets) > 0
-            found, offsets = wanted[filled], np.append(offsets[:-1][filled], offsets[-1])
-        if len(found) * _SERIES_AS_SAMPLES > selection.most:
+            ids, found = self.read(wanted, span, selection.most)
+        if len(ids) * _SERIES_AS_SAMPLES > selection.most:
             raise TooManySamples(selection.most)
-        return SeriesSet([self.columns.keys[each] for each in found.tolist()], offsets, times, values)
+        return found._replace(keys=[self.columns.keys[each] for each in ids.tolist()])
 
-    def runs(self, span: tuple[int, int], wanted: Array | None = None) -> Iterator[SampleRun]:
-        """Yield the runs that may contain samples of this time span and these IDs, with deletions applied."""
-        if wanted is not None and not len(wanted):
-            return
-        for block in self.blocks:
-            if block.info.start <= span[1] and span[0] <= block.info.end:
-                yield from self._living(block.runs(wanted), block.info.as_of, span)
-        for chunk in self.chunks:
-            if chunk.start <= span[1] and span[0] <= chunk.end:
-                yield from self._living([chunk.run], chunk.as_of, span)
+    def read(self, wanted: Array, span: TimeSpan, most: int, cores: int = CORES) -> tuple[Array, SeriesSet]:
+        """Return those IDs of the mask ``wanted`` that have samples in the span, and their samples without keys."""
+        runs, left = (list[SampleRun](), list[SampleRun]()), most
+        for source, run in self._runs(wanted, span, cores):
+            runs[source.replaces].append(run)
+            left -= len(run.ids) if isinstance(source, SampleBlock) else 0
+            left -= HISTOGRAM_AS_SAMPLES * int(is_reference(run.values).sum()) if run.histograms else 0
+            if left < 0:
+                raise TooManySamples(most)
+        ids, row_of = np.flatnonzero(wanted), np.full(len(wanted), -1, np.int32)
+        row_of[ids] = np.arange(len(ids))
+        found = gather(*runs, row_of, span, most, cores=cores)
+        filled = np.diff(found.offsets) > 0
+        return ids[filled], found._replace(offsets=np.append(found.offsets[:-1][filled], found.offsets[-1]))
 
     def oldest_since(self, index: int) -> int | None:
         """Return a lower bound on the timestamps written after a log index, or None if nothing was written."""
         starts = [block.info.start for block in self.blocks if block.info.written > index]
         return min(starts + [chunk.start for chunk in self.chunks if chunk.as_of > index], default=None)
 
-    def _living(self, runs: Iterable[SampleRun], as_of: int, span: tuple[int, int]) -> Iterator[SampleRun]:
-        for run in runs:
-            for each in self.tombstones:
-                if each.hits(as_of, *span):
-                    meant = np.isin(run.ids, np.frombuffer(each.ids, np.int32))
-                    run = run.take(~(meant & (run.times >= each.start) & (run.times <= each.end)))
-            yield run
+    def _present(self, wanted: Array, span: TimeSpan) -> Array:
+        """Return which IDs have samples in the span. Only blocks at its edges or with deletions are decoded."""
+        missing, unsure, rows = wanted.copy(), [], np.arange(len(wanted), dtype=np.int32)
+        for block in reversed(self.blocks):
+            info = block.info
+            if not missing.any() or info.end < span.start or span.end < info.start:
+                continue
+            there = block.series(len(wanted))
+            deleted = any(each.hits(info.as_of, info.start, info.end) for each in self.tombstones)
+            if there is None or deleted or info.start < span.start or span.end < info.end:
+                unsure.append(block)
+            else:
+                missing &= ~there
+        for part in (self._replace(blocks=()), *(self._replace(blocks=(each,), chunks=()) for each in unsure)):
+            there = part.blocks[0].series(len(wanted)) if part.blocks else None
+            runs = part._runs(missing if there is None else missing & there, span, CORES)
+            missing &= count((run for _, run in runs), rows, span) == 0
+        return wanted & ~missing
+
+    def _runs(self, wanted: Array, span: TimeSpan, cores: int) -> Iterator[tuple[SampleBlock | HeadChunk, SampleRun]]:
+        """Yield runs with deletions applied, in the order of writing. Runs from memory may have unwanted samples."""
+        if not len(ids := np.flatnonzero(wanted)):
+            return
+        blocks = [each for each in self.blocks if each.info.start <= span.end and span.start <= each.info.end]
+        blocks.sort(key=lambda each: each.info.written if each.replaces else each.info.start)
+        groups = [(block, number) for block in blocks for number in block.groups(ids, span)]
+        for at in range(0, len(groups), _GROUPS_AT_ONCE):
+            some = groups[at : at + _GROUPS_AT_ONCE]
+            runs = in_threads(lambda group: group[0].read(group[1], wanted, span), some, cores)
+            for (block, _), run in zip(some, runs, strict=True):
+                yield block, self._living(run, block.info.as_of, span)
+        for chunk in self.chunks:
+            if chunk.start <= span.end and span.start <= chunk.end:
+                run = chunk.run
+                if span.every or run.histograms:
+                    run = run.take(np.flatnonzero(wanted[run.ids]))
+                    run = run.take(span.contains(run.times))
+                yield chunk, self._living(run, chunk.as_of, span)
+
+    def _living(self, run: SampleRun, as_of: int, span: TimeSpan) -> SampleRun:
+        for each in self.tombstones:
+            if each.hits(as_of, span.start, span.end):
+                meant = np.isin(run.ids, np.frombuffer(each.ids, np.int32))
+                run = run.take(~(meant & (run.times >= each.start) & (run.times <= each.end)))
+        return run
 
 
 class RegionData:
@@ -103,14 +162,16 @@ class RegionData:
         self.blocks: list[SampleBlock] = []
         self.tombstones: list[Tombstone] = []
         self.floor_ms = 0
-        self.frozen = False
+        self.frozen = self.last_wins = False
         self._open = _empty_run(0)  # the part visible to views never changes
+        self._open_histograms: list[bytes] = []  # only appended to
         self._open_samples = self._written = 0
 
     @property
     def head_samples(self) -> int:
         """The number of samples that are not yet in a block."""
-        return self._open_samples + sum(len(chunk.run.ids) for chunk in self.chunks)
+        histograms = len(self._open_histograms) + sum(len(chunk.run.histograms) for chunk in self.chunks)
+        return self._open_samples + sum(len(chunk.run.ids) for chunk in self.chunks) + HISTOGRAM_AS_SAMPLES * histograms
 
     def apply(self, index: int, data: bytes) -> bytes:
         """Apply a command from the Raft log and return its result."""
@@ -119,7 +180,10 @@ class RegionData:
             return OUTDATED
         match command := commands.decode_command(data):
             case commands.AppendSamples():
-                return self._append(index, unpack_steps(command.run))
+                if command.last_wins and not self.last_wins:
+                    self.close_chunk()
+                    self.last_wins = True
+                return self._append(index, unpack_steps(command.run)._replace(histograms=command.histograms))
             case commands.RegisterSeries():
                 return self._register(command)
             case commands.DeleteSamples(keys, start, end):
@@ -131,6 +195,7 @@ class RegionData:
             case commands.ExpireSamples(floor_ms):
                 self.floor_ms = max(self.floor_ms, floor_ms)
                 series.remove(np.flatnonzero((series.newest != GONE) & (series.newest < self.floor_ms)))
+                return int(self.floor_ms).to_bytes(8)
             case commands.FreezeRegion():
                 self.frozen = True
         return b""
@@ -138,32 +203,35 @@ class RegionData:
     def view(self) -> RegionView:
         """Return a snapshot of the current state."""
         slots, chunks = self.series.slots[: len(self.series.keys)].copy(), (*self.chunks, *self._open_chunk())
-        return RegionView(self.series.columns, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms)
+        columns, ids = self.series.columns, self.series.ids
+        return RegionView(columns, ids, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms)
 
     def close_chunk(self) -> None:
         """Close the current chunk, so that later samples go into a new one."""
         self.chunks += self._open_chunk()
-        self._open, self._open_samples = _empty_run(0), 0
+        self._open, self._open_histograms, self._open_samples = _empty_run(0), [], 0
 
     def _open_chunk(self) -> list[HeadChunk]:
-        run = self._open.take(slice(self._open_samples))
-        return [HeadChunk(run, self._written, int(run.times.min()), int(run.times.max()))] if self._open_samples else []
+        if not self._open_samples:
+            return []
+        run = self._open.take(slice(self._open_samples))._replace(histograms=self._open_histograms or ())
+        return [HeadChunk(run, self._written, int(run.times.min()), int(run.times.max()), self.last_wins)]
 
     def _append(self, index: int, steps: SampleRun) -> bytes:
         if self._open_samples + len(steps.ids) > len(self._open.ids):
             size = max(len(steps.ids), min(_CHUNK_SAMPLES, 4 * len(self._open.ids) + 256))
             self.close_chunk()
             self._open = _empty_run(size)
-        ids, times, values = self._open.take(slice(self._open_samples, self._open_samples + len(steps.ids)))
+        ids, times, values, _ = self._open.take(slice(self._open_samples, self._open_samples + len(steps.ids)))
         if not decode_deltas(steps.ids, steps.times, GONE, self.series.newest, ids, times):
             return OUTDATED
-        values[:] = steps.values
+        values[:] = pooled([steps], self._open_histograms)[0].values if steps.histograms else only_floats(steps.values)
         self._open_samples += len(ids)
         self._written = index
         return int(self.floor_ms).to_bytes(8) if self.floor_ms else b""
 
     def _register(self, command: commands.RegisterSeries) -> bytes:
-        series, room, ids = self.series, command.most - self.series.count(*command.slots), []
+        series, room, ids = self.series, command.most - self.series.count(*command.slots, command.active_ms), []
         for key in command.keys:
             number = series.ids.get(key, -1)
             if number < 0 and room > 0:

@@ -4,20 +4,21 @@ There is no index to maintain: the first query that uses a label builds a column
 distinct value, and the result is then looked up for all series at once.
 """
 
+import functools
 import threading
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
+import re2
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import LabelMatcher, slot_of
-from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.native import Array
 
 GONE: Final = -1
 _COLUMNS: Final = 64
+_PATTERNS: Final = 256
 
 
 class SeriesTable:
@@ -57,9 +58,9 @@ class SeriesTable:
             self.columns = LabelColumns(self.keys)
             self.changes += 1
 
-    def count(self, first: int, end: int) -> int:
-        """Return the number of series in a range of slots."""
-        return int(np.count_nonzero((self.slots >= first) & (self.slots < end)))
+    def count(self, first: int, end: int, active_ms: int = 0) -> int:
+        """Return the number of series in a range of slots that have a sample at or after ``active_ms``."""
+        return int(np.count_nonzero((self.slots >= first) & (self.slots < end) & (self.newest >= active_ms)))
 
 
 class LabelColumns:
@@ -68,6 +69,7 @@ class LabelColumns:
     def __init__(self, keys: list[bytes]) -> None:
         self.keys = keys
         self._columns: dict[str, tuple[dict[bytes, int], Array]] = {}
+        self._matches: dict[tuple[str, str], Array] = {}
         self._lock = threading.Lock()
 
     def match(self, selectors: Iterable[Sequence[LabelMatcher]], size: int) -> Array:
@@ -78,9 +80,24 @@ class LabelColumns:
                 fits = np.ones(size, bool)
                 for name, op, value in matchers:
                     values, codes = self._column(name, size)
-                    same = matching(value, [*values])[codes] if "~" in op else codes == values.get(value.encode(), -1)
+                    same = (
+                        self._matching(name, value, values)[codes]
+                        if "~" in op
+                        else codes == values.get(value.encode(), -1)
+                    )
                     fits &= ~same if "!" in op else same
                 found |= fits
+        return found
+
+    def _matching(self, name: str, pattern: str, values: dict[bytes, int]) -> Array:
+        """Return which values match. A label's values are always numbered in the same order, so results stay valid."""
+        found = self._matches.pop((name, pattern), np.empty(0, bool))
+        if len(found) < len(values):
+            match = compile_regex(pattern).fullmatch
+            found = np.append(found, [match(each) is not None for each in [*values][len(found) :]])
+        self._matches[name, pattern] = found
+        if len(self._matches) > _PATTERNS:
+            del self._matches[next(iter(self._matches))]
         return found
 
     def _column(self, name: str, size: int) -> tuple[dict[bytes, int], Array]:
@@ -97,10 +114,13 @@ class LabelColumns:
         return values, codes[:size]
 
 
-def matching(pattern: str, texts: list[bytes]) -> Array:
-    """Return which texts fully match an RE2 pattern, as in Prometheus. An invalid pattern raises `BadData`."""
+@functools.lru_cache(_PATTERNS)
+def compile_regex(pattern: str, *, dot_all: bool = True) -> Any:
+    """Compile an RE2 pattern that matches UTF-8 bytes. An invalid pattern raises `BadData`."""
+    options = re2.Options()
+    options.log_errors, options.dot_nl = False, dot_all
     try:
-        found = pc.match_substring_regex(pa.array(texts, pa.large_string()), f"^(?s:{pattern})$")
-    except pa.ArrowInvalid as error:
-        raise BadData(str(error)) from None
-    return np.asarray(found.to_numpy(zero_copy_only=False))
+        return re2.compile(pattern.encode(), options)
+    except re2.error as error:
+        why = error.args[0].decode(errors="replace") if isinstance(error.args[0], bytes) else error
+        raise BadData(f"invalid regular expression {pattern[:200]!r}: {why}") from None

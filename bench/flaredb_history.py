@@ -1,0 +1,132 @@
+"""One FlareDB store beside VictoriaMetrics on weeks of data: space, memory at rest, and panels over the whole range.
+
+The series are counters with two decimals, like node_cpu_seconds_total, scraped every 15 s. VictoriaMetrics is run if it
+is on the PATH, without its result cache. Its files are measured after a forced merge.
+"""
+
+import argparse
+import asyncio
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import numpy as np
+import uvloop
+
+from bench._services import Servers, print_table
+from bench.harness import HOST, BenchError, memory_of, process_cpu_s
+from plasmacloud.base.process import free_ports
+from plasmacloud.flaredb.formats.protobuf import nested, snap
+
+HEADERS = {"Content-Type": "application/x-protobuf", "Content-Encoding": "snappy"}
+PLASMA = sys.executable, "-m", "plasmacloud"
+TICKS_A_REQUEST = 480
+PANELS = {
+    "rate over 5m": "sum by (mode) (rate(cpu_seconds_total[5m]))",
+    "rate over the step": "sum by (mode) (rate(cpu_seconds_total[{step}s]))",
+}
+
+
+def flaredb(servers: Servers) -> None:
+    store, store_peer, listen, peer = (f"{HOST}:{port}" for port in free_ports(4))
+    member = "--listen-client", store, "--listen-peer", store_peer, "--initial-cluster", f"store={store_peer}"
+    servers.run("store", [*PLASMA, "chainfire", "serve", "--name", "store", "--data-dir", "data", *member])
+    flags = "--listen", listen, "--listen-peer", peer, "--endpoints", store, "--copies", 1, "--seal-every", "5s"
+    servers.run("n1", [*PLASMA, "flaredb", "serve", "--data-dir", "data", *flags])
+    servers.urls.append(f"http://{listen}")
+
+
+def victoria_metrics(servers: Servers) -> None:
+    listen = f"{HOST}:{free_ports(1)[0]}"
+    flags = "-storageDataPath=data", "-retentionPeriod=24", "-search.disableCache", "-search.maxQueryDuration=5m"
+    servers.run("n1", ["victoria-metrics", f"-httpListenAddr={listen}", *flags, "-search.maxSamplesPerQuery=0"])
+    servers.urls.append(f"http://{listen}")
+
+
+def requests(series: int, times: range) -> Iterator[bytes]:
+    """Yield remote write requests. All samples are equally long on the wire, so they are rows of a table."""
+    rng, totals = np.random.default_rng(1), np.full((series, 1), 10**6)
+    rates = np.array([3, 40, 200, 1200])[np.arange(series) % 4, None]
+    labels = [
+        b"".join(nested(1, nested(1, name) + nested(2, value)) for name, value in pairs)
+        for n in range(series)
+        for pairs in [((b"__name__", b"cpu_seconds_total"), (b"cpu", b"%d" % (n // 8)), (b"mode", b"m%d" % (n % 8)))]
+    ]
+    steps = rng.poisson(rates, (series, 16 * TICKS_A_REQUEST))
+    rows = np.empty((series, TICKS_A_REQUEST, 18), np.uint8)
+    rows[..., :3], rows[..., 11] = (0x12, 16, 0x09), 0x10
+    for first in range(0, len(times), TICKS_A_REQUEST):
+        chosen = rng.integers(steps.shape[1], size=TICKS_A_REQUEST)
+        totals = totals[:, -1:] + steps[:, chosen].cumsum(axis=1)
+        rows[..., 3:11] = np.ascontiguousarray(totals / 100).view(np.uint8).reshape(series, -1, 8)
+        at_ms = np.array(times[first : first + TICKS_A_REQUEST])[:, None]
+        rows[..., 12:] = at_ms >> np.arange(0, 42, 7) & 0x7F | 0x80 * (np.arange(6) < 5)
+        for at in range(0, series, 1000):
+            yield snap(b"".join(nested(1, labels[n] + rows[n].tobytes()) for n in range(at, min(series, at + 1000))))
+
+
+def peak_mib(pid: int) -> float:
+    """Return the largest resident size since the last call."""
+    kib = int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+    return kib / 1024
+
+
+async def measure(servers: Servers, series: int, times: range) -> dict[str, float]:
+    async def ask(what: str, **parameters: object) -> Any:
+        async with session.post(f"/api/v1/{what}", data=parameters) as answer:
+            return (await answer.json())["data"]["result"]
+
+    async def has_all() -> bool:
+        found = await ask("query", query="sum(count_over_time(cpu_seconds_total[2y]))", time=times[-1] // 1000)
+        return bool(found) and float(found[0]["value"][1]) == series * len(times)
+
+    pid, step = servers.processes[-1].pid, len(times) * 15 // 720
+    async with aiohttp.ClientSession(servers.urls[0], raise_for_status=True) as session:
+        await servers.until(lambda: ask("query", query="nothing"), 300)
+        await asyncio.sleep(2)
+        costs = {"memory when empty, MiB": memory_of(pid).resident}
+        for body in requests(series, times):
+            (await session.post("/api/v1/write", data=body, headers=HEADERS)).release()
+        for path in ("force_flush", "force_merge"):
+            (await session.get(f"/internal/{path}", raise_for_status=False)).release()
+        await asyncio.sleep(12)
+        await servers.until(has_all)
+        for name, query in PANELS.items():
+            peak_mib(pid)
+            began_s, cpu_s = time.perf_counter(), process_cpu_s(pid)
+            edges = {"start": times[0] // 1000 + step, "end": times[-1] // 1000}
+            if len(await ask("query_range", query=query.format(step=step), step=step, **edges)) != min(8, series):
+                raise BenchError(f"the result of {query} is incomplete")
+            costs |= {f"{name}, s": time.perf_counter() - began_s, f"{name}, CPU s": process_cpu_s(pid) - cpu_s}
+            costs[f"{name}, peak MiB"] = peak_mib(pid)
+        await asyncio.sleep(11)
+        costs["memory at rest, MiB"] = memory_of(pid).resident
+    files = [file for file in (servers.directory / "n1").rglob("*") if file.is_file() and "wal" not in file.parts]
+    return costs | {"a sample, bytes": sum(file.stat().st_size for file in files) / series / len(times)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--directory", help="where the data go; a real disk")
+    parser.add_argument("--series", type=int, default=1000)
+    parser.add_argument("--days", type=int, default=14)
+    given, results = parser.parse_args(), {}
+    end_ms = (int(time.time()) // 3600 - 1) * 3_600_000
+    times = range(end_ms - given.days * 86_400_000, end_ms, 15_000)
+    for start in (flaredb, victoria_metrics):
+        name = start.__name__.replace("_", "-")
+        if start is flaredb or shutil.which(name):
+            with tempfile.TemporaryDirectory(dir=given.directory) as scratch, Servers(Path(scratch) / name) as servers:
+                start(servers)
+                results[name] = uvloop.run(measure(servers, given.series, times))
+    print_table(results)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,170 @@
+"""Evaluation of a selector and its function in bounded memory, from raw samples or from rollups.
+
+The steps are evaluated in slices whose samples fit in `SLICE_SAMPLES`. If a single window does not fit, the series are
+split instead.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+
+from plasmacloud.flaredb.errors import TooManySamples
+from plasmacloud.flaredb.labels import LabelMatcher, projection
+from plasmacloud.flaredb.promql import rollups
+from plasmacloud.flaredb.promql.context import Context
+from plasmacloud.flaredb.promql.range_functions import over_windows
+from plasmacloud.flaredb.promql.replicas import deduplicated, logical_keys
+from plasmacloud.flaredb.promql.rollups import RollupTier
+from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, VectorParts, group_rows
+from plasmacloud.flaredb.storage.commands import Selection
+from plasmacloud.flaredb.storage.native import Array
+from plasmacloud.flaredb.storage.region_data import HISTOGRAM_AS_SAMPLES
+from plasmacloud.flaredb.storage.samples import SeriesSet
+
+SLICE_SAMPLES = 3_000_000
+MAX_KEYS: Final = 5 * MAX_SAMPLES
+"""The limit of a selection that returns only keys, in samples."""
+_without_kind: Final = projection([rollups.LABEL], keep=False)
+
+
+class SampleSource(NamedTuple):
+    """A tenant's data as a query sees it. Before ``floor_ms``, only the ``tiers`` have data; the finest comes first."""
+
+    select: Callable[[Selection], SeriesSet]
+    replica_labels: Sequence[str] = ()
+    floor_ms: int = 0
+    tiers: Sequence[RollupTier] = ()
+
+    def stored_keys(self, selection: Selection) -> list[bytes]:
+        """Return the keys of the selected series, including those that have survived only in rollups."""
+        selection = replace(selection, keys_only=True)
+        keys = self.select(selection).keys
+        for tier in self.tiers if selection.start < self.floor_ms else ():
+            rolled = _of_kind(
+                replace(
+                    selection, start=selection.start + 1, end=min(selection.end, self.floor_ms - 1) + tier.every_ms
+                ),
+                "last",
+            )
+            keys = [*dict.fromkeys([*keys, *map(_without_kind, tier.select(rolled).keys)])]
+        return keys
+
+    def ignoring(self, names: set[str]) -> "SampleSource":
+        """Return the source without deduplication if a query mentions a replica label among these ``names``."""
+        return self._replace(replica_labels=()) if names.intersection(self.replica_labels) else self
+
+
+class SelectorReader:
+    """The evaluation of one function on one selector. See `over_windows` for the arguments."""
+
+    def __init__(
+        self, context: Context, source: SampleSource, matchers: Sequence[LabelMatcher], name: str, width: int
+    ) -> None:
+        self._context, self._source, self._name, self._width = context, source, name, width
+        self._selector = [[*matchers]]
+        self._most = self._load = 0
+
+    def evaluate(self, ends: Array, parameter: Array, most_cells: int) -> Vector:
+        """Return the result at all steps. More than ``most_cells`` series times steps raise `TooManySamples`."""
+        source, parts, end = self._source, VectorParts(len(ends), most_cells), len(ends)
+        longest = min(source.tiers, key=lambda tier: tier.floor_ms, default=None)
+        for tier in (None, *source.tiers):
+            floor_ms = source.floor_ms if tier is None else tier.floor_ms
+            first = (
+                0 if tier is longest or not floor_ms else min(end, int(ends.searchsorted(floor_ms + self._width - 1)))
+            )
+            if first < end:
+                self._slices(tier, ends[:end], parameter, first, parts)
+            end = first
+        return parts.joined()
+
+    def _slices(self, tier: RollupTier | None, ends: Array, parameter: Array, first: int, parts: VectorParts) -> None:
+        pending: list[tuple[list[list[bytes]] | None, int, int]] = [(None, first, len(ends))]
+        while pending:
+            groups, at, size = pending.pop()
+            keys, largest = None if groups is None else [key for group in groups for key in group], len(ends)
+            while at < len(ends):
+                self._context.check_time()
+                some = slice(at, min(at + size, len(ends)))
+                size, worth_splitting = some.stop - at, ends[some][-1] - ends[at] > self._width
+                indivisible = groups is not None and len(groups) < 2 and not worth_splitting
+                self._most, self._load = MAX_SAMPLES if indivisible else SLICE_SAMPLES, 0
+                try:
+                    found = self._slice(tier, keys, ends[some], parameter[some])
+                except _SliceTooLarge:
+                    if indivisible:
+                        raise TooManySamples(MAX_SAMPLES) from None
+                    if worth_splitting:
+                        size, largest = -(-size // 6), max(1, size * 3 // 4)
+                        continue
+                    groups = self._groups(tier, ends[at:]) if groups is None else groups
+                    halves = groups[len(groups) // 2 :], groups[: len(groups) // 2]
+                    pending += [(half, at, size) for half in halves if half]
+                    break
+                parts.add(at, found.only(found.present))
+                at, size = (
+                    some.stop,
+                    min(largest, max(size, min(6 * size, size * SLICE_SAMPLES * 3 // 4 // (self._load or 1)))),
+                )
+
+    def _groups(self, tier: RollupTier | None, ends: Array) -> list[list[bytes]]:
+        """Return the keys of all series, with the replicas of each series together."""
+        reach = self._width + (0 if tier is None else 3 * tier.every_ms)
+        keys = self._source.stored_keys(Selection(self._selector, int(ends[0]) - reach + 1, int(ends[-1]), MAX_KEYS))
+        return [
+            [keys[row] for row in rows] for rows in group_rows(logical_keys(keys, self._source.replica_labels)).values()
+        ]
+
+    def _slice(self, tier: RollupTier | None, keys: list[bytes] | None, ends: Array, parameter: Array) -> Vector:
+        first, last, width = int(ends[0]), int(ends[-1]), self._width
+        if tier is None:
+            step = int(ends[1] - ends[0]) if len(ends) > 1 else 0
+            windows = (step, width) if step > 1.2 * width else (0, 0)
+            selection = Selection(
+                self._selector, first - width + 1, last, 0, every=windows[0], width=windows[1], keys=keys
+            )
+            return over_windows(
+                self._context, self._name, self._read(self._source.select, selection), ends, width, parameter
+            )
+        every = tier.every_ms
+        seam = -(-self._source.floor_ms // every) * every
+        start = first - rollups.widened(self._name, width, every) - every
+        rolled = Selection(self._selector, start + 1, min(last + 1, seam), 0, keys=keys)
+
+        @functools.cache
+        def load(kind: str) -> SeriesSet:
+            found = self._read(tier.select, _of_kind(rolled, kind))
+            if found.keys:
+                self._context.inform(f"older results are computed from rollups at intervals of {every / 60_000:g}m")
+            return found._replace(keys=[*map(_without_kind, found.keys)])
+
+        recent = self._read(self._source.select, replace(rolled, start=seam, end=last))
+        return rollups.over_rollups(
+            self._context, self._name, load, recent, ends, width, parameter, every_ms=every, seam_ms=seam
+        )
+
+    def _read(self, select: Callable[[Selection], SeriesSet], selection: Selection) -> SeriesSet:
+        try:
+            found = select(replace(selection, most=max(0, self._most - self._load)))
+        except TooManySamples:
+            raise _SliceTooLarge from None
+        self._load += len(found.times) + HISTOGRAM_AS_SAMPLES * len(found.histograms)
+        if selection.keys is not None and not (wanted := {*selection.keys}).issuperset(
+            found.keys
+        ):  # from release 0.2.0
+            unwanted = np.array([key not in wanted for key in found.keys])
+            found = found.without(np.flatnonzero(unwanted.repeat(np.diff(found.offsets))))
+        return deduplicated(found, self._source.replica_labels)
+
+
+class _SliceTooLarge(Exception):
+    pass
+
+
+def _of_kind(selection: Selection, kind: str) -> Selection:
+    selectors = [[*each, LabelMatcher(rollups.LABEL, "=", kind)] for each in selection.selectors]
+    keys = selection.keys and [rollups.with_kind(key, kind) for key in selection.keys]
+    return replace(selection, selectors=selectors, keys=keys)

@@ -1,0 +1,214 @@
+"""Rollups: their computation from samples, and the evaluation of functions on them after the samples have expired.
+
+A rollup has one series for each of `KINDS`, named in the label ``rollup``. A sample is stamped with the exclusive end
+of its interval. ``increase`` is what a counter counted between the interval's first and last sample, across resets.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from plasmacloud.flaredb import histogram
+from plasmacloud.flaredb.formats.histograms import decode_histogram, encode_histogram
+from plasmacloud.flaredb.labels import make_key, read_key
+from plasmacloud.flaredb.promql.context import Context
+from plasmacloud.flaredb.promql.range_functions import INSTANT, TIMESTAMP, over_windows
+from plasmacloud.flaredb.promql.vectors import Vector
+from plasmacloud.flaredb.storage.commands import Selection
+from plasmacloud.flaredb.storage.native import Array
+from plasmacloud.flaredb.storage.samples import (
+    SampleBatch,
+    SampleRun,
+    SeriesSet,
+    is_reference,
+    pooled,
+    referenced,
+    references,
+    rows_of,
+    union,
+)
+
+LABEL: Final = "rollup"
+KINDS: Final = ("min", "max", "sum", "count", "last", "first", "increase")
+_OF_COUNTERS: Final = ("rate", "irate", "increase")
+_OF_PAIRS: Final = ("delta", "idelta", "deriv", "predict_linear", "changes", "resets")
+
+
+class RollupTier(NamedTuple):
+    """A rollup that a query can read: its interval, the time from which it is complete, and its tenant's samples."""
+
+    every_ms: int
+    floor_ms: int
+    select: Callable[[Selection], SeriesSet]
+
+
+def with_kind(key: bytes, kind: str) -> bytes:
+    """Return the key of one of a series' rollups."""
+    return make_key(read_key(key) | {LABEL: kind})
+
+
+def summarize(page: SeriesSet, every_ms: int) -> list[SampleBatch]:
+    """Compute the rollup samples of a page, one batch for each of `KINDS`."""
+    keys, (ids, times, values, stored) = page.without_stale().as_batch()
+    if not len(ids):
+        return []
+    ends, pool = (times // every_ms + 1) * every_ms, [*stored]
+    firsts = np.flatnonzero(np.diff(ids, prepend=-1) | np.diff(ends, prepend=-1))
+    counts, begins = np.diff(firsts, append=len(ids)), np.zeros(len(ids), bool)
+    begins[firsts] = True
+    with np.errstate(all="ignore"):
+        steps = _increments(values, values, np.zeros(len(ids)), begins, pool)
+        floats = np.where(is_reference(values), np.nan, values)
+        found = {"min": np.fmin.reduceat(floats, firsts), "max": np.fmax.reduceat(floats, firsts)}
+        found |= {"sum": _sums(values, firsts, pool), "count": counts.astype(float)}
+        found |= {"last": values[firsts + counts - 1], "first": values[firsts], "increase": _sums(steps, firsts, pool)}
+    batches, has_floats = [], np.logical_or.reduceat(~is_reference(values), firsts)
+    for kind, each in found.items():
+        run = SampleRun(ids[firsts], ends[firsts], each, pool)
+        batches.append(
+            SampleBatch(
+                [key + make_key({LABEL: kind}) for key in keys], run.take(has_floats) if kind in ("min", "max") else run
+            )
+        )
+    return batches
+
+
+def widened(name: str, width: int, every_ms: int) -> int:
+    """Return the window over which a function is evaluated on a rollup: one that contains enough intervals."""
+    return every_ms if name == "irate" else max(width, every_ms * (2 if name in _OF_PAIRS else 1))
+
+
+def over_rollups(
+    context: Context,
+    name: str,
+    load: Callable[[str], SeriesSet],
+    recent: SeriesSet,
+    ends: Array,
+    width: int,
+    parameter: Array,
+    *,
+    every_ms: int,
+    seam_ms: int,
+) -> Vector:
+    """Evaluate a function on the intervals before ``seam_ms``, which ``load`` returns by kind, and the samples after.
+
+    Sums, counts and increases are scaled from the time that the intervals cover to the window that was asked for.
+    """
+    wide = widened(name, width, every_ms)
+    recent = recent if name in (INSTANT, TIMESTAMP) else recent.without_stale()
+
+    def joined(kind: str, constant: float | None = None) -> SeriesSet:
+        rolled = load(kind)
+        raw = recent if constant is None else recent._replace(values=np.full(len(recent.times), constant))
+        return union([rolled._replace(times=rolled.times - 1).as_batch(), raw.as_batch()])
+
+    def over(function: str, series: SeriesSet) -> Vector:
+        return over_windows(context, function, series, ends, wide, parameter)
+
+    def scaled(vector: Vector, factors: Array) -> Vector:
+        factors = np.broadcast_to(factors, vector.values.shape)
+        found = vector._replace(values=vector.values * factors)
+        for row, step in context.cells(context.has_histogram(vector)):
+            if isinstance(value := context.value(vector.values[row, step]), histogram.Histogram):
+                context.put(found, row, step, value.times(float(factors[row, step])))
+        return found
+
+    covered = (
+        np.where(ends >= seam_ms, ends, (ends + 1) // every_ms * every_ms) - (ends - wide + 1) // every_ms * every_ms
+    )
+    covered = np.maximum(covered, 1)
+    match name:
+        case _ if name in _OF_COUNTERS:
+            return scaled(over("sum_over_time", _counted(joined)), (width if name == "increase" else 1000) / covered)
+        case "sum_over_time" | "count_over_time":
+            return scaled(
+                over("sum_over_time", joined("sum") if name[0] == "s" else joined("count", 1.0)), width / covered
+            )
+        case "avg_over_time":
+            sums = joined("sum")
+            counts = sums._replace(values=_looked_up(sums, joined("count", 1.0)).values, histograms=())
+            return scaled(over("sum_over_time", sums), 1 / over("sum_over_time", counts).values)
+        case "min_over_time" | "max_over_time":
+            return over(name, joined(name[:3]))
+        case "first_over_time":
+            last, pool = joined("last"), list[bytes]()
+            own, first = pooled([last.as_batch().run, _looked_up(last, joined("first"))], pool)
+            return over(name, last._replace(values=np.where(first.ids < 0, own.values, first.values), histograms=pool))
+        case "delta":
+            return scaled(over(name, joined("last")), np.array(width / wide))
+    return over(name, joined("last"))
+
+
+def _counted(joined: Callable[..., SeriesSet]) -> SeriesSet:
+    """Return what each counter has counted in each interval, including the step from the interval before."""
+    series, pool = joined("last"), list[bytes]()
+    runs = [series.as_batch().run, _looked_up(series, joined("first")), _looked_up(series, joined("increase", 0.0))]
+    last, first, inside = pooled(runs, pool)
+    begins = np.diff(last.ids, prepend=-1) != 0
+    firsts, insides = first.values, inside.values
+    if (
+        old := (first.ids < 0) | (inside.ids < 0)
+    ).any():  # Release 0.2.0 did not record these; assume at most one reset.
+        low, high = (_looked_up(series, joined(kind)).values for kind in ("min", "max"))
+        before = np.where(begins, low, np.roll(last.values, 1))
+        at_start = np.where(low < before, np.where(high >= before, before, low), low)
+        reset = (low < before) & (high >= before) | (last.values < high)
+        firsts = np.where(old, at_start, firsts)
+        insides = np.where(old, np.where(reset, high - at_start + last.values, last.values - low), insides)
+    return series._replace(values=_increments(firsts, last.values, insides, begins, pool), histograms=pool)
+
+
+def _looked_up(series: SeriesSet, other: SeriesSet) -> SampleRun:
+    """Return the sample of ``other`` for each sample of ``series``. A missing one is NaN with the ID -1."""
+    if (
+        other.keys == series.keys
+        and np.array_equal(other.offsets, series.offsets)
+        and np.array_equal(other.times, series.times)
+    ):
+        return other.as_batch().run
+    numbers = {key: row for row, key in enumerate(other.keys)}
+    rows = np.array([numbers.get(key, -1) for key in series.keys], np.int64)[rows_of(series.offsets)]
+    wanted, there = (
+        rows << 42 | series.times,
+        np.append(rows_of(other.offsets).astype(np.int64) << 42 | other.times, 2**63 - 1),
+    )
+    places = np.where(there[places := there.searchsorted(wanted)] == wanted, places, -1)
+    return SampleRun(np.minimum(places, 0), series.times, np.append(other.values, np.nan)[places], other.histograms)
+
+
+def _increments(firsts: Array, lasts: Array, insides: Array, begins: Array, pool: list[bytes]) -> Array:
+    """Add to each interval's own increase the step from the previous interval. New histograms go into ``pool``."""
+    befores = np.roll(lasts, 1)
+    found = insides + np.where(begins, 0.0, np.where(firsts < befores, firsts, firsts - befores))
+    if not pool:
+        return found
+    marked = [is_reference(each) for each in (firsts, befores, insides)]
+    found[np.logical_or.reduce(marked)] = 0.0  # A change between floats and histograms counts as nothing.
+    for at in np.flatnonzero(marked[0]).tolist():
+        first, before, inside = (
+            decode_histogram(pool[referenced(each[at : at + 1])[0]]) if kinds[at] else None
+            for each, kinds in zip((firsts, befores, insides), marked, strict=True)
+        )
+        if first is not None:
+            step = first.times(0.0) if before is None or begins[at] else histogram.increment(first, before)
+            found[at] = _stored(histogram.summed([step, *filter(None, [inside])]) or step, pool)
+    return found
+
+
+def _sums(values: Array, firsts: Array, pool: list[bytes]) -> Array:
+    """Return the sum of each interval. It is that of its histograms if it has any."""
+    marked, ends = is_reference(values), np.append(firsts[1:], len(values))
+    found = np.add.reduceat(np.where(marked, 0.0, values), firsts)
+    for at in np.flatnonzero(np.logical_or.reduceat(marked, firsts)).tolist():
+        inside = slice(firsts[at], ends[at])
+        given = [decode_histogram(pool[each]) for each in referenced(values[inside][marked[inside]]).tolist()]
+        found[at] = _stored(
+            histogram.summed([each for each in given if each.is_custom == given[-1].is_custom]) or given[-1], pool
+        )
+    return found
+
+
+def _stored(value: histogram.Histogram, pool: list[bytes]) -> float:
+    pool.append(encode_histogram(value))
+    return float(references(np.array([len(pool) - 1]))[0])

@@ -1,0 +1,96 @@
+"""Delivery of alerts to Alertmanager or a webhook. Each receiver has a queue, so a dead one delays nothing else."""
+
+import asyncio
+import itertools
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.common.http_api.http_client import HttpFailed, Url, client_tls, fetch
+from plasmacloud.flaredb.labels import read_key
+from plasmacloud.flaredb.rules.alerts import Notice
+
+_BATCH: Final = 500
+_MAX_QUEUED: Final = 1_000_000
+"""The maximum number of notices that wait for one tenant and receiver."""
+_TIMEOUT_S: Final = 10.0
+_MAX_PAUSE_S: Final = 5.0
+
+log = get_logger("flaredb")
+
+
+class AlertQueue:
+    """The notices for one receiver. A newer notice replaces a waiting one for the same alert, and tenants take turns.
+
+    ``problems`` has the reason for each tenant whose last delivery failed.
+    """
+
+    def __init__(self, url: Url) -> None:
+        self.url = url
+        self.sent = self.dropped = 0
+        self.problems: dict[str, str] = {}
+        self._waiting: dict[str, dict[bytes, Notice]] = {}
+        self._filled = asyncio.Event()
+        self._tls = client_tls() if url.secure else None
+
+    def __len__(self) -> int:
+        return sum(map(len, self._waiting.values()))
+
+    def add(self, tenant: str, notices: list[Notice]) -> None:
+        """Queue notices. If there are too many, the oldest are dropped."""
+        if notices:
+            waiting = self._waiting.setdefault(tenant, {})
+            waiting.update((each.key, each) for each in notices)
+            for key in [*itertools.islice(waiting, max(0, len(waiting) - _MAX_QUEUED))]:
+                del waiting[key]
+                self.dropped += 1
+            self._filled.set()
+
+    async def run(self) -> None:
+        """Deliver notices until cancelled. Failed requests are repeated, unless the receiver rejects their content."""
+        pause_s = 0.0
+        while True:
+            await self._filled.wait()
+            delivered = [await self._deliver(tenant) for tenant in [*self._waiting]]
+            if not self._waiting:
+                self._filled.clear()
+            pause_s = 0.0 if any(delivered) else min(_MAX_PAUSE_S, 2 * pause_s + 0.25)
+            await asyncio.sleep(pause_s)
+
+    async def _deliver(self, tenant: str) -> bool:
+        waiting = self._waiting[tenant]
+        batch = [*itertools.islice(waiting.values(), _BATCH)]
+        try:
+            headers, body = {"x-scope-orgid": tenant}, msgspec.json.encode([*map(_alert, batch)])
+            answer = await fetch(
+                "POST", self.url, body=body, headers=headers, timeout_s=_TIMEOUT_S, tls=self._tls, external=True
+            )
+            status, problem = (
+                answer.status,
+                f"HTTP status {answer.status}: {answer.body[:200].decode(errors='replace').strip()}",
+            )
+        except HttpFailed as error:
+            status, problem = 0, str(error)
+        if 200 <= status < 300:
+            self.sent += len(batch)
+            self.problems.pop(tenant, None)
+        else:
+            if tenant not in self.problems:
+                log.warning("could not deliver alerts to the receiver", receiver=self.url.netloc, problem=problem)
+            self.problems[tenant] = problem
+            if status not in (400, 413, 422):
+                return False
+            self.dropped += len(batch)
+        for notice in batch:
+            if waiting.get(notice.key) is notice:
+                del waiting[notice.key]
+        if not waiting:
+            del self._waiting[tenant]
+        return True
+
+
+def _alert(notice: Notice) -> dict[str, object]:
+    starts, ends = (datetime.fromtimestamp(each / 1000, UTC) for each in (notice.starts_ms, notice.ends_ms))
+    return {"labels": read_key(notice.key), "annotations": notice.annotations, "startsAt": starts, "endsAt": ends}
