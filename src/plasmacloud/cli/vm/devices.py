@@ -146,7 +146,7 @@ def detach_disk(settings: Settings, vm: str, name: str, **waiting: Any) -> None:
 @click.argument("name")
 @cluster_command
 def delete_disk(settings: Settings, vm: str, name: str) -> None:
-    """Permanently delete a detached disk."""
+    """Permanently delete a detached disk. A stopped VM frees the space at its next start."""
     from plasmacloud.vmc.service import vm_devices
 
     settings.run(lambda client: vm_devices.delete_disk(client, vm, name))

@@ -35,6 +35,15 @@ def digest(seed: CloudInit) -> str:
     return hashlib.sha256(msgspec.json.encode(seed)).hexdigest()[:16]
 
 
+def is_same_text(seed: CloudInit, other: CloudInit | None) -> bool:
+    """Return whether the files differ at most in line endings and byte-order marks, which release 0.2.0 stored."""
+
+    def plain(each: CloudInit) -> list[object]:
+        return [each.ssh_keys or (), *(decode_text(getattr(each, field).encode()) for field in _FILES.values())]
+
+    return other is not None and plain(seed) == plain(other)
+
+
 def check_size(seed: CloudInit) -> CloudInit:
     """Return ``seed``, or raise `ConfigError` if it exceeds `MAX_BYTES` or has an invalid SSH key."""
     size = sum(

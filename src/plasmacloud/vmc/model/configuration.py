@@ -206,7 +206,8 @@ def _volume(name: str, disk: WantedDisk, before: Volume | None, existing_bytes: 
         return Volume(name=name, size_bytes=grown_size(name, disk.size_bytes, 0), image=disk.image)
     if before.deleted:
         raise ConfigError(
-            f"the disk {name} is still being deleted", hint="try again in a moment, or choose another name"
+            f"the disk {name} is still being deleted",
+            hint="a stopped VM frees it at its next start; or choose another name",
         )
     if disk.image not in ("", before.image):
         raise ConfigError(f"the image of the disk {name} cannot be changed", hint="add a disk with another name")

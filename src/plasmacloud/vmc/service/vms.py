@@ -21,7 +21,7 @@ from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, refusals
-from plasmacloud.vmc.model.cloud_init import check_size, digest, stored_seed
+from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, stored_seed
 from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
 from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
@@ -434,7 +434,9 @@ async def change(
         if seed is not None and digest(check_size(seed)) != before.cloud_init:
             if not before.cloud_init and owner is not None and _may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
-            spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=f"{spec.uuid}-{digest(seed)}")
+            is_new = not is_same_text(seed, await stored_seed(client, before))
+            instance_id = f"{spec.uuid}-{digest(seed)}" if is_new else spec.instance_id
+            spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=instance_id)
             txn = txn.then(put(records.SEEDS + name, records.encode_record(seed)))
         await _admit(client, now, before, spec, warn, new_seed=spec.cloud_init != before.cloud_init)
         return spec, txn
