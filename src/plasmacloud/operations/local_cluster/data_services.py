@@ -25,6 +25,10 @@ def data_servers(
     """Return the unstarted servers, with ports derived from the store's. Raises `ConfigError`."""
     if "flaredb" in services:
         need_flaredb()
+        from plasmacloud.flaredb.storage import native
+
+        if not native.is_compiled():
+            reporter.say(native.COMPILING)
     base, servers = int(endpoints[0].rpartition(":")[2]), []
     for service in services:
         first = _PORTS[service][0] if base == DEFAULT_PORTS[0][0] else base + _PORTS[service][1]
