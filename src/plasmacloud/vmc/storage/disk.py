@@ -154,7 +154,7 @@ class Disk:
         the primary, or is changing the volumes. The caller must close the moment.
         """
         state = self.replica_state()
-        if state.copied or state.task or state.failed or ROOT not in state.sizes:
+        if state.copied or state.task or ROOT not in state.sizes:
             raise PlasmaError(f"the disk {self.name} is not ready on this server", hint="try again")
         try:
             await self._files.note()

@@ -19,7 +19,6 @@ from plasmacloud.vmc.storage.engine.chunks import sparse_parts
 from plasmacloud.vmc.storage.engine.link import ANSWER_S, Answer, Link
 from plasmacloud.vmc.storage.engine.moment import Moment, VolumeView
 from plasmacloud.vmc.storage.engine.volume import Activity, Fault, Volume
-from plasmacloud.vmc.storage.engine.workers import spawn
 
 
 class Writer(Protocol):
@@ -45,6 +44,9 @@ class Request:
             self._error = error
         if next(self._finished) == self._parts:
             self._reply(self._error)
+
+    def synced(self, problem: OSError | None) -> None:
+        self.finish(0 if problem is None else error_code(problem))
 
 
 class VolumeGroup:
@@ -132,7 +134,7 @@ class VolumeGroup:
                 for link in links:  # They have a write that this replica lacks.
                     link.diverge()
         if fua and not error:
-            spawn(lambda: _sync(volume, request))
+            volume.sync_then(request.synced)
         else:
             request.finish(error)
         return error
@@ -143,7 +145,7 @@ class VolumeGroup:
         request = Request(len(links) + 1, reply)
         for link in links:
             link.forward(request, wire.FLUSH, 0, 0, 0)
-        spawn(lambda: _sync(volume, request))
+        volume.sync_then(request.synced)
 
     def grow(self, volume: Volume, size_bytes: int) -> None:
         """Grow a volume on all replicas, durably."""
@@ -222,15 +224,6 @@ class VolumeGroup:
 def error_code(error: OSError) -> int:
     """Return the NBD error for a failed file operation."""
     return errno.ENOSPC if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else errno.EIO
-
-
-def _sync(volume: Volume, request: Request) -> None:
-    try:
-        volume.sync()
-    except OSError as error:
-        request.finish(error_code(error))
-    else:
-        request.finish()
 
 
 def _new_checkpoint() -> int:

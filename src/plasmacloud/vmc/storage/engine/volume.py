@@ -86,6 +86,9 @@ class Volume:
         self._error: OSError | None = None
         self._opening = threading.Lock()
         self._syncing = threading.Lock()
+        self._queueing = threading.Lock()
+        self._waiters: list[Callable[[OSError | None], None]] = []
+        self._is_served = False
         self._written = 1  # An earlier process may have left unsynced writes.
         self._synced = 0
         self._sync_due = _BACKLOG_BYTES
@@ -103,12 +106,13 @@ class Volume:
                 file = SharedFile(self.path)
                 for byte in _QEMU_WRITE_LOCKS:
                     fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
-                try:
-                    self._log = ChangeLog(self.path.with_suffix(".changes"), os.fstat(file.fileno()))
-                except OSError as error:
-                    self._lose_log(error)
+                with self._logging():
+                    self._log = self._open_log(file)
                 self._file = file
             return self._file
+
+    def _open_log(self, file: SharedFile) -> ChangeLog:
+        return ChangeLog(self.path.with_suffix(".changes"), os.fstat(file.fileno()))
 
     @property
     def is_dirty(self) -> bool:
@@ -226,6 +230,29 @@ class Volume:
                 raise
             self._synced = written
 
+    def sync_then(self, done: Callable[[OSError | None], None]) -> None:
+        """Sync and call ``done`` in another thread, which serves all waiting callers. This does not block."""
+        with self._queueing:
+            self._waiters.append(done)
+            is_served, self._is_served = self._is_served, True
+        if not is_served:
+            spawn(self._serve_waiters)
+
+    def _serve_waiters(self) -> None:
+        while True:
+            with self._queueing:
+                waiters, self._waiters = self._waiters, []
+                self._is_served = bool(waiters)
+            if not waiters:
+                return
+            problem = None
+            try:
+                self.sync()
+            except OSError as error:
+                problem = error
+            for done in waiters:
+                done(problem)
+
     def sync_quietly(self) -> None:
         """Sync if there is a need. A failure is reported only to ``on_fault``."""
         if self.is_dirty:
@@ -236,10 +263,11 @@ class Volume:
 
     def begin_checkpoint(self, checkpoint: int, *, pinned: bool) -> Callable[[], None]:
         """Fix a checkpoint at this point. Return the function that records it, which needs no lock."""
-        self.file()
+        file = self.file()
         changes, period, self.is_changed = self._log, 0, False
         with self._logging():
-            period = 0 if changes is None else self._call(changes.end_period)
+            changes = self._log = changes or self._call(self._open_log, file)
+            period = self._call(changes.end_period)
 
         def record() -> None:
             self.sync()

@@ -116,7 +116,7 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         address=server.address,
         tls=server.tls,
         moving=hands_over and (not server.guest_is_idle or (told is not None and told.moving)),
-        volumes=recorded_sizes(copies),
+        volumes=recorded_sizes(copies) | {ROOT: copies.size_bytes or copy.sizes.get(ROOT, 0)},
         volume_problem=copy.task_problem,
     )
     if isinstance(step, Remove) and not copies.deleted:
