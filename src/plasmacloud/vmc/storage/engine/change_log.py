@@ -71,7 +71,7 @@ class ChangeLog:
             self._save(msgspec.structs.replace(header, modified_ns=0))
         count = -(-volume.st_size // REGION_BYTES)
         self._regions = array("I", read_at(self._file.fileno(), _HEADER_BYTES, 4 * count))
-        self._period = max(header.saved_below, *self._regions, 1)
+        self._period = max(header.saved_below, max(self._regions, default=0) + 1)
         for region, stamp in enumerate(self._regions):
             if stamp >= header.saved_below:
                 self._pages[region] = array("I", [stamp]) * REGION_CHUNKS

@@ -136,6 +136,7 @@ class Mirror:
         self._strict = True
         for link in self._links.values():
             link.strict = link.identical = True
+        await in_thread(self._group.barrier)
         for link in self._links.values():
             await in_thread(_ask, lambda link=link: link.ask(wire.FLUSH))  # type: ignore[misc]
         if new:
