@@ -200,6 +200,7 @@ def test_lost_hosts_come_first_and_say_what_is_missing_when_they_were_asked_for(
         "vm-three-machines": 10,
         "vm-storageless-migration": 4,
         "vm-shared-directory": 5,
+        "vm-lifecycle": 12,
         "vm-storage-lost": 2,
         "vm-disk-error": 4,
         "vm-disk-hang": 4,

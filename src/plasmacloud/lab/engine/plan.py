@@ -169,6 +169,7 @@ FULL = Preset(
         "vm-three-machines",
         "vm-storageless-migration",
         "vm-shared-directory",
+        "vm-lifecycle",
         "vm-storage-lost",
         "vm-disk-error",
         "vm-disk-hang",

@@ -27,6 +27,7 @@ from plasmacloud.lab.targets.vmc.infrastructure_scenarios import (
     VmReplicaFailover,
     VmStorageCutOff,
 )
+from plasmacloud.lab.targets.vmc.lifecycle.scenario import VmLifecycle
 from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll
 from plasmacloud.lab.targets.vmc.linux.storage_scenarios import STORAGE_SUITES
 from plasmacloud.lab.targets.vmc.migration_scenarios import VmDrain, VmLiveMigration, VmMigrationFaults
@@ -68,6 +69,7 @@ _ALL: tuple[Suite, ...] = (
     VmThreeMachines(),
     VmStoragelessMigration(),
     VmSharedDirectory(),
+    VmLifecycle(),
     VmStorageLost(),
     *STORAGE_SUITES,
     ServiceRestart(),
