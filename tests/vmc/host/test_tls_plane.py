@@ -98,8 +98,12 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         before = counter("a")
         eventually("it ticks elsewhere", lambda: counter("a") > before + 5)
 
+        plasma("vm", "snapshot", "create", "clock", "early")
+        plasma("image", "create", "base", "--from-vm", "clock", "--snapshot", "early")
         with running(second):
             eventually("there is a second copy", lambda: "in sync on" in plasma("vm", "show", "clock"))
+            eventually("the image follows", (tmp_path / "b" / "images" / "base.volume").exists)
+            eventually("the snapshot follows", lambda: any((tmp_path / "b" / "snapshots").glob("*[!w]/root.raw")))
             before = counter("a")
             first.kill()
             eventually("it goes on from the second copy", lambda: counter("b") > before + 20)
