@@ -29,6 +29,7 @@ class WatchServer:
         self.replica = SimpleNamespace(
             machine=machine,
             leader_id=1,
+            between_leaders=False,
             config=SimpleNamespace(election_timeout_s=0.1),
         )
         self.service: Any = None

@@ -114,6 +114,7 @@ class RunningMember:
         self.fatal.add_done_callback(asyncio.Future.exception)  # mark it retrieved: it is logged, and `run` raises it
         self._received: asyncio.Future[Received] = self._loop.create_future()
         self._led = asyncio.Event()
+        self._periodic_at = 0.0
         self._closers = contextlib.AsyncExitStack()
 
     # Startup
@@ -191,7 +192,7 @@ class RunningMember:
         alone_and_new = self.wal.recovery.created and len(self.config.cluster.members) == 1
         await self.replica.start(quiet_s=_FOUNDER_QUIET_S if alone_and_new else 0.0)
         await self.listener.open()
-        self._start_task(self._run_periodic_tasks())
+        self.replica.on_tick = self._run_periodic_tasks
         self._start_task(self.checkpointer.run())
         self._start_task(self.state_check.run())
         self._start_task(Compactor(self.machine.store).run())
@@ -364,15 +365,16 @@ class RunningMember:
                 log.warning("cannot delete the backup copy of the replaced data", reason=str(error))
             return
 
-    async def _run_periodic_tasks(self) -> None:
-        """Run the periodic membership, version, history and timing tasks several times a second."""
+    def _run_periodic_tasks(self, now: float) -> None:
+        """Run the membership, version, history and timing tasks several times a second, while the replica is awake."""
+        if now < self._periodic_at:
+            return
         tasks = self.replica.leader_tasks
-        while True:
-            await asyncio.sleep(tasks.beat_s)
-            tasks.check_members()
-            self.replica.versions.check_version()
-            tasks.check_history()
-            tasks.adjust_timing(self.wal.metrics)
+        self._periodic_at = now + 0.75 * tasks.beat_s  # ticks do not come exactly on time
+        tasks.check_members()
+        self.replica.versions.check_version()
+        tasks.check_history()
+        tasks.adjust_timing(self.wal.metrics)
 
     def _evidence(self, member_id: int) -> Evidence:
         """Return the store ID and incarnation that the replicated state records for a member."""

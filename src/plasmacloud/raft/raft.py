@@ -148,6 +148,19 @@ class Raft(Election):
         elif self._election_elapsed >= self._randomized_timeout:
             self._time_out()
 
+    def quiet_ticks(self) -> int:
+        """Return how many ticks may be delivered together, because at most the last of them has an effect.
+
+        This holds only until the next message or request, so the ticks that are due must be delivered before that.
+        """
+        if self.role is StateRole.LEADER:
+            if self._commit_notice_pending or self._read_batches or self._transferee:
+                return 1
+            return max(1, self.config.heartbeat_ticks - self._heartbeat_elapsed)
+        if self._hint_countdown or not self.leader_id:
+            return 1
+        return max(1, self._randomized_timeout - self._election_elapsed - 1)  # the last tick follows a read
+
     def _time_out(self) -> None:
         """Handle an expired election timeout."""
         if self._promotable:

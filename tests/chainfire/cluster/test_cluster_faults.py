@@ -47,7 +47,7 @@ def assert_serves(cluster: Cluster, *nodes: Node) -> None:
     [
         ([], ExitCode.USAGE, "--name"),
         (["--name", "n1", "--data-dir", "d", "--frobnicate"], ExitCode.USAGE, "--frobnicate"),
-        (["--name", "n1", "--data-dir", "d", "--election-timeout", "300"], ExitCode.USAGE, "not a duration"),
+        (["--name", "n1", "--data-dir", "d", "--election-timeout", "soon"], ExitCode.USAGE, "not a duration"),
         (["--name", "n1", "--data-dir", "d", "--listen-client", "nowhere"], ExitCode.CONFIG, "--listen-client"),
         (["--name", "n1", "--data-dir", "d", "--initial-cluster", "n2=127.0.0.1:1"], ExitCode.CONFIG, "n2"),
         (["--config", "missing.toml"], ExitCode.CONFIG, "missing.toml"),

@@ -169,6 +169,15 @@ def test_a_compaction_ends_a_watch_that_needs_what_is_gone(server: WatchServer, 
     call.until(lambda _: len(list(call.events(1))) == 3)
 
 
+def test_a_new_watch_that_needs_a_leader_waits_out_an_election(server: WatchServer) -> None:
+    server.replica.config.election_timeout_s = 60.0
+    server.replica.leader_id, server.replica.between_leaders = 0, True
+    demanding = WatchCall(server.address, metadata=[("hasleader", "true")])
+    demanding.create(b"a")
+    demanding.until(created)
+    demanding.close()
+
+
 def test_who_needs_a_leader_is_told_when_there_is_none(server: WatchServer, call: WatchCall) -> None:
     demanding = WatchCall(server.address, metadata=[("hasleader", "true")])
     for stream in (demanding, call):

@@ -76,6 +76,12 @@ def plain_put(body: bytes) -> int:
     return behind if 0 < high < 128 and behind + 3 + (low & 127 | high << 7) == size else 0
 
 
+def plain_get(body: bytes) -> bytes:
+    """Return the key of a RangeRequest that has only a short key, otherwise nothing."""
+    size = len(body)
+    return body[2:] if 2 < size < 130 and body[0] == 10 and body[1] == size - 2 else b""
+
+
 def splice_record(put: bytes, value_at: int, create_revision: int, mod_revision: int, version: int) -> bytes:
     """Build the same record as `encode_record` from the bytes of a `plain_put`."""
     return b"".join(

@@ -89,6 +89,12 @@ class MvccStore:
         query = RangeQuery(self, request, self.revision)
         return query.body() if query.step() else query
 
+    def get_plain(self, key: bytes) -> bytes:
+        """Return the serialized RangeResponse for a `plain_get` of a key."""
+        if self.tip != self.revision:
+            return self.range(rpc_pb2.RangeRequest(key=key))
+        return self._newest_of_key(key, self.header.field(self.revision))
+
     def newest_in_txn(self, request: rpc_pb2.RangeRequest, at: int | None) -> bytes | None:
         """Answer a single-key read of the latest value inside a transaction, or return None if it needs a query.
 

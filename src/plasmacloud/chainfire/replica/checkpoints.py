@@ -21,6 +21,7 @@ from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DiskFull
 
 _POLL_S = 0.1
+_IDLE_POLL_S = 0.5
 _RETRY_S = 5.0
 
 log = get_logger("chainfire")
@@ -65,7 +66,8 @@ class Checkpointer:
         """Write a checkpoint whenever one is due, then truncate the log."""
         due = self._loop.time() + self._interval_s
         while True:
-            await asyncio.sleep(_POLL_S)
+            idle_s = min(due - self._loop.time(), _IDLE_POLL_S)
+            await asyncio.sleep(_POLL_S if self._replica.machine.unsaved_bytes else max(_POLL_S, idle_s))
             if self._loop.time() < due and self._replica.machine.unsaved_bytes < self._tuning.unsaved_bytes:
                 continue
             due = self._loop.time() + self._interval_s

@@ -90,6 +90,11 @@ class ClientRequests:
         commands = sum(len(session_queue.queue) for session_queue in self.session_queues)
         return commands, len(self.reads) + len(self._answerable)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is pending."""
+        return not (len(self.writes.queue) or len(self.changes.queue) or len(self.reads))
+
     def is_due(self, now: float) -> bool:
         """Return whether a command has to be resent."""
         return self.writes.is_due(now) or self.changes.is_due(now)

@@ -16,6 +16,7 @@ SLICE: Final = 6_000  # minimum budget of a slice: about half a millisecond
 PACE: Final = 24  # budget per added record; removing one takes 9, or 17 if it is its key's only old one
 LARGEST_SLICE: Final = 60_000  # some 4 ms: PACE for as many records as can be applied in a turn
 _POLL_S: Final = 0.05
+_IDLE_POLL_S: Final = 0.5
 
 
 class Compactor:
@@ -28,8 +29,9 @@ class Compactor:
     async def run(self) -> None:
         """Remove compacted records as soon as no reader needs them, until cancelled."""
         while True:
+            is_idle = self._store.compaction is None and self._added == self._store.records.added_count
             more = self.step()
-            await asyncio.sleep(0 if more else _POLL_S)
+            await asyncio.sleep(0 if more else _IDLE_POLL_S if is_idle else _POLL_S)
 
     def step(self) -> bool:
         """Run one slice and return whether more can be removed immediately."""

@@ -10,7 +10,7 @@ This module is pure: time is an argument, in monotonic seconds.
 """
 
 from collections import deque
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
 W = TypeVar("W")
 
@@ -19,15 +19,10 @@ LONGEST_WAIT_S = 2.0
 MAX_ROUNDS = 4  # rounds under way at once: one is confirmed while the next collects
 
 
-class _Read(NamedTuple, Generic[W]):
-    waiter: W
-    deadline: float
-
-
 class _Round(Generic[W]):
     __slots__ = ("again_at", "context", "index", "reads", "wait_s")
 
-    def __init__(self, context: int, reads: list[_Read[W]], started: float) -> None:
+    def __init__(self, context: int, reads: list[tuple[W, float]], started: float) -> None:
         self.context = context
         self.reads = reads
         self.wait_s = FIRST_WAIT_S
@@ -43,12 +38,13 @@ class ReadQueue(Generic[W]):
     """
 
     def __init__(self, *, first_context: int = 1) -> None:
-        self._waiting: list[_Read[W]] = []
+        self._waiting: list[tuple[W, float]] = []  # each waiter with its deadline
         self._rounds: deque[_Round[W]] = deque()
+        self._in_rounds = 0  # the number of their reads
         self._next_context = first_context
 
     def __len__(self) -> int:
-        return len(self._waiting) + sum(len(r.reads) for r in self._rounds)
+        return len(self._waiting) + self._in_rounds
 
     @property
     def has_waiting(self) -> bool:
@@ -56,7 +52,7 @@ class ReadQueue(Generic[W]):
         return bool(self._waiting) and len(self._rounds) < MAX_ROUNDS
 
     def submit(self, waiter: W, deadline: float) -> None:
-        self._waiting.append(_Read(waiter, deadline))
+        self._waiting.append((waiter, deadline))
 
     def start_round(self, now: float) -> int:
         """Put all waiting reads into a new round and return its unique context."""
@@ -64,6 +60,7 @@ class ReadQueue(Generic[W]):
         context = self._next_context
         self._next_context += 1
         self._rounds.append(_Round(context, self._waiting, now))
+        self._in_rounds += len(self._waiting)
         self._waiting = []
         return context
 
@@ -81,10 +78,11 @@ class ReadQueue(Generic[W]):
         kept: deque[_Round[W]] = deque()
         for round_ in self._rounds:
             if round_.index is not None and round_.index <= applied:
-                ready.extend(read.waiter for read in round_.reads)
+                ready += [waiter for waiter, _ in round_.reads]
             else:
                 kept.append(round_)
         self._rounds = kept
+        self._in_rounds -= len(ready)
         return ready
 
     def due_for_retry(self, now: float, *, all_of_them: bool = False) -> list[int]:
@@ -99,22 +97,24 @@ class ReadQueue(Generic[W]):
         """Remove the reads whose deadline has passed and return their waiters, which the caller must fail."""
         expired: list[W] = []
 
-        def keep(reads: list[_Read[W]]) -> list[_Read[W]]:
-            if not reads or min(read.deadline for read in reads) > now:
+        def keep(reads: list[tuple[W, float]]) -> list[tuple[W, float]]:
+            if not reads or min([deadline for _, deadline in reads]) > now:
                 return reads
-            expired.extend(read.waiter for read in reads if read.deadline <= now)
-            return [read for read in reads if read.deadline > now]
+            expired.extend([waiter for waiter, deadline in reads if deadline <= now])
+            return [read for read in reads if read[1] > now]
 
         self._waiting = keep(self._waiting)
         for round_ in self._rounds:
             round_.reads = keep(round_.reads)
         self._rounds = deque(round_ for round_ in self._rounds if round_.reads)
+        self._in_rounds = sum([len(round_.reads) for round_ in self._rounds])
         return expired
 
     def abandon(self) -> list[W]:
         """Remove all reads and return their waiters."""
-        waiters = [read.waiter for read in self._waiting]
-        waiters += [read.waiter for round_ in self._rounds for read in round_.reads]
+        waiters = [waiter for waiter, _ in self._waiting]
+        waiters += [waiter for round_ in self._rounds for waiter, _ in round_.reads]
         self._waiting = []
         self._rounds.clear()
+        self._in_rounds = 0
         return waiters

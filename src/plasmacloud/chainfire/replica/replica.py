@@ -8,6 +8,9 @@ Requests, frames and completed disk writes that arrive in one event loop iterati
 *pump* then serves them together: one log entry for all commands, one disk write, one frame to each follower and one
 read round. Higher load makes the batches larger, so the cost per request falls.
 
+An idle member does not wake up for every Raft tick. It sleeps until the next tick that has an effect, and delivers the
+ticks that are due before it handles any event, so Raft sees the same sequence. A follower then wakes only for messages.
+
 Durability order: an entry or a vote is acknowledged (``Ready.after_sync``, and the leader's own share in the commit
 index through ``Raft.advance``) only once the log reports it on disk. The applied state is written later, in
 checkpoints, and the log is truncated only after a checkpoint has finished.
@@ -65,6 +68,7 @@ from plasmacloud.storage.wal import Wal
 _LITTLE_BYTES = 4096  # a leader writes up to this much inline, because a thread handoff would cost more
 _LEADERLESS_S = 0.9  # refuse requests after this long without a leader, or three election timeouts if longer
 _EXPIRE_TICKS = 5
+_FOLLOWER_TICKS = 12  # the most ticks that an idle follower sleeps through: longer than a heartbeat interval
 _AS_USER = int(CommandKind.AS_USER)
 
 T = TypeVar("T")
@@ -159,8 +163,12 @@ class Replica:
         self._leader_known_at = self._loop.time()
         self._leaderless = False  # no leader for longer than a failover takes
         self._ticks = 0
+        self._tick_s = config.tick_s
         self._next_tick_at = 0.0
         self._tick_handle: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._timer_ticks = 1  # the ticks that are due when the timer fires; more than one while idle
+        self.on_tick: Callable[[float], None] | None = None  # called with the time after ticks were delivered
         self.min_match_index = 0  # every member has the log up to here
         self.snapshots: SnapshotFlow | None = None  # set by the server before `start`
         self.state_check: CorruptionCheck  # likewise
@@ -173,7 +181,7 @@ class Replica:
         await self.transport.start(self.config.listen_peer.host, self.config.listen_peer.port)
         self._running = True
         self._next_tick_at = self._loop.time() + max(self.config.tick_s, quiet_s)
-        self._tick_handle = self._loop.call_at(self._next_tick_at, self._tick)
+        self._set_timer(1)
         self.wake()
 
     def submit(self, kind: int, body: bytes, waiter: Waiter, user: bytes = b"") -> None:
@@ -225,6 +233,11 @@ class Replica:
         return self._leaderless
 
     @property
+    def between_leaders(self) -> bool:
+        """Whether this member has had a leader, and the time that a failover may take has not run out."""
+        return self.request_stats.leaders_seen > 0 and not self._leaderless
+
+    @property
     def change_waits(self) -> bool:
         """Whether a membership command from this member is pending."""
         return len(self.requests.changes.queue) > 0
@@ -271,6 +284,7 @@ class Replica:
 
     async def hand_over(self, target: int, timeout: float) -> bool:
         """Transfer leadership; True when another member leads before the timeout. Only on the leader."""
+        self._catch_up()
         self.raft.transfer_leader(target)
         self.wake()
         deadline = self._loop.time() + timeout
@@ -323,6 +337,8 @@ class Replica:
             self._pump()
 
     def _on_frame(self, sender: int, frame: bytes) -> None:
+        if self._timer_ticks > 1:
+            self._catch_up()
         kind = frame[:1]
         if kind == frames.RAFT:
             message = decode_message(frame[1:])
@@ -363,6 +379,7 @@ class Replica:
 
     def _on_peer_lost(self, member_id: int) -> None:
         if self._running:
+            self._catch_up()
             self.raft.peer_lost(member_id)
             self.wake()
 
@@ -382,28 +399,66 @@ class Replica:
         if self.snapshots is not None:
             self.snapshots.connected(member_id)
 
+    # Time
+
     def _tick(self) -> None:
+        self._tick_handle = None
+        self._deliver_ticks(self._timer_ticks, self._loop.time())
+
+    def _catch_up(self) -> None:
+        """Deliver the ticks that an idle member has slept through so far."""
+        now = self._loop.time()
+        if self._timer_ticks > 1 and now >= self._next_tick_at:
+            self._deliver_ticks(min(self._timer_ticks, 1 + int((now - self._next_tick_at) / self._tick_s)), now)
+
+    def _deliver_ticks(self, count: int, now: float) -> None:
         if not self._running:
             return
-        now = self._loop.time()
-        # A tick that comes late is one tick: time in which this process did not run is no evidence against the leader.
-        tick_s = self.config.tick_s
-        missed = max(0, int((now - self._next_tick_at) / tick_s))
-        self._next_tick_at = max(self._next_tick_at + tick_s, now)
-        self._tick_handle = self._loop.call_at(self._next_tick_at, self._tick)
+        # Ticks beyond the planned ones are missed: time in which this process did not run is no evidence against the
+        # leader.
+        last_at = self._next_tick_at + (count - 1) * self._tick_s
+        missed = max(0, int((now - last_at) / self._tick_s))
+        self._next_tick_at = max(last_at + self._tick_s, now)
+        self._timer_ticks = 1
+        polls = (self._ticks + count) // _EXPIRE_TICKS > self._ticks // _EXPIRE_TICKS
+        self._ticks += count
         try:
+            for _ in range(count - 1):
+                self.raft.tick()
             self.raft.tick(missed)
+            if self.snapshots is not None:
+                self.snapshots.tick()
+            if polls:
+                self._expire(now)
+            if self.on_tick is not None:
+                self.on_tick(now)
         except Exception as error:  # noqa: BLE001 - see _fail
             self._fail(error)
             return
-        if self.snapshots is not None:
-            self.snapshots.tick()
-        self._ticks += 1
-        if self._ticks % _EXPIRE_TICKS == 0:
-            self._expire(now)
+        self._set_timer(self._idle_ticks())
         late = self.leases.waits or self.requests.is_due(now)
         if late or self.raft.has_ready() or self._reads.has_waiting:
             self.wake()
+
+    def _idle_ticks(self) -> int:
+        """Return the number of ticks after which this member has to wake up."""
+        if (
+            not self.requests.is_idle
+            or self.leases.pending()
+            or (self.snapshots is not None and self.snapshots.is_busy)
+        ):
+            return 1
+        return min(self.raft.quiet_ticks(), _EXPIRE_TICKS if self.is_leader else _FOLLOWER_TICKS)
+
+    def _set_timer(self, ticks: int) -> None:
+        at = self._next_tick_at + (ticks - 1) * self._tick_s
+        self._timer_ticks = ticks
+        if self._tick_handle is not None:
+            if at == self._timer_at:
+                return
+            self._tick_handle.cancel()
+        self._timer_at = at
+        self._tick_handle = self._loop.call_at(at, self._tick)
 
     def _expire(self, now: float) -> None:
         self.space.poll()
@@ -420,10 +475,14 @@ class Replica:
     # The pump
 
     def _pump(self) -> None:
+        if self._timer_ticks > 1:
+            self._catch_up()
         self._pump_scheduled = self._frames_matter = False
         if self._running:
             try:
                 self._serve()
+                if self._timer_ticks > 1:
+                    self._set_timer(self._idle_ticks())
             except Exception as error:  # noqa: BLE001 - see _fail
                 self._fail(error)
 

@@ -26,6 +26,7 @@ from plasmacloud.rpc.server.routes import CallCheck, HasMetadata
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 _BEARER: Final = "Bearer "
+_WATCH: Final = "/etcdserverpb.Watch/Watch"
 _NOT_FROM_THE_DATA: Final = (
     "/etcdserverpb.Maintenance/",
     "/etcdserverpb.Cluster/",
@@ -109,7 +110,9 @@ class Access:
         def check(call: HasMetadata) -> RpcError | Awaitable[RpcError | None] | None:
             if replica.state_check.is_corrupt and not call.path.startswith(_NOT_FROM_THE_DATA):
                 return RpcError(StatusCode.UNAVAILABLE, CORRUPT)
-            if not replica.leader_id and dict(call.metadata).get("hasleader") == "true":
+            # A new watch waits out an election, as the running ones do. Kubernetes would otherwise reload its cache.
+            has_leader = replica.leader_id or (call.path == _WATCH and replica.between_leaders)
+            if not has_leader and dict(call.metadata).get("hasleader") == "true":
                 return RpcError(StatusCode.UNAVAILABLE, NO_LEADER)
             return self._admit(call) if users.enabled else None
 

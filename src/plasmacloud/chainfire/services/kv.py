@@ -16,6 +16,7 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.auth.request_checks import check_txn
 from plasmacloud.chainfire.client_limits import ClientLimits
+from plasmacloud.chainfire.mvcc.encoding import plain_get
 from plasmacloud.chainfire.mvcc.errors import COMPACTED, RefusalKind
 from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.mvcc.plain_txn import MAX_PLAIN_OPS, plain_txn
@@ -114,6 +115,9 @@ class KvService:
         self._command(CommandKind.COMPACT, call, body, waiter)
 
     def _range(self, call: Call, body: bytes) -> None:
+        if key := plain_get(body):  # always valid
+            self._replica.read(_PlainGet(self, call, key))
+            return
         try:
             request = validate_range(body)
             if request.serializable:
@@ -176,6 +180,39 @@ class KvService:
             call.reply(answer)
         else:
             self._long_reads.add(call, query_work(answer))
+
+    def serve_get(self, call: Call, key: bytes) -> None:
+        """Answer a `plain_get`. Raises `RpcRefusal`."""
+        if call.congested:
+            call.fail(StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
+            return
+        if self._users.enabled:
+            self._users.check_read(self._access.identify(call), key, b"")
+        call.reply(self._store.get_plain(key))
+
+
+class _PlainGet:
+    """A `LinearizableRead` of one key, which needs neither a parsed request nor a closure."""
+
+    __slots__ = ("_call", "_key", "_service")
+
+    def __init__(self, service: KvService, call: Call, key: bytes) -> None:
+        self._service = service
+        self._call = call
+        self._key = key
+
+    def run(self) -> None:
+        call = self._call
+        try:
+            if not call.done:
+                self._service.serve_get(call, self._key)
+        except RpcRefusal as refusal:
+            call.fail(refusal.code, refusal.message)
+        except Exception as error:  # noqa: BLE001 - fail only this call, not the replica
+            call.fail_with(error)
+
+    def fail(self, code: StatusCode, message: str) -> None:
+        self._call.fail(code, message)
 
 
 def refused_for_space(replica: Replica, kind: CommandKind, body: bytes, call: Call) -> bool:

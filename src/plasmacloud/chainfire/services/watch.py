@@ -68,7 +68,7 @@ class WatchService:
 
     async def _watch(self, call: StreamCall) -> None:
         needs_leader = dict(call.metadata).get("hasleader") == "true"
-        if needs_leader and not self._replica.leader_id:
+        if needs_leader and not self._replica.leader_id and not self._replica.between_leaders:
             raise RpcError(StatusCode.UNAVAILABLE, NO_LEADER)
         if self._leaving:
             raise RpcError(StatusCode.UNAVAILABLE, LEAVING)

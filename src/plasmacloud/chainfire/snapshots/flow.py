@@ -269,6 +269,11 @@ class SnapshotFlow:
             self._senders[member].connected(self._loop.time())
             self._poll(member)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot is being sent, which `tick` paces."""
+        return bool(self._senders)
+
     def tick(self) -> None:
         """Handle timeouts, rate limits and the removal of an unused snapshot."""
         now = self._loop.time()

@@ -48,6 +48,8 @@ IGNORED_OPTIONS: Final = frozenset(
     }
 )
 _SECTIONS: Final = {"client-transport-security": "", "peer-transport-security": "peer-"}
+_UNUSED_DEFAULTS: Final = ("proxy-", "discovery-fallback", "self-signed-cert-validity")
+"""Settings of etcd's sample file that matter only with a proxy, discovery or automatic certificates."""
 _VARIABLE: Final = re.compile(r"^\s*(?:export\s+)?ETCD_([A-Z0-9_]+)=(.*)$", re.MULTILINE)
 _TRUE, _FALSE = ("true", "t", "1"), ("false", "f", "0")
 
@@ -96,7 +98,7 @@ def _with_config_file(args: list[str]) -> list[str]:
 def read_config_file(path: Path) -> list[str]:
     """Return the flags for an etcd configuration: a YAML file, or a file of ``ETCD_NAME=value`` lines.
 
-    Settings that are empty, false or 0 select etcd's default, and are left out. Raises `ConfigError`.
+    Settings that are empty, false, off or 0 select etcd's default, and are left out. Raises `ConfigError`.
     """
     from yaml import YAMLError
 
@@ -117,7 +119,11 @@ def read_config_file(path: Path) -> list[str]:
         raise ConfigError(
             f"{path} is not an etcd configuration", hint="give etcd's YAML file, or ETCD_NAME=value lines"
         )
-    return [f"--{name}={value}" for name, value in _flatten(settings) if value.lower() not in ("", "0", "false")]
+    return [
+        f"--{name}={value}"
+        for name, value in _flatten(settings)
+        if value.lower() not in ("", "0", "false", "off") and not name.startswith(_UNUSED_DEFAULTS)
+    ]
 
 
 def _flatten(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:

@@ -29,6 +29,7 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import FaultInjected, LeaseTried, NodeStarted, ProcessEnded, VersionSeen
 
 UP, BACK = "upgrade", "go-back"
+_NEWEST_VERSION = 2  # the cluster version of releases 0.2.0 and later
 _LOOK_S = 0.05
 _TTL_S = 1
 _GONE_S = 15.0
@@ -150,7 +151,10 @@ async def _try_lease(endpoint: str, key: str, deadline: float) -> str:
 
 
 def check_version(case: Case) -> Check:
-    """Check that the cluster version stays unchanged while any node runs the old release, then rises everywhere."""
+    """Check that the cluster version stays unchanged while any node runs the old release, then rises everywhere.
+
+    A cluster that starts at the newest version has nothing to rise to.
+    """
     released = {event.node for event in case.record.events if isinstance(event, NodeStarted)}
     next_program = dict.fromkeys(released, BACK)  # the version each node starts next
     versions: dict[str, int] = {}
@@ -181,7 +185,7 @@ def check_version(case: Case) -> Check:
     limit_ms, took_ms = case.plan.threshold("rise_max_ms"), (rose_ns - upgraded_ns) / 1e6
     if verdict is Verdict.PASS and not upgraded_ns:
         verdict, found = Verdict.INCONCLUSIVE, ("not every node was upgraded",)
-    elif verdict is Verdict.PASS and not (rose_ns and took_ms <= limit_ms):
+    elif verdict is Verdict.PASS and first < _NEWEST_VERSION and not (rose_ns and took_ms <= limit_ms):
         verdict, found = Verdict.FAIL, tuple(f"{n}: {programs[n]}, version {versions[n]}" for n in sorted(versions))
     measured = f"{first} to {max(versions.values())}, {took_ms:.0f} ms after the last start" if rose_ns else "no rise"
     return Check("version-rises-last", verdict, measured, f"after the last upgrade, <= {limit_ms:g} ms", found)
