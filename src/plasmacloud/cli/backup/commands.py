@@ -96,6 +96,7 @@ def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any
         subjects=selection.sources,
         machine=given["machine"],
         key=key,
+        tls=settings.tls,
         keep=keep,
         automatic=everything,
         **more,

@@ -28,7 +28,7 @@ def status(settings: Settings) -> int:
     from plasmacloud.operations.health.verdict import format_elapsed
 
     async def work(client: "Client") -> list[dict[str, Any]]:
-        sources, reports = await read_sources(client), (await read_snapshot(client)).backups
+        sources, reports = await read_sources(client, settings.tls), (await read_snapshot(client)).backups
         states = dict.fromkeys(sources, "ok")
         states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
         states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")

@@ -108,8 +108,9 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
         async with connect(machine) as client:
             while store.running and time.monotonic() < deadline_s:
                 with contextlib.suppress(ClientError):
+                    lost = await declare_disks_lost(client) if disks_lost else ()
                     await forget_directories(client)
-                    return await declare_disks_lost(client) if disks_lost else ()
+                    return lost
                 await asyncio.sleep(0.2)
         raise PlasmaError("the restored store did not start", hint=f"see {store.log_path}")
 

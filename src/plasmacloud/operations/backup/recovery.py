@@ -23,7 +23,7 @@ from plasmacloud.lightningstor import records as objects
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.operations.backup.destinations import BackupDestination
-from plasmacloud.operations.backup.inventory import read_names, read_sources
+from plasmacloud.operations.backup.inventory import object_metadata, read_names, read_sources
 from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS
 from plasmacloud.operations.backup.restore import choose
@@ -36,8 +36,8 @@ from plasmacloud.vmc.service.vms import read_inventory
 
 _VMC: Final = "/plasmacloud/vmc/"
 _S3: Final = "/plasmacloud/s3/"
-_S3_STORE: Final = b"/plasmacloud/s3/v1/store"
-_KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.PREFIX + b"webhooks/")
+_S3_STORE: Final = objects.STORE.encode()
+_KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.WEBHOOKS)
 _KINDS: Final = ("images", "vms", "buckets", "metrics")
 _READY_S: Final = 120.0
 _FIRST_START_S: Final = 120.0
@@ -134,7 +134,8 @@ class Recovery:
 
     async def _is_serving(self, kind: str) -> bool:
         if kind == "buckets":
-            return object_health(await read_layout(self._client)).serving
+            async with object_metadata(self._client, self._tls) as metadata:
+                return object_health(await read_layout(metadata)).serving
         if kind == "metrics":
             return judge_metrics(await read_map(self._client)).serving
         return bool(await read_names(self._client, vm_records.IMAGE_SERVERS))

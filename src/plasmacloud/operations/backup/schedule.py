@@ -9,6 +9,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import BackupDestination
@@ -48,6 +49,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     subjects: Callable[[Client], Awaitable[Sequence[Source]]]
     machine: str
     key: bytes | None
+    tls: TlsFiles | None = None
     keep: Mapping[str, int] = {}
     every_s: float = 0.0
     trial: bool = True
@@ -142,7 +144,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 proven_ns=proven.pop("", 0),
                 others=proven,
                 every_s=self.every_s,
-                buckets=await bucket_times(client),
+                buckets=await bucket_times(client, self.tls),
                 automatic=self.automatic and bool(self.every_s),
                 problem=problem,
             )

@@ -43,7 +43,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
             # A source that is waiting to be restored is empty, and its backup would displace the good ones.
             lost, excluded = await read_names(client, LOST), await read_names(client, EXCLUDED)
             pools = sorted({f"images/{key.partition('/')[0]}" for key in await read_names(client, IMAGE_SERVERS)})
-            there = [name for name in (*await read_sources(client), *pools) if name not in excluded]
+            there = [name for name in (*await read_sources(client, self.tls), *pools) if name not in excluded]
             for each in ("*",) if self.named is None else self.named:
                 names += fnmatch.filter(there, each) if "*" in each else [each]
             names = [name for name in dict.fromkeys(names) if name not in lost]

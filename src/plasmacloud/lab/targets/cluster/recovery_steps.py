@@ -21,7 +21,7 @@ async def drive_recovery(rig: ClusterRig) -> None:
 
     rig.progress.doing = "backing up"
     for host in NAMES[1:]:
-        await rig.plasma(host, "backup", "run", place, *key, "--store-only", "--no-trial", "--machine", host)
+        await rig.plasma(host, "backup", "run", place, *key, "--store-only", "--machine", host)
     await rig.plasma("h1", "backup", "run", place, *key, "--machine", "h1")
     printed, backed_up_s = printed_ticks(rig, "db"), time.monotonic()
     await rig.plasma("h1", "backup", "run", place, *key, "--machine", "h1", "--vms", "db")

@@ -15,17 +15,18 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.tls import ClientTls, TlsFiles
-from plasmacloud.client import Client, Txn, missing, put
+from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed, cut
 from plasmacloud.common.s3_protocol.documents import parse
 from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.lightningstor.rules.policies import CANNED
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
-from plasmacloud.operations.backup.inventory import read_buckets
+from plasmacloud.operations.backup.inventory import object_metadata, read_buckets
 
 _KEY_LEASE_S: Final = 60
 _UNTIL: Final = "x-amz-object-lock-retain-until-date"
@@ -52,7 +53,8 @@ class BucketSource:
         self._name, self._tls = name, tls
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
-        bucket = (await read_buckets(client)).get(self._name)
+        async with object_metadata(client, self._tls) as metadata:
+            bucket = (await read_buckets(metadata)).get(self._name)
         if bucket is None:
             raise ConfigError(f"there is no bucket {self._name}", hint="see `plasma s3 bucket list`")
         before = {} if writer.base is None or writer.base.is_fragmented else writer.base.files
@@ -84,8 +86,9 @@ async def restore_objects(client: Client, reader: ChunkReader, name: str, tls: T
     A missing bucket is created with its backed-up owner and settings. Existing objects are never overwritten.
     """
     bucket = msgspec.structs.replace(records.decode_bucket(reader.manifest.settings), name=name)
-    key = records.BUCKETS + name.encode()
-    await client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(bucket))))
+    async with object_metadata(client, tls) as metadata:
+        if name not in await read_buckets(metadata):
+            await Catalog(metadata, records.OPERATOR).create_bucket(bucket)
     async with _own_s3(client, tls) as s3:
         there = {key async for key, _ in _list(s3, name)}
         wanted = {key: file for key, file in reader.manifest.files.items() if key not in there}
@@ -133,9 +136,6 @@ async def _list(s3: S3Client, bucket: str) -> AsyncIterator[tuple[str, str]]:
 @contextlib.asynccontextmanager
 async def _own_s3(client: Client, tls: TlsFiles | None) -> AsyncIterator[S3Client]:
     """Connect to the cluster's S3 service with an access key that expires when this process ends."""
-    server = next(iter((await read_layout(client)).servers.values()), None)
-    if server is None:
-        raise StorageError("no S3 server is running", hint="see `plasma s3 status`")
     key = records.AccessKey(
         id=f"PL{secrets.token_hex(9).upper()}",
         secret=secrets.token_hex(20),
@@ -143,8 +143,11 @@ async def _own_s3(client: Client, tls: TlsFiles | None) -> AsyncIterator[S3Clien
         policies={"readwrite": CANNED["readwrite"]},
     )
     context = ssl.create_default_context() if tls is None else ClientTls(tls, protocols=("http/1.1",)).context
-    async with client.lease(_KEY_LEASE_S) as lease:
-        await client.put(records.ACCESS_KEYS + key.id.encode(), msgspec.json.encode(key), lease=lease.id)
+    async with object_metadata(client, tls) as metadata, metadata.lease(_KEY_LEASE_S) as lease:
+        server = next(iter((await read_layout(metadata)).servers.values()), None)
+        if server is None:
+            raise StorageError("no S3 server is running", hint="see `plasma s3 status`")
+        await metadata.put(records.ACCESS_KEYS + key.id.encode(), msgspec.json.encode(key), lease=lease.id)
         account = S3Account(endpoint=server.url, access_key=key.id, secret_key=key.secret)
         async with S3Client(account, internal=context) as s3:
             yield s3
