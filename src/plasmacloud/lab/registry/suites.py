@@ -12,6 +12,7 @@ from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
+from plasmacloud.lab.targets.kubernetes.scenarios import KubernetesEtcdSuite, KubernetesSuite
 from plasmacloud.lab.targets.patroni.scenarios import PatroniEtcdSuite, PatroniSuite
 from plasmacloud.lab.targets.prismnet.migration import NetworkMigration
 from plasmacloud.lab.targets.prismnet.scenarios import NETWORK_SUITES
@@ -83,6 +84,8 @@ _ALL: tuple[Suite, ...] = (
     Val13x(),
     PatroniSuite(),
     PatroniEtcdSuite(),
+    KubernetesSuite(),
+    KubernetesEtcdSuite(),
 )
 SUITES: dict[str, Suite] = {suite.name: suite for suite in _ALL}
 
