@@ -38,7 +38,7 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         space=await _space(client),
         pools=await _read(client, SERVERS, DiskServer),
         backups=await _read(client, REPORTS, Report),
-        sources=await read_sources(client),
+        sources=await read_sources(client, tls),
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
     )
