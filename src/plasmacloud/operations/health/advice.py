@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -74,6 +75,8 @@ def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
     for name, (serving, _) in unsafe_services(snapshot).items():
         says = "cannot survive the loss of a machine" if serving else "is not fully available"
         yield Advice(subject=_SERVICES[name], says=says, command=f"plasma {name} status", down=not serving)
+    for problem in judge_metrics(snapshot.metrics).problems[:_SAID]:
+        yield Advice(subject="FlareDB", says=f"reports a problem: {problem}", command="plasma flaredb status")
 
 
 def find_remedy(inventory: Inventory) -> tuple[str, str]:

@@ -119,7 +119,7 @@ class Hosts:
     def fill_disk(self, host: str) -> int:
         """Use up the space of a machine's small disk, and return how many bytes are still free."""
         assert self.small_disks
-        with contextlib.suppress(OSError), (self._visible(host) / _FILLER).open("wb", buffering=0) as file:
+        with contextlib.suppress(OSError), (self._visible(host) / _FILLER).open("ab", buffering=0) as file:
             while True:
                 file.write(bytes(1 << 20))
         return shutil.disk_usage(self._visible(host)).free
@@ -228,6 +228,10 @@ class Hosts:
     def disk_file(self, host: str, vm: str) -> Path:
         """Return the replica of a VM's disk on a machine that has one."""
         return min((self._visible(host) / "disks").glob(f"{vm}-*.raw"))
+
+    def pool_files(self, host: str) -> list[Path]:
+        """Return the replicas on a machine."""
+        return sorted((self._visible(host) / "disks").glob("*.raw"))
 
     def guests(self) -> tuple[GuestProcess, ...]:
         """Return the QEMU processes on all running hosts."""
