@@ -70,6 +70,7 @@ def test_a_service_account_does_not_log_in(here: Installation) -> None:
         (CAROL | {"preferred_username": "carol+test@example.org"}, {}, "unusable user name"),
         (CAROL | {"preferred_username": "a/../b"}, {}, "unusable user name"),
         (CAROL | {"email": "carol@example.org", "email_verified": False}, {"user_claim": "email"}, "not verified"),
+        (CAROL | {"email": "carol@example.org", "email_verified": "false"}, {"user_claim": "email"}, "not verified"),
         (CAROL, {"make_users": False}, "there is no such user"),
     ],
 )

@@ -188,3 +188,10 @@ def test_a_document_is_asked_for_seldom() -> None:
         assert await kept.get() == "four"
 
     asyncio.run(main())
+
+
+def test_the_device_flow_accepts_the_field_name_that_google_uses(corp: OpenIdProvider) -> None:
+    codes = b'{"device_code": "d", "user_code": "u", "expires_in": 60, "verification_url": "https://login.example/d"}'
+    corp.bad["/device"] = always(200, codes)
+    client = ProviderClient(Provider(name="corp", issuer=corp.url, client_id=CLIENT))
+    assert asyncio.run(client.authorize_device(SECRET)).verification_uri == "https://login.example/d"

@@ -82,7 +82,13 @@ class ProviderClient:
             )
         fields = {"client_id": self.provider.client_id, "scope": self.provider.scope}  # many providers need both
         answer = await self._post(metadata, metadata.device_authorization_endpoint, secret, fields)
-        return self._decode(answer, DeviceAuthorization)
+        fields_sent = self._decode(answer, dict[str, object])
+        if "verification_url" in fields_sent:  # Google uses the name from a draft of the RFC.
+            fields_sent.setdefault("verification_uri", fields_sent["verification_url"])
+        try:
+            return msgspec.convert(fields_sent, DeviceAuthorization)
+        except msgspec.ValidationError as error:
+            raise ProviderFailed(f"{self.provider.name} sent an invalid OpenID response: {error}") from None
 
     async def get_claims(self, secret: str, grant: Mapping[str, str], nonce: str | None) -> dict[str, Any]:
         """Redeem a grant and return the user's validated claims. Raises `ProviderFailed` and `LoginRefused`."""

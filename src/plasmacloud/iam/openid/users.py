@@ -34,7 +34,8 @@ def read_external_user(claims: Mapping[str, Any], provider: Provider) -> Externa
             f"{provider.name} did not send the user name claim {provider.user_claim}",
             hint="choose another claim with `plasma iam provider put --user-claim`, or have the provider send it",
         )
-    if provider.user_claim == "email" and claims.get("email_verified") is False:
+    # Some providers send this claim as a string, and some not at all.
+    if provider.user_claim == "email" and claims.get("email_verified", True) not in (True, "true"):
         raise LoginRefused(f"{provider.name} has not verified the address {name!r}")
     theirs = claims.get(provider.groups_claim, [])
     theirs = [theirs] if isinstance(theirs, str) else theirs if isinstance(theirs, list) else []
