@@ -5,6 +5,7 @@ import json
 import sys
 import urllib.error
 import urllib.request
+from base64 import urlsafe_b64encode
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,8 +15,10 @@ from iam_server import ChainFire, IamServer, Store, User, until
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
+from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
 
 PASSWORD = "correct horse"
+NOT_UTF_8 = urlsafe_b64encode(b'{"alg":"ES256","typ":"at+jwt","kid":"\xff"}').decode().rstrip("=") + ".e30.e30"
 
 
 class VmApi:
@@ -32,11 +35,11 @@ class VmApi:
         self.process.start()
         until(lambda: "serving" in self.process.log_path.read_text() or not self.process.running, "it does not serve")
 
-    def ask(self, token: str, method: str, path: str, body: object = None) -> tuple[int, str]:
+    def ask(self, token: str, method: str, path: str, body: object = None, more: dict | None = None) -> tuple[int, str]:
         """Status, and the body or the kind of problem."""
         data = None if body is None else json.dumps(body).encode()
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        request = urllib.request.Request(self._url + path, data, headers, method=method)
+        request = urllib.request.Request(self._url + path, data, headers | (more or {}), method=method)
         try:
             with urllib.request.urlopen(request, timeout=30) as answer:
                 return answer.status, answer.read().decode()
@@ -131,8 +134,51 @@ def test_a_policy_is_about_single_vms(site: Site) -> None:
     until(lambda: site.vms.ask(token, "POST", "/v1/vms/prod-1/stop")[0] == 404, "the policy still counts")
 
 
+def test_a_forbidden_effect_is_refused_on_every_route(site: Site) -> None:
+    token = site.token_for("thorough", "admin")
+    spec = VmSpec(name="keep-1", uuid="0123456789abcdef", image="ticker")
+    site.write(VMS + spec.name, encode_record(spec))
+    actions = '[Action::"vm.stop", Action::"vm.export"]'
+    text = f'forbid(principal, action in {actions}, resource) when {{ resource.name like "keep-*" }};'
+    site.ann.does("iam", "policy", "put", "keep", "-", input=text)
+    try:
+        until(lambda: site.vms.ask(token, "POST", "/v1/vms/keep-2/stop")[0] == 403, "the policy does not arrive")
+        for call in (
+            ("PUT", "/v1/vms/keep-1", {"image": "ticker", "running": False}),
+            ("DELETE", "/v1/vms/keep-1?force=true"),
+            ("POST", "/v1/vms/keep-1/snapshots/any/rollback?force=true"),
+            ("POST", "/v1/vms/keep-1/clone", {"name": "mine"}),
+        ):
+            assert site.vms.ask(token, *call) == (403, "forbidden"), call
+        assert site.vms.ask(token, "PUT", "/v1/vms/keep-1", {"image": "ticker"}, {"If-None-Match": "*"})[0] == 409
+        assert json.loads(site.vms.ask(token, "GET", "/v1/vms/keep-1")[1])["spec"]["running"]
+    finally:
+        site.ann.does("iam", "policy", "delete", "keep")
+        with SyncClient(site.store.endpoints) as client:
+            client.delete(VMS + spec.name)
+
+
+def test_a_token_made_with_an_expiring_token_ends_with_it(site: Site) -> None:
+    def make(token, **body):
+        headers = {"Authorization": f"Bearer {token}"}
+        request = urllib.request.Request(site.iam.url + "/v1/api-tokens", json.dumps(body).encode(), headers)
+        with urllib.request.urlopen(request, timeout=30) as answer:
+            return json.load(answer)
+
+    site.token_for("brief", "viewer")
+    parent = make(site.ann.does("token", "show").strip(), user="brief", lifetime_s=600)
+    grandchild = make(make(parent["token"])["token"])
+    assert grandchild["expires_s"] == parent["expires_s"]
+    with pytest.raises(urllib.error.HTTPError, match="409") as refused:
+        make(parent["token"], lifetime_s=601)
+    refused.value.close()
+    until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 200, "the token does not arrive")
+    site.ann.does("token", "revoke", parent["id"])
+    until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 401, "it outlives its parent")
+
+
 def test_whoever_has_no_token_reads_nothing_but_how_the_process_is(site: Site) -> None:
-    for token in ("", "wrong", "a.b.c"):
+    for token in ("", "wrong", "a.b.c", NOT_UTF_8):
         for path in ("/v1/vms", "/v1/hosts", "/v1/pools", "/v1/events", "/metrics"):
             assert site.vms.ask(token, "GET", path) == (401, "unauthenticated")
     for path in ("/livez", "/readyz", "/schema/openapi.json"):

@@ -221,11 +221,31 @@ def add_api_token(directory: Directory, token: ApiToken) -> Plan:
     return {records.API_TOKENS + token.id: token}
 
 
+def derive_api_token(directory: Directory, token: ApiToken, parent_id: str) -> ApiToken:
+    """Limit a new token to the lifetime of the API token with which it is requested. Raises `IamError`.
+
+    A parent that never expires sets no limit, so that a program can rotate its token.
+    """
+    parent = directory.api_tokens.get(parent_id)
+    if parent is None:
+        raise IamError("the API token of this request has been revoked")
+    if not parent.expires_s:
+        return token
+    if token.expires_s > parent.expires_s:
+        left_s = max(0, int(parent.expires_s - token.created_s))
+        hint = f"ask for at most {left_s} seconds, or create the token after `plasma login`"
+        raise IamError("a token cannot create one that outlives it", hint=hint)
+    return msgspec.structs.replace(token, expires_s=token.expires_s or parent.expires_s, parent=parent.id)
+
+
 def revoke_api_token(directory: Directory, token_id: str) -> Plan:
-    """Plan the revocation of an API token."""
+    """Plan the revocation of an API token and of those derived from it."""
     if token_id not in directory.api_tokens:
         raise NotFound(f"API token {token_id} does not exist")
-    return {records.API_TOKENS + token_id: None}
+    revoked = {token_id}
+    while more := {each.id for each in directory.api_tokens.values() if each.parent in revoked} - revoked:
+        revoked |= more
+    return {records.API_TOKENS + each: None for each in sorted(revoked)}
 
 
 def make_administrator(directory: Directory, name: str, hashed: str, now_s: float) -> Plan:

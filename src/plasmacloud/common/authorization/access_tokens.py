@@ -100,7 +100,7 @@ def read_signed(token: str, keys: Mapping[str, PublicKey]) -> tuple[Claims, Publ
     head, body, _signature = map(_decode, parts)
     try:
         header = msgspec.json.decode(head, type=_Header)
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         raise TokenRefused("the token's header is not that of an access token") from None
     if header.alg != ALGORITHM or header.typ != TYPE:
         raise TokenRefused(f"the token is not signed with {ALGORITHM}, or is not an access token")
@@ -114,7 +114,7 @@ def read_signed(token: str, keys: Mapping[str, PublicKey]) -> tuple[Claims, Publ
         raise TokenRefused("the token's signature is invalid") from None
     try:
         return msgspec.json.decode(body, type=Claims), key
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         raise TokenRefused("the token lacks the required claims of an access token") from None
 
 

@@ -24,6 +24,7 @@ _UNNAMED: Final = "iam.change"
 _CALLER: Final = "plasma.caller"
 _ABOUT: Final = "plasma.about"
 _JUDGE: Final = "plasma.judge"
+_REQUIRE: Final = "plasma.require"
 
 
 def needs(action: str) -> dict[str, Any]:
@@ -72,8 +73,13 @@ class IdentityGuard:
                     raise Problem(FORBIDDEN, decision.why)
             return caller
 
+        def require_also(effect: str, of: str) -> None:
+            decision = self._verifier.decide(judge(), effect, self._project_of(effect, connection), of)
+            if not decision.allowed:
+                raise Problem(FORBIDDEN, f"this request also needs {effect} for {of}, but {decision.why}")
+
         judge()
-        state[_JUDGE] = judge
+        state[_JUDGE], state[_REQUIRE] = judge, require_also
 
     def _identify(self, authorization: str, certificate: bytes | None) -> Caller:
         scheme, _, token = authorization.partition(" ")
@@ -86,6 +92,15 @@ class IdentityGuard:
             raise Problem(UNAUTHENTICATED, str(refused), hint=refused.hint or "plasma login NAME") from None
         except Stale as stale:
             raise Problem(STALE, str(stale)) from None
+
+
+def require(scope: Scope, action: str, name: str) -> None:
+    """Raise `Problem` unless the caller may also do this, as a side effect of the route's own action.
+
+    A server without IAM has no permissions to check.
+    """
+    if (check := scope["state"].get(_REQUIRE)) is not None:
+        check(action, name)
 
 
 def caller_of(scope: Scope) -> Caller | None:

@@ -173,6 +173,8 @@ class ApiToken(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""
     created_s: float = 0.0
     expires_s: float = 0.0
+    parent: str = ""
+    """The expiring API token with which this one was created. Revoking that one revokes this one too."""
 
 
 class Provider(msgspec.Struct, frozen=True, kw_only=True):

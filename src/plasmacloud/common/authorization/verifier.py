@@ -47,12 +47,13 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     """An authenticated caller.
 
     ``token_id`` identifies the token in logs. ``certified`` means that the token was issued for a certificate whose
-    common name is the caller's name.
+    common name is the caller's name. ``by_api_token`` means that ``token_id`` is that of an API token.
     """
 
     name: str
     token_id: str
     certified: bool = False
+    by_api_token: bool = False
 
 
 class Copy(Protocol):
@@ -140,7 +141,7 @@ class Verifier:
         if record.expires_s and record.expires_s <= self._now():
             raise TokenRefused("the API token has expired")
         _check_enabled(self.directory.users.get(record.user))
-        return Caller(name=record.user, token_id=record.id)
+        return Caller(name=record.user, token_id=record.id, by_api_token=True)
 
     def _read(self, token: str, directory: Directory) -> Claims:
         """Return a token's claims. The signature check is cached for as long as the signing key exists."""

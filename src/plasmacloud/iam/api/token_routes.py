@@ -146,18 +146,24 @@ async def list_api_tokens(caller: Caller, client: Client) -> list[ApiTokenAnswer
     "/v1/api-tokens",
     status_code=201,
     summary="Create an API token",
-    responses=refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, STORE),
+    responses=refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE),
     opt=IDENTIFIED,
     tags=["tokens"],
 )
 async def make_api_token(data: NewApiToken, caller: Caller, client: Client) -> Response[ApiTokenAnswer]:
-    """Create an API token with the permissions of its user. The secret is returned only in this response."""
+    """Create an API token with the permissions of its user. The secret is returned only in this response.
+
+    A token that is created with an expiring API token ends with it. A certificate-bound token cannot create any.
+    """
     user = data.user or caller.name
+    if caller.certified:
+        hint = "an administrator can create one: plasma token create --user NAME"
+        raise Problem(FORBIDDEN, "a certificate-bound token cannot create a token that works without it", hint=hint)
     if data.lifetime_s < 0:
         raise Problem(INVALID, "lifetime_s must not be negative")
     made = secret_tokens.make_token(secret_tokens.API)
     now_s = time.time()
-    record = ApiToken(
+    asked = ApiToken(
         id=made.id,
         user=user,
         digest=made.digest,
@@ -166,8 +172,13 @@ async def make_api_token(data: NewApiToken, caller: Caller, client: Client) -> R
         expires_s=now_s + data.lifetime_s if data.lifetime_s else 0.0,
     )
 
+    record = asked
+
     def plan(directory: Directory) -> plans.Plan:
+        nonlocal record
         _check_own(directory, caller, user)
+        if caller.by_api_token:
+            record = plans.derive_api_token(directory, asked, caller.token_id)
         return plans.add_api_token(directory, record)
 
     await change(client, caller.name, f"make API token {made.id} of {user}", plan)
