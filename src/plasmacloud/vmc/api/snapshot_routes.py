@@ -8,10 +8,11 @@ import msgspec
 from litestar import Controller, Response, delete, get, post
 from litestar.params import QueryParameter
 from litestar.response import Stream
+from litestar.types import Scope
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.authorization.guard import needs, require
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
@@ -130,12 +131,17 @@ class SnapshotRoutes(Controller):
         client: Client,
         orders: VmActions,
         pools: PoolAccess,
+        scope: Scope,
         force: Force = False,
         start: Start = False,
         key: IdempotencyKey = "",
         wait: Wait = "",
     ) -> Response[VmAnswer]:
         """Return the disks of a stopped VM to a snapshot. Everything written since then is permanently lost."""
+        if force:
+            require(scope, "vm.stop", name)
+        if force or start:
+            require(scope, "vm.start", name)
 
         async def order() -> VmSpec:
             return await request_rollback(client, name, snapshot, pools.tls, force=force, start=start)
@@ -151,10 +157,15 @@ class SnapshotRoutes(Controller):
         client: Client,
         orders: VmActions,
         pools: PoolAccess,
+        scope: Scope,
         key: IdempotencyKey = "",
         wait: Wait = "",
     ) -> Response[VmAnswer]:
         """Create an independent copy of the VM, and return that copy."""
+        require(scope, "vm.export", name)  # The copy shows all of its data, possibly to other users.
+        require(scope, "vm.put", data.name)
+        if data.running:
+            require(scope, "vm.start", data.name)
 
         async def order() -> VmSpec:
             return await copies.clone_vm(
