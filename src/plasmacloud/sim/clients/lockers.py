@@ -27,7 +27,7 @@ from plasmacloud.sim.runtime.clock import NS_PER_S, World
 from plasmacloud.sim.runtime.trace import Trace
 from plasmacloud.sim.violation import Violation
 
-_NAME = b"mutex"
+_NAME = b"owner"  # outside the key ranges that other clients write
 _TTL_S = 1_000_000  # never expires, so that only a release passes the lock on
 _PATIENCE_S = 0.4
 _MEAN_HOLD_S = 0.5
