@@ -4,9 +4,10 @@ from typing import Annotated
 
 from litestar import Controller, Response, delete, get, post, put
 from litestar.params import HeaderParameter, QueryParameter
+from litestar.types import Scope
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.authorization.guard import needs, require
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
     FORBIDDEN,
@@ -32,6 +33,9 @@ from plasmacloud.vmc.service.protection import Protections, read_protections
 
 IdempotencyKey = Annotated[
     str, HeaderParameter(name="Idempotency-Key", required=False, description="Calls with the same key run only once.")
+]
+OnlyNew = Annotated[
+    str, HeaderParameter(name="If-None-Match", required=False, description="With *, an existing VM is not changed.")
 ]
 Force = Annotated[bool, QueryParameter(name="force", description="Power off without a guest shutdown.")]
 WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Also move the disk, in the background.")]
@@ -90,7 +94,14 @@ class VmRoutes(Controller):
         opt=needs("vm.put"),
     )
     async def put_vm(
-        self, name: str, data: WantedVm, client: Client, orders: VmActions, wait: Wait = ""
+        self,
+        name: str,
+        data: WantedVm,
+        client: Client,
+        orders: VmActions,
+        scope: Scope,
+        only_new: OnlyNew = "",
+        wait: Wait = "",
     ) -> Response[VmAnswer]:
         """Set the VM's complete specification. Omitted fields get their defaults, unless they may be null.
 
@@ -100,7 +111,11 @@ class VmRoutes(Controller):
 
         async def order() -> VmSpec:
             inventory = await vm_service.read_inventory(client)
+            if only_new == "*" and name in inventory.vms:
+                raise Problem(CONFLICT, f"a VM named {name} already exists")
             (step,) = apply.plan({name: data}, inventory)
+            if "running" in step.changes or (step.action is apply.Action.LAUNCH and data.running):
+                require(scope, "vm.start" if data.running else "vm.stop", name)
             written = await apply.carry_out(client, step)
             there = inventory.vms[name].spec if written is None else written
             assert there is not None, "a no-op step implies that the VM exists"
@@ -116,9 +131,11 @@ class VmRoutes(Controller):
         opt=needs("vm.delete"),
     )
     async def delete_vm(
-        self, name: str, client: Client, orders: VmActions, force: Force = False, wait: Wait = ""
+        self, name: str, client: Client, orders: VmActions, scope: Scope, force: Force = False, wait: Wait = ""
     ) -> Response[VmAnswer | None]:
         """Delete a VM that is not running. With ``force``, a running VM is powered off first."""
+        if force:
+            require(scope, "vm.stop", name)
         return await orders.delete(name, lambda: vm_service.delete(client, name, force=force), wait)
 
     @post(
