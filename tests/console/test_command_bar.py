@@ -21,7 +21,12 @@ from plasmacloud.console.server.commands import Reply, parse_command
         ("vm delete web1", Reply(method="DELETE", path="/v1/vms/web1?wait=30s")),
         (
             "vm launch ticker clock --memory 1GiB",
-            Reply(method="PUT", path="/v1/vms/clock?wait=30s", body='{"image":"ticker","memory_mib":1024}'),
+            Reply(
+                method="PUT",
+                path="/v1/vms/clock?wait=30s",
+                body='{"image":"ticker","memory_mib":1024}',
+                headers={"If-None-Match": "*"},
+            ),
         ),
         (
             "host drain h1 --reason 'new memory'",

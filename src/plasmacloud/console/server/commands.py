@@ -29,6 +29,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     method: str = ""
     path: str = ""
     body: str = ""
+    headers: dict[str, str] = {}
     says: str = ""
 
 
@@ -109,7 +110,8 @@ def _launch_vm(_verb: str, words: _Words) -> Reply:
     except (ConfigError, ValueError) as error:
         raise _ParseError(str(error)) from None
     path = _one(_Words((name,), words.options), "memory", "cpus")
-    return Reply(method="PUT", path=f"/v1/vms/{path}?wait={_WAIT}", body=msgspec.json.encode(wanted).decode())
+    body = msgspec.json.encode(wanted).decode()
+    return Reply(method="PUT", path=f"/v1/vms/{path}?wait={_WAIT}", body=body, headers={"If-None-Match": "*"})
 
 
 def _host_action(verb: str, words: _Words) -> Reply:

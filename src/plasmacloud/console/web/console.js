@@ -121,7 +121,7 @@ async function run(line) {
   if (found.page) return location.assign(found.page);
   if (!found.method) return found.says || found.detail;
   const headers = { "Content-Type": "application/json", "Idempotency-Key": `${Date.now()}-${Math.random()}` };
-  const reply = await fetch(found.path, { method: found.method, headers, body: found.body });
+  const reply = await fetch(found.path, { method: found.method, headers: { ...headers, ...found.headers }, body: found.body });
   const body = reply.status === 204 ? {} : await reply.json();
   if (!reply.ok) return [body.detail, body.hint].filter(Boolean).join(". ");
   return body.status ? `${body.name} is ${body.status.state}${body.status.reason ? `: ${body.status.reason}` : ""}` : "done";
