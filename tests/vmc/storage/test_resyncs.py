@@ -11,6 +11,7 @@ import tarfile
 from io import BytesIO
 from pathlib import Path
 
+import msgspec
 import pytest
 from nbd_client import Guest, NbdClient
 from pool_rig import serving, wait_for
@@ -18,8 +19,12 @@ from test_replicated_pool import plasma, two_servers
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.vmc.model.records import Phase
+from plasmacloud.vmc.model.records import COPIES, Phase, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
+from plasmacloud.vmc.service.images import image_servers, receive_disk
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.replication.membership import handed_to
 
 EXPORT = "web-01234567.g1"
 MIB = 1 << 20
@@ -227,4 +232,32 @@ def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_
                 print(first.log(), second.log(), sep="\n---\n")
 
     done = asyncio.Event()
+    asyncio.run(main())
+
+
+def test_a_replaced_primary_offers_no_copy_of_its_outdated_replica(store, tmp_path, monkeypatch):
+    monkeypatch.setattr("plasmacloud.vmc.service.images._PAUSES_S", ())
+
+    async def main():
+        async with two_servers(store, tmp_path) as (first, second):
+            await first.client.put(REPLICA_HOLD, "")
+            first.process.stop()
+            copies = await first.copies("web", bool)
+            alone = msgspec.structs.replace(handed_to(copies, second.server_name()), holders=(second.server_name(),))
+            await first.client.put(COPIES + "web-01234567", encode_record(alone))
+            first.process.start()
+
+            async def address():
+                return (
+                    (await image_servers(first.client)).get("default", ())
+                    if first.log().count("registered") > 1
+                    else None
+                )
+
+            second.process.stop()
+            places = await wait_for(address, first.log)
+            with (tmp_path / "copy").open("wb") as file, pytest.raises(ImageRefused):
+                await receive_disk(places, "web-01234567", file)
+            assert (tmp_path / "copy").stat().st_size == 0
+
     asyncio.run(main())

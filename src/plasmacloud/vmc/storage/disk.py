@@ -153,14 +153,20 @@ class Disk:
         With a ``label``, the in-sync secondaries capture the same moment. Raises `PlasmaError` if this server is not
         the primary, or is changing the volumes. The caller must close the moment.
         """
-        state = self.replica_state()
-        if state.copied or state.task or ROOT not in state.sizes:
-            raise PlasmaError(f"the disk {self.name} is not ready on this server", hint="try again")
+        refusal = PlasmaError(f"the disk {self.name} is not served by this server now", hint="try again")
+        term, state = await self._pool.term_of(self.name), self.replica_state()
+        if term is None or state.copied or state.task or ROOT not in state.sizes:
+            raise refusal
         try:
             await self._files.note()
             moment = await in_thread(self._files.group.capture, list(state.sizes), label, parse_checkpoint(since))
         except (OSError, KeyError) as error:
             raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
+        with contextlib.ExitStack() as unless_confirmed:
+            unless_confirmed.callback(moment.close)
+            if await self._pool.term_of(self.name) != term:  # A replaced primary has outdated data.
+                raise refusal
+            unless_confirmed.pop_all()
         return moment
 
     async def checkpoint(self) -> None:

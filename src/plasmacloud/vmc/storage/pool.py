@@ -13,6 +13,10 @@ from plasmacloud.vmc.storage.replication.resync import RateLimit
 from plasmacloud.vmc.storage.tls import PoolTls
 
 
+async def _no_term(_disk: str) -> None:
+    return None
+
+
 async def _no_snapshots(_disk: str, _rollback: str) -> tuple[Mapping[str, Path], str]:
     raise PlasmaError("this server has no snapshots")
 
@@ -23,6 +27,8 @@ class Pool:
     qemu: Qemu
     changed: Callable[[str], None]
     """Called with a VM whose disk may need another step."""
+    term_of: Callable[[str], Awaitable[int | None]] = _no_term
+    """Reads from the store the term in which this server is a disk's primary, or None. Raises `PlasmaError`."""
     exports: dict[str, DiskExport] = field(default_factory=dict)
     """The open exports by name, which the listener reads."""
     tls: PoolTls = field(default_factory=PoolTls)

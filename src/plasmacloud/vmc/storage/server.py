@@ -21,7 +21,7 @@ from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, DiskServer, Export
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, DiskServer, Export, decode_record
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import PROTOCOL, REPLICA_HOLD, ResyncProgress
 from plasmacloud.vmc.qemu_programs import Qemu
@@ -93,6 +93,7 @@ class PoolServer:
         self._errors = ErrorThrottle("read the store")
         self.disks: dict[str, Disk] = {}
         self.snapshots = SnapshotManager(client, name, self._server, files.directory, qemu, tls, self.disks)
+        self._pool.term_of = self._read_term
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
         self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
         self._records = RecordView(client, self._grants)
@@ -137,6 +138,11 @@ class PoolServer:
             for problem in await asyncio.gather(*stops, return_exceptions=True):
                 if problem is not None:
                     log.warning("cannot sync a replica at shutdown", problem=str(problem) or "timeout")
+
+    async def _read_term(self, disk: str) -> int | None:
+        stored = (await self._client.get(COPIES + disk)).first
+        copies = None if stored is None else decode_record(stored.value, Copies)
+        return copies.term if copies is not None and copies.server == self._server and not copies.deleted else None
 
     # -- upkeep -----------------------------------------------------------------------------------------------------
 
