@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 from datetime import UTC, datetime, timedelta
 
+import msgspec
 import pytest
 from botocore.exceptions import ClientError
 from s3_cluster import MIB, S3Cluster, keys, read, refused
@@ -239,6 +240,19 @@ def test_objects_from_before_the_catalog_are_converted(alone):
     alone.run("kv", "del", "--prefix", "/lightningstor/")
     says(alone, "has lost LightningStor's records")
     assert rebuilt(alone, s3)[1] == expected
+
+
+def test_a_leased_access_key_never_reaches_the_disks(alone):
+    async def lend(client):
+        key = records.AccessKey(id="lent", secret="for a backup", user="backup")
+        lease = await client.lease_grant(600)
+        await client.put(records.ACCESS_KEYS + b"lent", msgspec.json.encode(key), lease=lease.id)
+        return lease.id
+
+    lease = on_store(alone, lend)
+    heal(alone)
+    on_store(alone, lambda client: client.lease_revoke(lease))
+    assert heal(alone)["healing"]["last"]["missing"] == 0
 
 
 def test_an_empty_mount_point_is_not_formatted(alone):

@@ -26,7 +26,7 @@ async def expire(catalog: Catalog, at_ms: int, idle_ms: int = 7 * 86_400_000) ->
     for bucket in await catalog.buckets():
         await _abort_uploads(catalog, bucket, at_ms, idle_ms)
     for bucket in filter(rules_of, await catalog.buckets()):
-        for find in (_older_versions, _heads):
+        for find in (_older_versions, _heads) if rules_of(bucket) else ():
             changes = []
             async for key, decide in find(catalog, bucket, at_ms):
                 changes.append(catalog.change(bucket, key, decide))

@@ -23,13 +23,18 @@ from plasmacloud.lightningstor.records import CatalogState, ObjectDisk, now_ms
 TOMBSTONE_MS: Final = 180 * 86_400_000
 """How long a deletion is remembered, and so the greatest age of a backup that a rebuild corrects completely."""
 _PAGE: Final = 250
+_NOT_COUNTED: Final = entry_key(records.MARKS), entry_key(records.MANIFESTS)
+"""Marks have their own check. A manifest may have been copied while it was already in the trash."""
 
 
 async def pages(client: Client, start: bytes, end: bytes | None = None) -> AsyncIterator[tuple[int, list[KeyValue]]]:
-    """Yield the records of a prefix or range in pages, each with the revision at which it was read."""
+    """Yield the records of a prefix or range in pages, each with the revision at which it was read.
+
+    Leased records, such as the access key of a running backup, are temporary and are left out.
+    """
     end, limit = end or prefix_end(start), 8 if start == records.MANIFESTS else _PAGE
     while (page := await client.get(start, range_end=end, limit=limit)).kvs:
-        yield page.header.revision, list(page.kvs)
+        yield page.header.revision, [kv for kv in page.kvs if not kv.lease]
         if not page.more:
             return
         start = page.kvs[-1].key + b"\0"
@@ -118,7 +123,7 @@ class CatalogSync:
         live = [
             (key, stamp, record_keys(key, value))
             for key, stamp, value in entries
-            if isinstance(value, bytes) and key != ROSTER and not key.startswith(entry_key(records.MARKS))
+            if isinstance(value, bytes) and key != ROSTER and not key.startswith(_NOT_COUNTED)
         ]
         absent: dict[bytes, int] = {}
         for at in range(0, len(live), 64):

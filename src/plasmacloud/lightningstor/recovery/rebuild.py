@@ -75,7 +75,8 @@ class Rebuilder:
         self._highest = 0
         self._buckets: set[str] = set()
         self._manifests: dict[str, bytes] = {}
-        self._used_manifests: dict[bytes, bytes] = {}
+        self._used_manifests: set[bytes] = set()
+        self._unwritten: list[Op] = []
         self._blobs: dict[bytes, Blob] = {}
         self._usage: dict[str, BucketUsage] = defaultdict(BucketUsage)
 
@@ -152,8 +153,8 @@ class Rebuilder:
         for name, group in itertools.groupby(found, _object_of):
             versions = [records.decode_version(value) for *_, value in group if isinstance(value, bytes)]
             wanted |= arrange(name, [version for version in versions if self._count(name, version)])
-        await self._write([put(key, value) for key, value in self._used_manifests.items() if value])
-        self._used_manifests = dict.fromkeys(self._used_manifests, b"")
+        await self._write(self._unwritten)
+        self._unwritten.clear()
         for prefix in (OLDER, HEADS):
             own = {key: value for key, value in wanted.items() if key.startswith(prefix)}
             self._report.changed += await self._make_equal(own, prefix + start, prefix + end)
@@ -170,9 +171,9 @@ class Rebuilder:
             return False
         blobs = [] if version.blob is None else [version.blob]
         if version.upload_id:
-            manifest = self._used_manifests[records.MANIFESTS + version.upload_id.encode()] = self._manifests[
-                version.upload_id
-            ]
+            record, manifest = records.MANIFESTS + version.upload_id.encode(), self._manifests[version.upload_id]
+            self._used_manifests.add(record)
+            self._unwritten.append(put(record, manifest))
             blobs = [part.blob for part in records.decode_manifest(manifest)]
         self._charge(bucket, blobs, int(not version.marker), weight(key, version))
         self._report.versions += not version.marker
