@@ -29,10 +29,7 @@ _PACKED: Final = {
     b"BZh": ("bzip2", "bunzip2"),
     b"PK\x03\x04": ("zip", "unzip"),
 }
-_DISK_HINT: Final = (
-    "use an image of a whole disk with a boot loader, such as Debian's genericcloud image for amd64, "
-    "or import it with --data-disk"
-)
+_DISK_HINT: Final = "use an image of a whole disk with a boot loader, such as Debian's genericcloud image for amd64"
 
 
 class UnbootableImageError(ImageError):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.images.boot_check import check_bootable
+from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.images.formats import ENDINGS, VOLUME_ENDING, Image, ImageError, recognise
 from plasmacloud.vmc.storage.images.protocol import Answer, ImageRefused, ImportImage, check_image_name
@@ -53,7 +53,10 @@ async def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:
         if must_boot and not image.is_iso:
             await asyncio.to_thread(check_bootable, qemu, image)
     except ImageError as error:
-        raise ImageRefused(str(error).replace(f"the image {draft.name}", "this image"), hint=error.hint) from error
+        hint = error.hint
+        if isinstance(error, UnbootableImageError):
+            hint = f"{hint}; for a further disk, pass --data-disk"
+        raise ImageRefused(str(error).replace(f"the image {draft.name}", "this image"), hint=hint) from error
     return image
 
 
