@@ -34,7 +34,7 @@ log-size = 5
 [store]
 listen-client = "127.0.0.1"
 boostrap = true
-election-timeout = "3"
+election-timeout = "soon"
 [hosts]
 [api]
 iam = "yes"

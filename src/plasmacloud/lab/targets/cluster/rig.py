@@ -24,6 +24,7 @@ from plasmacloud.verify.events import AnyEvent, Observed
 NAMES: Final = ("h1", "h2", "h3")
 MEASUREMENTS: Final = "measurements.json"
 _LOOK_S: Final = 0.5
+_STATUS_S: Final = 2.0
 
 
 class Measurements(msgspec.Struct):
@@ -112,7 +113,7 @@ class ClusterRig:
 
     async def until_protected(self) -> None:
         async def is_protected() -> bool:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_STATUS_S)
             return (await self.run("h1", self.python, "-m", "plasmacloud", "status"))[0] == 0
 
         await self.until("any machine may die", is_protected)

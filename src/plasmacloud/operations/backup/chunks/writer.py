@@ -37,7 +37,7 @@ class ChunkWriter:
     ) -> None:
         self.base = base
         self.read_bytes = self.stored_bytes = 0
-        self._blobs, self._name, self._key, self._progress = blobs, name, key, progress
+        self._blobs, self.name, self._key, self._progress = blobs, name, key, progress
         self._chunks = [] if base is None else list(base.chunks)
         self._known = {chunk.sha256: chunk for chunk in self._chunks}
         self._open = bytearray()
@@ -66,7 +66,7 @@ class ChunkWriter:
         data, self._open = bytes(self._open), bytearray()
         digest = (await asyncio.to_thread(hashlib.sha256, data)).digest()
         if digest not in self._known:
-            chunk = self._known[digest] = Chunk(f"{self._name}/{len(self._chunks)}", digest, len(data))
+            chunk = self._known[digest] = Chunk(f"{self.name}/{len(self._chunks)}", digest, len(data))
             self._uploads.append(asyncio.create_task(self._upload(chunk, data)))
         self._chunks.append(self._known[digest])
         if len(self._uploads) > _UPLOADS:

@@ -60,7 +60,11 @@ class BucketSource:
         before = {} if writer.base is None or writer.base.is_fragmented else writer.base.files
         files, skipped = {}, 0
         async with _own_s3(client, self._tls) as s3:
-            async for key, version in _list(s3, self._name):
+            listed = [each async for each in _list(s3, self._name)]
+            if any(key.endswith(f"{self.below}/unfinished/{writer.name}") for key, _ in listed):
+                hint = f"run: plasma backup exclude {self.below}"
+                raise ConfigError("this bucket is the destination, so it would be copied into itself", hint=hint)
+            for key, version in listed:
                 path, known = S3Path(self._name, key), before.get(key)
                 try:
                     if known is None or known.version != version:

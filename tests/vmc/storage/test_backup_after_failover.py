@@ -1,0 +1,44 @@
+"""An incremental backup of two volumes on real storage servers, across the death of the primary."""
+
+import asyncio
+import random
+
+import pytest
+from test_snapshot_pool import guest, replicated
+
+from plasmacloud.operations.backup.creation import take_backup
+from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.reading import open_chunks
+from plasmacloud.operations.backup.services.vms import VmSource
+
+SIZE, BLOCK = 32 << 20, 64 << 10
+
+
+@pytest.mark.extended
+def test_one_percent_of_changes_costs_at_most_two_after_a_failover(store, tmp_path):
+    chance, place, key = random.Random(1), FolderDestination(tmp_path / "backups"), bytes(32)
+    contents = {"": bytearray(SIZE), "data": bytearray(SIZE)}
+
+    async def write(connections, blocks):
+        for content, connection in zip(contents.values(), connections, strict=True):
+            for block in blocks:
+                content[block * BLOCK : (block + 1) * BLOCK] = data = chance.randbytes(BLOCK)
+                await connection.fill(block * BLOCK // 512, data)
+
+    async def main():
+        async with replicated(store, tmp_path, SIZE) as (first, _):
+            source, settings = VmSource("web", None), {"machine": "n1", "key": key, "trial": True, "keep": 1}
+            async with guest(first) as connections:
+                await write(connections, range(SIZE // BLOCK))
+                full = await take_backup(first.client, place, source, **settings)
+                await write(connections, chance.sample(range(SIZE // BLOCK), SIZE // BLOCK // 100))
+            first.process.kill()
+            later = await take_backup(first.client, place, source, **settings)
+        print(f"read {later.read_bytes / full.data_bytes:.2%}, stored {later.size_bytes / full.data_bytes:.2%}")
+        assert (full.read_bytes, later.proven) == (2 * SIZE, True)
+        assert 0 < later.read_bytes <= later.size_bytes <= 0.02 * 2 * SIZE
+        async with open_chunks(place, later, key, "vms/web") as reader:
+            for volume, content in contents.items():
+                assert b"".join([piece async for piece in reader.read(volume)]) == content
+
+    asyncio.run(main())
