@@ -15,6 +15,7 @@ from test_host_drain import running
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
+from plasmacloud.client.errors import LeaseNotFound
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.model.records import ALIVE, OWNERS, Owner, decode_record
 
@@ -111,7 +112,10 @@ def test_a_guest_resumes_when_the_target_hangs_after_everything_was_sent(plane: 
 def test_the_lease_changes_without_a_pause(plane: Plane) -> None:
     def ttl_s() -> int:
         lease = client.get(ALIVE + "h1").kvs[0].lease
-        return client.lease_time_to_live(lease).granted_ttl_s
+        try:
+            return client.lease_time_to_live(lease).granted_ttl_s
+        except LeaseNotFound:  # The key has just moved to the next lease.
+            return 0
 
     log = plane.hosts["h1"].log
     before = len(log.read_text())
