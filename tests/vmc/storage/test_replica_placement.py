@@ -64,7 +64,7 @@ class Pool:
             elif missing := [name for name in best if name not in have]:
                 self.put(copies.vm, have, joining=missing[0])
             elif have[0] != best[0]:
-                self.put(copies.vm, best[0] + have.replace(best[0], ""))
+                self.put(copies.vm, best[0] + have[have[0] not in best :].replace(best[0], ""))
             else:
                 self.put(copies.vm, best)
         raise AssertionError("the moves do not end")
@@ -167,7 +167,7 @@ def test_a_local_disk_follows_its_vm_after_repairs_have_finished():
     assert pool.now.turn("default") == ""
     pool.put("w", "ab")
     pool.settle()
-    assert pool.copies["v-v"].complete == ("c", "a")
+    assert pool.copies["v-v"].complete == ("c", "b")
 
 
 def test_no_replica_is_dropped_while_the_pool_record_is_missing():

@@ -35,13 +35,14 @@ def series_page(scene: PageContext) -> Page:
     health = judge_metrics(now)
     stores = sorted([each.name, each.url, str(len(each.replicas))] for each in now.stores.values())
     nothing = ["Give three machines the role ", el("code", "[metrics]"), "."]
+    problems = [el("p", f"! {problem}") for problem in health.problems]
     heads = ["tenant", "region", "stores (* leads)", "series", "sealed", "state"]
     return Page(
         title="Metrics",
         at="/series",
         said=health.sentence,
         top={
-            "verdict": components.banner(_level(health, used=bool(now.tenants)), health.sentence, None),
+            "verdict": components.banner(_level(health, used=bool(now.tenants)), health.sentence, None, problems),
             "regions": components.listing("Regions", heads, region_rows(now), nothing),
             "stores": components.listing(
                 "Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is running."

@@ -269,7 +269,10 @@ class Placement:
             ranked = [move.target if name == move.source else name for name in ranked] + [move.source]
         ranked = [name for name in ranked if name in servers]
         if spec.local_disk:
-            ranked.sort(key=lambda name: self.machines[name] != host or bool(servers[name].problem))
+            local = [name for name in ranked if self.machines[name] == host and not servers[name].problem]
+            if local and copies.server not in local and not self.is_drained(local[0]):
+                # The secondaries stay in sync during a handover, but the old primary would need a resync.
+                ranked = [local[0], *(name for name in ranked if name in copies.synced), *ranked]
         found = self._apart(sorted(ranked, key=self.is_drained))
         return (*found, *(name for name in held if name not in found))
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
-_STORM_TRIAL_S: Final = 30
+_STORM_TRIAL_S: Final = 40
 
 
 class VmDiskError(scenarios.VmPowerCut):
