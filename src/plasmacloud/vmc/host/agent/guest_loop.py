@@ -135,6 +135,7 @@ class GuestLoop:
         self._busy: dict[str, asyncio.Task[None]] = {}
         self._not_before: dict[str, float] = {}  # by VM: earliest retry after a failure, in loop time
         self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
+        self._still_paused: set[str] = set()  # VMs that have not obeyed the last request to resume
         self._problems: dict[str, str] = {}  # by VM: the last error logged
 
     async def run(self) -> None:
@@ -198,6 +199,8 @@ class GuestLoop:
                 self._warn(vm, "cannot decode the VM's records; leaving it unchanged", error)
                 continue
             self._watch(vm, guest, wanted, tasks)
+            if guest is None or guest.state is not GuestState.PAUSED:
+                self._still_paused.discard(vm)
             if vm in self._busy or asyncio.get_running_loop().time() < self._not_before.get(vm, 0.0):
                 continue
             self._departures.check(vm, wanted.owner)
@@ -470,13 +473,16 @@ class GuestLoop:
     async def _resume(self, guest: GuestView, owner: KeyValue) -> None:
         epoch = self._keeper.view.epoch
         if await self._is_so(guest.vm, owner):
-            say = log.debug if guest.state is GuestState.BLOCKED else log.info  # that is retried until the disk works
+            # A guest that waits for its disk is resumed again and again, until the disk works.
+            say = log.debug if guest.state is GuestState.BLOCKED or guest.vm in self._still_paused else log.info
             say("resuming guest", vm=guest.vm, generation=guest.generation, was=guest.state.value)
             await self._request(protocol.Resume, guest, epoch=epoch)
             if guest.state is GuestState.BLOCKED:  # its disk may fail again at once
                 self._wait(guest.vm, self._disk_retry_delay(guest.vm))
             else:
                 await self._keeper.wait_for_change(guest, LOOK_EVERY_S)
+                if self._keeper.guests.get(guest.vm) == guest:
+                    self._still_paused.add(guest.vm)
 
     def _disk_retry_delay(self, vm: str) -> float:
         """Return a delay that doubles while a guest's disk keeps failing, up to a second."""

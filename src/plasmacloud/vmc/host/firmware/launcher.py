@@ -89,9 +89,10 @@ class StateProcesses:
     def last_line(self, stem: str) -> str:
         """Return the last error of the process or of swtpm, or an empty string."""
         try:
-            return self._private(stem, "log").read_text(errors="replace").strip().rpartition("\n")[2]
+            lines = self._private(stem, "log").read_text(errors="replace").splitlines()
         except OSError:
             return ""
+        return next((line for line in reversed(lines) if not line.endswith("client disconnected")), "")
 
     def reap(self) -> None:
         """Collect the processes that have exited."""
