@@ -106,7 +106,10 @@ async def measure(servers: Servers, series: int, times: range) -> dict[str, floa
             costs |= {f"{name}, s": time.perf_counter() - began_s, f"{name}, CPU s": process_cpu_s(pid) - cpu_s}
             costs[f"{name}, peak MiB"] = peak_mib(pid)
         await asyncio.sleep(11)
-        costs["memory at rest, MiB"] = memory_of(pid).resident
+        costs["memory at rest, MiB"], costs["of which not mapped from files, MiB"] = (
+            (at_rest := memory_of(pid)).resident,
+            at_rest.anonymous,
+        )
     files = [file for file in (servers.directory / "n1").rglob("*") if file.is_file() and "wal" not in file.parts]
     return costs | {"a sample, bytes": sum(file.stat().st_size for file in files) / series / len(times)}
 

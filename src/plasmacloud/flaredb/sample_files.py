@@ -78,7 +78,7 @@ def read_file(
                 return
             plain = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
             with io.TextIOWrapper(
-                plain, "utf-16" if plain.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+                plain, "utf-16" if plain.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", "surrogateescape"
             ) as text:
                 yield from _read_text(text, kind, precision, rejections or Rejections())
     except UnicodeError:

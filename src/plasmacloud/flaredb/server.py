@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import ctypes
 import hashlib
 import random
 import secrets
@@ -37,6 +36,7 @@ from plasmacloud.flaredb.jobs.forwarding import SampleForwarder
 from plasmacloud.flaredb.jobs.region_merge import merge_regions
 from plasmacloud.flaredb.jobs.retention import RetentionJob
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed, scrape
+from plasmacloud.flaredb.node.allocator import release_memory, reuse_memory
 from plasmacloud.flaredb.node.peers import StoreLinks
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.region_store import RegionStore
@@ -85,6 +85,7 @@ class FlareConfig(msgspec.Struct, frozen=True, kw_only=True):
 async def serve(client: Client, config: FlareConfig) -> None:
     """Run a store until cancelled. May raise `ConfigError`, `ClientError` or `StorageError`."""
     sys.setswitchinterval(0.001)  # the event loop can wait this long for the GIL after every system call
+    reuse_memory()
     async with contextlib.AsyncExitStack() as stack:
         for address in (config.access.listen, config.peer.listen):
             bind(address).close()
@@ -118,12 +119,6 @@ def _refuse_twins(twins: list[MetricsStore]) -> None:
         raise ConfigError(f"store {other.name} at {other.peer} has the same name or a copy of this directory")
 
 
-async def _release_memory() -> None:
-    """Return freed memory to the system. The allocator of glibc otherwise keeps what the largest query has needed."""
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
-        await asyncio.to_thread(trim, 0)
-
-
 async def _found(client: Client, copies: int) -> bytes:
     """Create the stores' shared secret and the default tenant if they are missing, and return the secret."""
     await client.txn(Txn().when(missing(records.SECRET)).then(put(records.SECRET, secrets.token_hex(32))))
@@ -154,7 +149,7 @@ class _RunningStore:
             repeat("writing a checkpoint", upkeep.seal, 0.25),
             repeat("rebuilding a replica", upkeep.fetch, 0.25),
             repeat("scrubbing", upkeep.scrub, 86_400),
-            repeat("releasing memory", _release_memory, 10.0),
+            repeat("releasing memory", release_memory, 10.0),
         )
 
     def collect(self) -> Iterator[Metric]:

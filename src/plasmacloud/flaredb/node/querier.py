@@ -98,11 +98,14 @@ class _Query:
         if self.abandoned:
             raise MetricsError("the query was cancelled")
         future = asyncio.run_coroutine_threadsafe(self._select(tenant, selection), self.loop)
-        for _ in range(int(QUERY_S)):
-            with contextlib.suppress(TimeoutError):
-                return future.result(1)
-            if self.loop.is_closed() or self.abandoned:
-                break
+        try:
+            for _ in range(int(QUERY_S)):
+                with contextlib.suppress(TimeoutError):
+                    return future.result(1)
+                if self.loop.is_closed() or self.abandoned:
+                    break
+        finally:
+            del future  # Its exception refers to this frame, and the cycle would keep a slice of samples in memory.
         raise RegionUnavailable("timed out reading samples from the regions")
 
     async def _select(self, tenant: str, selection: Selection) -> SeriesSet:

@@ -94,6 +94,7 @@ class RegionView(NamedTuple):
             left -= len(run.ids) if isinstance(source, SampleBlock) else 0
             left -= HISTOGRAM_AS_SAMPLES * int(is_reference(run.values).sum()) if run.histograms else 0
             if left < 0:
+                del runs  # The traceback would keep them in memory.
                 raise TooManySamples(most)
         ids, row_of = np.flatnonzero(wanted), np.full(len(wanted), -1, np.int32)
         row_of[ids] = np.arange(len(ids))
