@@ -8,6 +8,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.records import EXPORTS
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.storage.placement import PREFIXES, Placement
 
@@ -22,7 +23,7 @@ async def wait_for_disks(client: Client, which: Callable[[Placement], Iterable[s
     """Wait until the selected disks have moved and are replicated again. Raises `WaitTimeout` on timeout."""
     reader, said = InventoryReader(), dict[str, str]()
     deadline_s = asyncio.get_running_loop().time() + within_s
-    async with client.mirror(PREFIXES) as mirror:
+    async with client.mirror([*PREFIXES, EXPORTS]) as mirror:
         while True:
             moves, left = Placement(reader.read(mirror.view), replica_status_in(mirror.view)), []
             for disk in sorted({*which(moves), *said} & moves.places.copies.keys()):
@@ -30,7 +31,9 @@ async def wait_for_disks(client: Client, which: Callable[[Placement], Iterable[s
                 if said.setdefault(disk, now := moves.places.say(copies)) != now:
                     said[disk] = now
                     say(safe(f"the disk of {copies.vm}: {now}"))
-                if moves.is_misplaced(copies) or (moves.is_short(copies) and copies.size_bytes):
+                vm = moves.inventory.vms.get(copies.vm)
+                handing_over = vm is not None and vm.export is not None and vm.export.moving
+                if handing_over or moves.is_misplaced(copies) or (moves.is_short(copies) and copies.size_bytes):
                     left.append(safe(copies.vm))
             if not left:
                 return moves
