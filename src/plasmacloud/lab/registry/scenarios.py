@@ -28,6 +28,7 @@ from plasmacloud.lab.scenarios.storm.soak import Soak
 from plasmacloud.lab.scenarios.wan import Wan
 from plasmacloud.lab.scenarios.watch_recovery import WatchRecovery
 from plasmacloud.lab.targets.chainfire.scenarios import RollingUpgrade
+from plasmacloud.lab.targets.data_services.s3_mistakes import S3MetadataLoss, S3MissingMount, S3StoreRestore
 from plasmacloud.lab.targets.data_services.scenarios import (
     FlareCrossCluster,
     FlareNodeFailure,
@@ -73,6 +74,9 @@ _ALL: tuple[Scenario, ...] = (
     Soak(),
     S3NodeFailure(),
     S3SigV4(),
+    S3MetadataLoss(),
+    S3StoreRestore(),
+    S3MissingMount(),
     FlareNodeFailure(),
     FlarePlacementFailover(),
     FlareRegionSplit(),
