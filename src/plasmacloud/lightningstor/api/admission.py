@@ -28,7 +28,15 @@ from plasmacloud.lightningstor.rules.values import integer
 _REMEMBERED_S: Final = 1.0
 _MOST_PRESUMED_BYTES: Final = 1 << 20
 """The most that a just-revoked key can upload before it is rejected. For larger bodies the read is negligible."""
-_NOT_PLAIN: Final = ("if-", "origin", "x-amz-copy-source", "x-amz-tagging", "x-amz-object-lock-", "x-amz-grant-")
+_NOT_PLAIN: Final = (
+    "if-",
+    "origin",
+    "x-amz-copy-source",
+    "x-amz-tagging",
+    "x-amz-object-lock-",
+    "x-amz-grant-",
+    "x-amz-server-side-",
+)
 
 _decode_bucket: Final = functools.lru_cache(maxsize=64)(records.decode_bucket)
 

@@ -109,6 +109,8 @@ async def complete_upload(request: S3Request) -> Response:
             change.update(change.head, change.head)  # the first attempt may have failed to reach the disks
             return change.head
         upload = _existing(await change.read(_key(request)))
+        if sse.is_requested(request):  # the customer key is optional here, since no data is read
+            sse.data_key(request, upload.draft)
         conditions.check_write(request.headers, change.head)
         stored = {part.number: part for part in map(decode_part, await change.read_all(part_key(upload_id)))}
         parts = _choose(listed, stored, upload.draft.algorithm)
