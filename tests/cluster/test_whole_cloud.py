@@ -27,8 +27,8 @@ def test_the_platform_keeps_its_metrics_and_backups_in_its_own_services(tmp_path
         )
 
         place = "s3://safe/cloud", "--s3-credentials", tmp_path / "keys", "--key-file", tmp_path / "key"
-        assert plasma("backup", "run", *place, "--vms", "*", "--metrics", "default").count("restored in") == 3
-        assert "the oldest of 2 more" in cloud.run("h2", "status").stdout
+        assert plasma("backup", "run", *place, "--vms", "*", "--metrics", "default").count("restored in") == 4
+        assert "the oldest of 3 more" in cloud.run("h2", "status").stdout
         assert "copied into itself" in cloud.run("h2", "backup", "run", *map(str, place), "--buckets", "*").stderr
         plasma("backup", "fetch", *place, "--of", "metrics/default", "--to", tmp_path / "samples")
         plasma("flaredb", "tenant", "create", "back")
