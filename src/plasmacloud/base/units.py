@@ -18,7 +18,7 @@ _DURATION_UNITS = {
     "w": 7 * 86400.0,
     "y": 365 * 86400.0,
 }
-_SIZE_UNITS = {
+_SIZE_UNITS: dict[str, int] = {
     "b": 1,
     **{f"{prefix}b": 1000**power for power, prefix in enumerate("kmgtp", 1)},
     **{prefix + rest: 1024**power for power, prefix in enumerate("kmgtp", 1) for rest in ("", "i", "ib")},
