@@ -14,15 +14,19 @@ from mutants_watches import (
 )
 from rule_breakers import breaks, is_found
 
-from plasmacloud.sim.options import FaultKind, Options, draw_options
+from plasmacloud.chainfire.mvcc.watch_hub import WatchHub
+from plasmacloud.chainfire.replica.applier import Applier
+from plasmacloud.chainfire.tuning import Tuning
+from plasmacloud.sim.clients.workload import REQUESTS
+from plasmacloud.sim.options import FaultKind, Options, WorkloadOptions, draw_options
 from plasmacloud.sim.simulation import Simulation
+from plasmacloud.sim.violation import Violation
 
 RULE = "every event once, in order"
 MAX_SEEDS = 12
 MUTANTS = {
     "events told twice": breaks(RULE, machine_class=with_hub(TellsTwice)),
     "events out of order": breaks(RULE, machine_class=with_hub(TellsBackwards)),
-    "events of the future": breaks(RULE, machine_class=with_hub(TellsTheFuture)),
     "progress that is none": breaks(RULE, machine_class=with_hub(PromisesProgress)),
     "watches that resume begin now": breaks(RULE, machine_class=with_hub(ForgetsThePast)),
     "half of a revision is told": breaks(RULE, machine_class=with_hub(TellsHalf)),
@@ -35,6 +39,29 @@ MUTANTS = {
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_rule_finds_who_breaks_it(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"
+
+
+@pytest.mark.parametrize(("hub", "rule"), [(WatchHub, ""), (TellsTheFuture, RULE)])
+def test_events_of_a_request_that_is_still_being_executed_are_found(
+    hub: type[WatchHub], rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The watchers look in the middle of every request, which they rarely do by chance."""
+    weights = tuple(int(request in ("write together", "delete together")) for request in REQUESTS)
+    workload = WorkloadOptions(clients=2, think_s=0.1, together=10, weights=weights)
+    options = Options(seed=1, workload=workload, tuning=Tuning(slice_keys=1), mean_gap_s={}, fault_phase_s=2.0)
+    simulation = Simulation(options, member_class=breaks(machine_class=with_hub(hub)).member_class)
+    apply = Applier.run
+
+    def apply_and_look(applier: Applier) -> None:
+        apply(applier)
+        for watcher in () if applier._machine.is_whole else simulation.watchers._watchers:
+            try:
+                simulation.watchers._watch(watcher, 100)
+            except Violation as violation:
+                simulation.cluster.fail(violation)
+
+    monkeypatch.setattr(Applier, "run", apply_and_look)
+    assert simulation.run().rule == rule
 
 
 def test_watchers_hear_much_whatever_happens_to_members() -> None:
