@@ -24,7 +24,7 @@ REQUEST_S: Final = 4.0
 MAX_ANSWER_BYTES: Final = 256 * 1024
 DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 
-Decoded = TypeVar("Decoded", bound=msgspec.Struct)
+Decoded = TypeVar("Decoded")
 
 
 class AuthorizationPending(LoginRefused):

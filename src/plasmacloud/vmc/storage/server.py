@@ -104,6 +104,7 @@ class PoolServer:
         self._reader = InventoryReader()
         self._placement = placement.Placement(self._reader.read({}), replica_status_in({}))
         self._unclaimed: dict[str, dict[str, int]] = {}  # by disk: the volumes that have no metadata
+        self._silent: set[str] = set()  # peers that have stopped responding, and still have their mirrors
         self._last_seen: dict[str, tuple[str, float]] = {}  # by peer: its address, and when it last had a lease
         self._pool_view = PoolView(name=self._server, pool=name, address=address, tls=tls.required)
         self._discard_at: dict[str, float] = {}  # by disk: when its replica here may be deleted if it is surplus
@@ -208,6 +209,7 @@ class PoolServer:
             # Without the store nothing is learned about the peers, so their grace period must not run out.
             self._last_seen = {name: (seen[0], time.monotonic()) for name, seen in self._last_seen.items()}
             return
+        self._break_off_silent()
         self._refresh()
         self._survey_peers()
         if time.monotonic() >= self._all_at:
@@ -278,10 +280,20 @@ class PoolServer:
         self._wake.set()
 
     def _link_changed(self, server: str, up: bool) -> None:
-        if not up:
-            for disk in self.disks.values():
-                disk.copy.break_off(server)
+        self._silent = self._silent - {server} if up else self._silent | {server}
+        self._break_off_silent()
         self._wake.set()
+
+    def _break_off_silent(self) -> None:
+        """Break the mirrors to servers that have stopped responding, unless the store is down too.
+
+        Without the store, a broken mirror can be neither dropped nor replaced, so one missed probe would stall a guest
+        for the rest of the outage.
+        """
+        if self._registration.held.is_set():
+            silent, self._silent = self._silent, set()
+            for server, disk in itertools.product(silent, self.disks.values()):
+                disk.copy.break_off(server)
 
     # -- executing steps --------------------------------------------------------------------------------------------
 

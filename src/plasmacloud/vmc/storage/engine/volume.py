@@ -264,14 +264,15 @@ class Volume:
     def begin_checkpoint(self, checkpoint: int, *, pinned: bool) -> Callable[[], None]:
         """Fix a checkpoint at this point. Return the function that records it, which needs no lock."""
         file = self.file()
-        changes, period, self.is_changed = self._log, 0, False
+        period, self.is_changed = 0, False
         with self._logging():
-            changes = self._log = changes or self._call(self._open_log, file)
-            period = self._call(changes.end_period)
+            self._log = self._log or self._call(self._open_log, file)
+            period = self._call(self._log.end_period)
+        changes = self._log
 
         def record() -> None:
             self.sync()
-            if changes is not None and changes is self._log:
+            if period and changes is self._log:
                 with self._logging():
                     self._call(lambda: changes.record(checkpoint, period, pinned=pinned))
 
