@@ -55,4 +55,4 @@ Observation = Listed | Streamed | Watched | Compacted | CacheReads
 
 def load(directory: Path) -> list[Observation]:
     """Load the observations; a missing file counts as empty. Raises `UnreadableEvidence`."""
-    return read_lines(directory / FILE, Observation) if (directory / FILE).exists() else []  # type: ignore[arg-type]
+    return read_lines(directory / FILE, Observation) if (directory / FILE).exists() else []
