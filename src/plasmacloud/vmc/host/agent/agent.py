@@ -72,7 +72,12 @@ async def run_agent(config: AgentConfig) -> None:
             "storage reachability": reach.run,
             "guests": look_after_guests,
             "networks": networks.run,
-            "controller": lambda: run_controller(client, config.host.name, lambda: boottime_s() - keeper.view.since_s, lambda: keeper.view.since_outage_s(boottime_s())),
+            "controller": lambda: run_controller(
+                client,
+                config.host.name,
+                lambda: boottime_s() - keeper.view.since_s,
+                lambda: keeper.view.since_outage_s(boottime_s()),
+            ),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]
         try:

@@ -1,0 +1,305 @@
+"""Real Linux guests use their disks, NICs, CD, firmware and TPM through migrations and the death of their machines."""
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+from device_guest import MEMORY_MIB, READY, ensure_images
+from host_rig import Etcd, Host, Store, accelerator_proof, eventually, qemu_or_skip
+from test_disk_failover import children
+from test_host_drain import running
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.cli.main import cli
+from plasmacloud.client import Client
+from plasmacloud.vmc.host.firmware.ovmf import host_features
+from plasmacloud.vmc.service.freeze import frozen
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+BOOT_S = 240.0
+MEMORY = f"{MEMORY_MIB}MiB"
+
+
+class Cloud:
+    """Two hosts and two storage servers."""
+
+    def __init__(self, directory: Path, store: Store) -> None:
+        self.directory = directory
+        self.store = store
+        self.hosts = {name: Host(directory, store, name, lease="5s") for name in ("h1", "h2")}
+        for host in self.hosts.values():
+            host.data_dir.mkdir(mode=0o700)
+            (host.data_dir / "accelerator.json").write_bytes(accelerator_proof(qemu_or_skip().system))
+        self.pools = {}
+        for name, port in zip("ab", free_ports(2), strict=True):
+            argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(store.endpoints), "pool", "serve"]
+            argv += ["--data-dir", str(directory / name), "--listen", f"127.0.0.1:{port}"]
+            self.pools[f"127.0.0.1:{port}"] = ManagedProcess(name, argv, log_path=directory / f"{name}.log")
+        self._commands = 0
+
+    def plasma(self, *arguments: str, exit_code: int = 0) -> str:
+        done = CliRunner().invoke(cli, ["--endpoints", ",".join(self.store.endpoints), *arguments])
+        assert done.exit_code == exit_code, (arguments, done.output, done.exception)
+        return done.output
+
+    def show(self, vm: str) -> dict[str, Any]:
+        shown: dict[str, Any] = json.loads(self.plasma("vm", "show", vm, "-o", "json"))
+        return shown
+
+    def until(self, vm: str, key: str, value: object, within_s: float = 60.0) -> None:
+        def has_value() -> bool:
+            time.sleep(0.3)
+            return bool(self.show(vm)[key] == value)
+
+        eventually(f"{vm} has {key} {value}", has_value, within_s)
+
+    def console(self, vm: str) -> str:
+        """Return the VM's output on all hosts."""
+        return "".join(file.read_text(errors="replace") for file in self.directory.glob(f"h?/vms/{vm}-*.console"))
+
+    def wait_for_boot(self, vm: str, count: int) -> None:
+        eventually(f"{vm} has booted {count} times", lambda: self.console(vm).count(READY) >= count, BOOT_S)
+
+    def connect(self, vm: str, suffix: str) -> socket.socket:
+        """Connect to one of the sockets of the VM's QEMU."""
+        shown, connection = self.show(vm), socket.socket(socket.AF_UNIX)
+        (path,) = self.directory.glob(f"{shown['host']}/vms/{vm}-*.g{shown['generation']}.{suffix}")
+        with contextlib.chdir(path.parent):
+            connection.connect(path.name)
+        return connection
+
+    def pauses(self) -> int:
+        return sum(host.log.read_text().count("guest: paused") for host in self.hosts.values())
+
+    def type(self, vm: str, line: str) -> None:
+        with self.connect(vm, "tty") as serial:
+            serial.settimeout(60)
+            serial.sendall(f"echo typed; {line}\n".encode())
+            received = b""
+            while b"typed" not in received:  # QEMU drops the input that it has not read when the socket closes.
+                received += serial.recv(1024) or pytest.fail(f"{vm} has ended")
+
+    def shell(self, vm: str, command: str) -> str:
+        """Run a command in the guest, and return its output. It must succeed."""
+        self._commands += 1
+        self.type(vm, f"echo begin-{self._commands}; {command}; echo end-{self._commands} $?")
+        pattern = re.compile(rf"begin-{self._commands}\s(.*)end-{self._commands} (\d+)\s", re.DOTALL)
+        found = eventually(f"`{command}` ends", lambda: pattern.search(self.console(vm)), 60)
+        assert found[2] == "0", (command, found[1])
+        return found[1].strip()
+
+    def disk(self, vm: str, serial: str) -> str:
+        """Wait until the guest has a virtio disk, and return its device."""
+        look = f"until found=$(grep -lx {serial} /sys/block/vd*/serial); do sleep 0.2; done; echo $found"
+        return "/dev/" + self.shell(vm, look).split("/")[-2]
+
+    def kill_primary(self, vm: str) -> ManagedProcess:
+        """Kill the storage server of the VM once another can take over."""
+        eventually(
+            "the replica is in sync", lambda: "in sync on" in self.plasma("vm", "show", vm) or time.sleep(0.3), 60
+        )
+        primary = self.pools[self.show(vm)["export"]["address"]]
+        primary.kill()
+        return primary
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
+    qemu_or_skip()
+    if not shutil.which("mformat"):
+        pytest.skip("mtools is not installed")
+    try:
+        disk, iso = ensure_images()
+    except (ConfigError, subprocess.SubprocessError) as error:
+        pytest.skip(f"the guest cannot be built: {error}")
+    directory = tmp_path_factory.mktemp("devices")
+    store = Etcd(directory)
+    store.start()
+    try:
+        cloud = Cloud(directory, store)
+        with running(*cloud.pools.values(), *(host.process for host in cloud.hosts.values())):
+            eventually("the hosts are ready", lambda: cloud.plasma("host", "list").count(" ready ") == 2, 60)
+            eventually("the pool is there", lambda: "ticker" in cloud.plasma("pool", "list"))
+            cloud.plasma("image", "import", str(disk), "--as", "shell")
+            cloud.plasma("image", "import", str(iso), "--as", "installer")
+            yield cloud
+    finally:
+        store.stop()
+
+
+@pytest.fixture(scope="module")
+def db(cloud: Cloud) -> Iterator[str]:
+    """A running guest. The last test that uses it stops it."""
+    options = ("--memory", MEMORY, "--network", "lan", "--health-check", "agent,timeout=6s")
+    cloud.plasma("vm", "launch", "shell", "db", *options)
+    cloud.wait_for_boot("db", 1)
+    yield "db"
+    cloud.plasma("vm", "delete", "db", "--force")
+
+
+def test_devices_are_plugged_in_grown_migrated_and_removed(cloud: Cloud, db: str) -> None:
+    assert "added the disk data" in cloud.plasma("vm", "disk", "add", db, "32MiB", "--name", "data")
+    data = cloud.disk(db, "data")
+    cloud.shell(db, f"mke2fs -q {data} >/dev/null && mount -t ext4 {data} /mnt && echo one >/mnt/file && sync")
+    cloud.plasma("vm", "disk", "grow", db, "data", "+32MiB")
+    cloud.plasma("vm", "set", db, "--disk", "100MiB")
+    for device, size_mib in ((data, 64), ("/dev/vda", 100)):
+        cloud.shell(db, f"until [ $(blockdev --getsize64 {device}) = {size_mib << 20} ]; do sleep 0.2; done")
+    cloud.shell(db, "echo grown | dd of=/dev/vda bs=1M seek=99 conv=fsync 2>/dev/null")
+    assert "cannot shrink from 64" in cloud.plasma("vm", "disk", "grow", db, "data", "48MiB", exit_code=6)
+
+    cloud.plasma("vm", "nic", "add", db, "lan", "--mac", "52:54:00:01:02:03", "--model", "e1000")
+    cloud.shell(db, "until ifconfig eth1 up 2>/dev/null; do sleep 0.2; done")
+    lease = "udhcpc -i eth1 -q -n -t 20 -T 1 -s /bin/true"
+    assert "lease of 10.1.2.3 obtained" in cloud.shell(db, lease)
+    cloud.plasma("vm", "cdrom", "insert", db, "installer")
+    label = "dd if=/dev/sr0 bs=2048 skip=16 count=1 iflag=direct 2>/dev/null | grep -o CD001"
+    cloud.shell(db, f"until {label}; do sleep 0.5; done")  # A drive first reports that its medium has changed.
+
+    cloud.plasma("vm", "migrate", db, "--within", "120s")
+    primary = cloud.kill_primary(db)
+    cloud.shell(db, "echo two >>/mnt/file && umount /mnt")
+    primary.start()
+    assert cloud.shell(db, label) == "CD001"
+    assert "lease of 10.1.2.3 obtained" in cloud.shell(db, lease)
+    assert cloud.shell(db, "dd if=/dev/vda bs=1M skip=99 iflag=direct 2>/dev/null | head -n 1") == "grown"
+
+    assert "is attached" in cloud.plasma("vm", "disk", "delete", db, "data", exit_code=3)
+    cloud.plasma("vm", "disk", "detach", db, "data")
+    cloud.plasma("vm", "nic", "remove", db, "nic1")
+    cloud.plasma("vm", "cdrom", "eject", db)
+    cloud.shell(db, f"[ ! -e {data} ] && [ ! -e /sys/class/net/eth1 ] && ! ({label})")
+    cloud.plasma("vm", "disk", "attach", db, "data")
+    assert cloud.shell(db, f"mount -t ext4 {cloud.disk(db, 'data')} /mnt && cat /mnt/file").split() == ["one", "two"]
+    assert cloud.console(db).count(READY) == 1, "the guest was never restarted"
+
+
+def test_the_guest_agent_tells_addresses_freezes_and_sets_the_clock(cloud: Cloud, db: str) -> None:
+    cloud.shell(db, "ifconfig eth0 192.0.2.7 up")
+    cloud.until(db, "guest_addresses", ["192.0.2.7"])
+    cloud.until(db, "health", "healthy")
+    cloud.plasma("vm", "disk", "add", db, "8MiB", "--name", "frost")
+    device = cloud.disk(db, "frost")
+    cloud.shell(db, f"mkdir /frost && mke2fs -q {device} >/dev/null && mount -t ext4 {device} /frost")
+
+    async def freeze() -> None:
+        async with Client(cloud.store.endpoints) as client, frozen(client, db) as is_frozen:
+            assert is_frozen
+            await asyncio.to_thread(cloud.shell, db, "(touch /frost/file &); sleep 1; [ ! -e /frost/file ]")
+
+    asyncio.run(freeze())
+    cloud.shell(db, "until [ -e /frost/file ]; do sleep 0.2; done; umount /frost")
+
+    cloud.shell(db, "date -s 2001-01-01")
+    cloud.plasma("vm", "pause", db)
+    time.sleep(1.5)  # A shorter pause does not count as drift.
+    cloud.plasma("vm", "resume", db)
+    cloud.shell(db, "while [ $(date +%Y) = 2001 ]; do sleep 0.5; done")
+
+
+def test_a_hung_guest_is_reset_but_not_while_its_storage_stalls(cloud: Cloud, db: str) -> None:
+    cloud.until(db, "health", "healthy")
+    assert cloud.show(db)["resets"] == 0
+    boots, pauses = cloud.console(db).count(READY), cloud.pauses()
+    with contextlib.ExitStack() as stalled:
+        for pool in cloud.pools.values():
+            for pid in (pool.pid, *children(pool.pid)):
+                os.kill(pid, signal.SIGSTOP)
+                stalled.callback(os.kill, pid, signal.SIGCONT)
+        read = "dd if=/dev/vda of=/dev/null count=1 iflag=direct"
+        cloud.type(db, f"killall -STOP qemu-ga; {read}; killall -CONT qemu-ga")
+        cloud.until(db, "health", "unhealthy")
+        eventually("the check has timed out, and QEMU waits for the read", lambda: cloud.pauses() > pauses, 60)
+    cloud.until(db, "health", "healthy")
+    assert (cloud.show(db)["resets"], cloud.console(db).count(READY)) == (0, boots)
+
+    cloud.type(db, "killall -STOP qemu-ga")
+    cloud.until(db, "last_reset", "the guest agent did not answer for 6 s")
+    cloud.wait_for_boot(db, boots + 1)
+    cloud.until(db, "health", "healthy")
+    cloud.plasma("vm", "stop", db)
+    assert "the agent shuts down" in cloud.console(db)
+
+
+def tpm(command: int, handles: str, parameters: str) -> str:
+    """Return a shell command that sends a TPM 2.0 command with an empty password, and prints the response."""
+    body = f"{command:08x}{handles}00000009400000090000000000{parameters}"
+    request = f"8002{len(body) // 2 + 6:08x}{body}"
+    return (
+        f"echo {request} | xxd -r -p >/request; (dd if=/request >&3; dd count=1 <&3) 2>/dev/null 3<>/dev/tpm0 | xxd -p"
+    )
+
+
+OWNER, INDEX = "40000001", "01500001"
+DEFINE_INDEX = tpm(0x12A, OWNER, f"0000000e{INDEX}000b0002000200000004")
+READ_INDEX = tpm(0x14E, OWNER + INDEX, "00040000")
+VARIABLE = "/mnt/Plasma-cfc8fc79-be2e-4ddc-97f0-9f98bfe298a0"  # Linux leaves this vendor's variables writable.
+SECURE_BOOT = "/mnt/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
+
+
+def survive(cloud: Cloud, vm: str, write: Callable[[str], None], read: Callable[[], str]) -> None:
+    """Check that a value follows a migration, is written through a storage failover, and outlives the host."""
+    write("1111")
+    cloud.plasma("vm", "migrate", vm, "--within", "120s")
+    assert read() == "1111"
+    primary = cloud.kill_primary(vm)
+    write("2222")
+    primary.start()
+    host = cloud.hosts[cloud.show(vm)["host"]].process
+    host.kill()
+    cloud.wait_for_boot(vm, 2)
+    host.start()
+    assert read() == "2222"
+
+
+def launch(cloud: Cloud, feature: str, *arguments: str) -> None:
+    if feature not in host_features():
+        pytest.skip(f"this machine does not provide {feature}; install ovmf and swtpm")
+    eventually("the hosts are ready", lambda: cloud.plasma("host", "list").count(" ready ") == 2, 60)
+    eventually("the pool is there", lambda: "ticker" in cloud.plasma("pool", "list"))
+    cloud.plasma("vm", "launch", *arguments)
+    cloud.wait_for_boot(arguments[1], 1)
+
+
+def test_the_tpm_keeps_its_state_and_the_watchdog_resets(cloud: Cloud) -> None:
+    def write(value: str) -> None:
+        assert cloud.shell("safe", tpm(0x137, OWNER + INDEX, f"0004{value.encode().hex()}0000"))[12:20] == "00000000"
+
+    launch(cloud, "tpm", "shell", "safe", "--memory", MEMORY, "--tpm", "--watchdog")
+    assert cloud.shell("safe", DEFINE_INDEX)[12:20] == "00000000"
+    survive(cloud, "safe", write, lambda: bytes.fromhex(cloud.shell("safe", READ_INDEX))[16:20].decode())
+    cloud.type("safe", "watchdog -T 2 -t 1 /dev/watchdog; sleep 1; killall -STOP watchdog")
+    cloud.until("safe", "last_reset", "its watchdog fired")
+    cloud.plasma("vm", "delete", "safe", "--force")
+
+
+def test_a_cd_boots_under_secure_boot_and_keeps_its_variables_and_sata_disk(cloud: Cloud) -> None:
+    def write(value: str) -> None:
+        cloud.shell("new", f"echo {value} | dd of=/dev/sda bs=1M seek=63 conv=fsync")
+        cloud.shell("new", f"printf '\\7\\0\\0\\000{value}' | dd of={VARIABLE}")
+
+    def read() -> str:
+        on_disk = cloud.shell("new", "dd if=/dev/sda bs=1M skip=63 iflag=direct 2>/dev/null | head -n 1")
+        assert cloud.shell("new", f"[ -e {VARIABLE} ] || mount -t efivarfs efi /mnt; tail -c 4 {VARIABLE}") == on_disk
+        return on_disk
+
+    options = ("--memory", "512MiB", "--disk", "64MiB,bus=sata", "--cdrom", "installer", "--firmware", "uefi-secure")
+    launch(cloud, "uefi-secure", "blank", "new", *options)
+    assert cloud.shell("new", f"mount -t efivarfs efi /mnt && xxd -p {SECURE_BOOT}").endswith("01")
+    survive(cloud, "new", write, read)
+    cloud.plasma("vm", "delete", "new", "--force")
