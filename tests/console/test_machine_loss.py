@@ -11,6 +11,7 @@ from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY, Suspension
 from plasmacloud.vmc.model.records import Copies, DiskServer
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 from plasmacloud.vmc.service.what_if import outlook
+from plasmacloud.vmc.storage.images.provisioning import list_images
 
 HOSTS = ("h1", "h2", "h3", "h4")
 MACHINES = (*HOSTS, "nas")
@@ -142,3 +143,9 @@ def test_no_vm_is_protected_while_failover_is_suspended():
     story.cluster.lose(story.cluster.owner("v").host)
     story.cluster.settle(after_s=60)
     assert story.sentence == "✕ Failover is suspended: v will not restart elsewhere"
+
+
+def test_built_in_images_are_no_reason_to_keep_a_machine(tmp_path):
+    story = Story()
+    serve(story, "a", host="h2", images=list_images(tmp_path))
+    assert what_if(story, "h2").may_die

@@ -20,7 +20,7 @@ from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import disk_name
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, ip_of
 from plasmacloud.vmc.service.store_health import StoreHealth
-from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
+from plasmacloud.vmc.storage.images.provisioning import BLANK, BUILT_IN
 
 _NAMED: Final = 3  # maximum number of names in a message
 _SUSPENDED: Final = "failover is suspended"
@@ -176,7 +176,7 @@ class MachineLosses:
             for image in owner.images if server.pool not in unreported else ():
                 holders[server.pool, image].add(self.machine_of[name])
         for (_, image), machines in sorted(holders.items()):
-            if len(machines) == 1 and image not in (*BUILT_IN, linux.IMAGE):
+            if len(machines) == 1 and image not in (*BUILT_IN, linux.IMAGE, BLANK):
                 found[machines.pop()].append(image)
         return found
 

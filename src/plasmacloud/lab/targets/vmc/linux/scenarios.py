@@ -45,7 +45,7 @@ class VmPowerCut(VmHostDeath):
         "with every acknowledged write"
     )
     default_trials = 5
-    storages = names.HOSTS
+    storages: tuple[str, ...] = names.HOSTS
     outage_ends = "the guest's application wrote again"
     thresholds: ClassVar[dict[str, float]] = {
         "running_p50_ms": 6000,
