@@ -104,14 +104,15 @@ def add_tap(name: str, bridge: str) -> None:
         ) from error
 
 
-def set_vlan(tap: str, bridge: str, vlan: int) -> None:
-    """Make a TAP interface an access port of one VLAN on its bridge. Raises `ConfigError`."""
+def add_vlan_tap(tap: str, bridge: str, vlan: int) -> None:
+    """Create a TAP interface as an access port of one VLAN on ``bridge``. Raises `ConfigError`."""
     (link,) = json.loads(_iproute("ip", "-json", "-details", "link", "show", "dev", bridge))
     settings = link["linkinfo"]["info_data"]
     if not settings.get("vlan_filtering"):  # The bridge would accept the settings below, and ignore them.
         raise ConfigError(
             f"VLAN {vlan} needs a VLAN-aware bridge; enable it with `ip link set {bridge} type bridge vlan_filtering 1`"
         )
+    add_tap(tap, bridge)
     if default := settings.get("vlan_default_pvid"):
         _iproute("bridge", "vlan", "del", "dev", tap, "vid", str(default))
     _iproute("bridge", "vlan", "add", "dev", tap, "vid", str(vlan), "pvid", "untagged")

@@ -13,7 +13,7 @@ from plasmacloud.vmc.host.data_dir import file_stem
 from plasmacloud.vmc.model.devices import Nic
 from plasmacloud.vmc.model.network_names import bridge_of, nics_of, tap_name
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.network.bridges import add_tap, remove_tap, set_vlan
+from plasmacloud.vmc.network.bridges import add_tap, add_vlan_tap, remove_tap
 
 _SLOT = re.compile(r"\.nic\d$")
 
@@ -31,9 +31,10 @@ def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic) -> None:
         with contextlib.suppress(OSError):
             remove_nic_tap(vms, vm, uuid, nic.slot)  # left from its previous network
         _marker(vms, vm, uuid, nic.slot).write_text(tap)
-        add_tap(tap, bridge_of(nic.network))
         if nic.vlan:
-            set_vlan(tap, bridge_of(nic.network), nic.vlan)
+            add_vlan_tap(tap, bridge_of(nic.network), nic.vlan)
+        else:
+            add_tap(tap, bridge_of(nic.network))
 
 
 def remove_nic_tap(vms: Path, vm: str, uuid: str, slot: int) -> None:
