@@ -480,7 +480,7 @@ def compare(old, new, path=()):
             yield f"CHANGED  {where} is required now"
     elif (
         old != new
-        and (path[-1], old, new) not in CORRECTED
+        and (path[-1], old, new) not in list(CORRECTED)
         and "null" not in (old, new)
         and not (path[-1] in ("required", "served") and new is (path[-1] == "served"))
     ):

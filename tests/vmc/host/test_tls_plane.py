@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -76,7 +77,8 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
     member += ["--initial-cluster", f"n1=127.0.0.1:{peer}"]
     first, second = pool("a", ports[0]), pool("b", ports[1])
     hosts = {name: host(name, port) for name, port in zip(("h1", "h2", "h3"), ports[2:], strict=True)}
-    with running(program("n1", *member), first, *hosts.values()):
+    store_member = program("n1", *member)
+    with running(store_member, first, *hosts.values()):
         eventually("the pool is there", lambda: "ticker" in plasma("pool", "list", exit_code=None))
         eventually("the hosts are there", lambda: plasma("host", "list").count(" ready ") == 3)
         plasma("vm", "launch", "ticker", "clock")
@@ -92,6 +94,17 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         )
         before = counter("a")
         eventually("it ticks on", lambda: counter("a") > before + 5)
+
+        store_member.signal(signal.SIGSTOP)
+        eventually("the lease is lost", lambda: "has lost its lease" in (tmp_path / f"{here}.log").read_text())
+        before = counter("a")
+        eventually("it runs on grants", lambda: counter("a") > before + 5)
+        store_member.signal(signal.SIGCONT)
+        eventually(
+            "the hosts are back",
+            lambda: all((tmp_path / f"{name}.log").read_text().count("the host has its lease") > 1 for name in hosts),
+        )
+        eventually("the pool is back", lambda: "ticker" in plasma("pool", "list", exit_code=None))
 
         plasma("vm", "migrate", "clock", "--to", "h3", exit_code=1)
         plasma("vm", "migrate", "clock")
