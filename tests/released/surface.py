@@ -453,8 +453,16 @@ def collect(machine, known):
 # --- the comparison ---------------------------------------------------------------------------------------------------
 
 
-CORRECTED = {("dbSizeQuota", "13 int64 optional", "12 int64 optional")}
-"""Facts that were defects. With this number, the clients of etcd 3.6 could not decode the response."""
+CORRECTED = [
+    # With this number, the clients of etcd 3.6 could not decode the response.
+    (("dbSizeQuota",), "13 int64 optional", "12 int64 optional"),
+    # A repeated flag silently replaced the first. It now adds a disk or a NIC, and omitting it means what it did.
+    (("plasma vm launch", "options", "--disk", "repeatable"), False, True),
+    (("plasma vm launch", "options", "--disk", "default"), "0", None),
+    (("plasma vm launch", "options", "--network", "repeatable"), False, True),
+    (("plasma vm launch", "options", "--network", "default"), "none", None),
+]
+"""Facts that were defects: the end of each one's path, and its old and new value."""
 
 
 def compare(old, new, path=()):
@@ -480,7 +488,7 @@ def compare(old, new, path=()):
             yield f"CHANGED  {where} is required now"
     elif (
         old != new
-        and (path[-1], old, new) not in list(CORRECTED)
+        and not any((path[-len(end) :], old, new) == (end, was, now) for end, was, now in CORRECTED)
         and "null" not in (old, new)
         and not (path[-1] in ("required", "served") and new is (path[-1] == "served"))
     ):

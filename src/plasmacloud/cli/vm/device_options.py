@@ -84,7 +84,7 @@ def _fields(text: str, first: str, known: Collection[str]) -> dict[str, str]:
 class DiskOption(ParamType["tuple[str, WantedDisk]"]):
     """``SIZE[,name=NAME][,bus=BUS][,image=IMAGE]``, converted to the name and the disk."""
 
-    name = "disk"
+    name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> "tuple[str, WantedDisk]":
         from plasmacloud.vmc.model.configuration import WantedDisk

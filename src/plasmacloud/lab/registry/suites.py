@@ -82,10 +82,10 @@ _ALL: tuple[Suite, ...] = (
     IamAskingService(),
     Val13(),
     Val13x(),
-    PatroniSuite(),
-    PatroniEtcdSuite(),
     KubernetesSuite(),
     KubernetesEtcdSuite(),
+    PatroniSuite(),
+    PatroniEtcdSuite(),
 )
 SUITES: dict[str, Suite] = {suite.name: suite for suite in _ALL}
 
