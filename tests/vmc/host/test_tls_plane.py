@@ -113,8 +113,10 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
 
         plasma("vm", "snapshot", "create", "clock", "early")
         plasma("image", "create", "base", "--from-vm", "clock", "--snapshot", "early")
+        plasma("vm", "launch", "ticker", "other")  # so that two resyncs begin together
         with running(second):
-            eventually("there is a second copy", lambda: "in sync on" in plasma("vm", "show", "clock"))
+            eventually("both disks are in sync", lambda: "2, 2 in sync" in plasma("pool", "list"))
+            assert "resync failed" not in (tmp_path / "a.log").read_text()
             eventually("the image follows", (tmp_path / "b" / "images" / "base.volume").exists)
             eventually("the snapshot follows", lambda: any((tmp_path / "b" / "snapshots").glob("*[!w]/root.raw")))
             before = counter("a")

@@ -103,9 +103,9 @@ def run(
     """Run this machine as a VM host, in the foreground.
 
     This process is the keeper: guests are its child processes and exit with it. It also starts the agent, which applies
-    the desired state from the store and can be killed at any time. An isolated host pauses its guests before another host
-    may start them, and resumes them if it still owns them. If the store itself is down, guests keep running. Logs go to
-    stderr.
+    the desired state from the store and can be killed at any time. An isolated host pauses its guests before another
+    host may start them, and resumes them if it still owns them. If the store itself is down, guests keep running. Logs
+    go to stderr.
     """
     from plasmacloud.base.address import parse_address
     from plasmacloud.vmc.host.config import HostConfig, StoreConfig
