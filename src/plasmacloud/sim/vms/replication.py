@@ -85,7 +85,7 @@ class Server(NamedTuple):
     failed: bool = False
     shared: bool = False
     ailing: bool = False
-    staged: bool = False
+    staged: bool = False  # whether the coming resync keeps the file usable
     term: int | None = None
     fresh: tuple[tuple[str, int], ...] = ()
     open: frozenset[int] = NOTHING
@@ -179,7 +179,7 @@ def _mirror_acts(world: World, number: int, mirror: Mirror) -> Iterator[tuple[st
     name, connected = f"{NAMES[number]}'s mirror to {NAMES[mirror.peer]}", _connected(world, number, mirror)
     if mirror.state is MirrorState.CONNECTING and connected:
         after = _with_mirror(world, number, mirror._replace(state=MirrorState.COPYING))
-        if not (mirror.strict or peer.staged):  # A resync in place spoils the old replica.
+        if not peer.staged:  # A resync in place spoils the old replica.
             after = _with(after, mirror.peer, data=NOTHING, unflushed=NOTHING, usable=False)
         yield f"{name} connects", after
     if mirror.state is MirrorState.COPYING and connected and not (server.failed or peer.failed):
@@ -279,7 +279,8 @@ def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
             yield name, _with(flushed, number, incoming=server.incoming - epochs)
         case OpenIncoming(epoch, _, in_sync, keep_usable):
             noted = _with(world, number, epoch=epoch, copied=True, failed=False, ailing=False, exists=True, shared=True)
-            noted = _with(noted, number, intact=server.intact or not in_sync, staged=keep_usable and server.usable)
+            staged = in_sync or (keep_usable and server.usable)
+            noted = _with(noted, number, intact=server.intact or not in_sync, staged=staged)
             yield f"{name} {epoch}", _with(noted, number, incoming=server.incoming | {epoch}, term=None, fresh=())
         case Attach(epoch, replica, _, in_sync):
             fresh = tuple(each for each in server.fresh if each[0] != replica)
