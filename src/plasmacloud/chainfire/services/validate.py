@@ -37,7 +37,7 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
 )
 
 MAX_MESSAGE_BYTES = MAX_REQUEST_BYTES + MESSAGE_SLACK_BYTES
-"""By default, above this the gRPC layer itself refuses to receive a message."""
+"""The default size above which the gRPC layer itself refuses to receive a message."""
 
 _LAST_ORDER = int(RangeRequest.DESCEND)  # cached: lookups on the message class are slow
 _LAST_TARGET = int(RangeRequest.VALUE)

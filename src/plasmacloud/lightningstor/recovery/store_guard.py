@@ -29,7 +29,7 @@ from plasmacloud.lightningstor.metadata.limits import RECORD_BYTES
 from plasmacloud.lightningstor.records import BlobEpoch, CatalogState, Hold, Installation, now_ms
 
 _TRUSTED_S: Final = 3.0
-"""For how long a check is relied on. Restoring or replacing a store takes longer than this."""
+"""The time for which a check is relied on. Restoring or replacing a store takes longer than this."""
 _DISKS_S: Final = 0.5
 _ETCD_QUOTA_BYTES: Final = 2 << 30
 """etcd's default quota. Releases before 3.6 do not report theirs."""

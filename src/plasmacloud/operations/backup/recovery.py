@@ -93,9 +93,9 @@ class Recovery:
         self._metrics_token_file = metrics_token_file
         self._created: list[vm_records.VmSpec] = []
         self.restored: dict[str, int] = {}
-        """By source: when the backup that it was restored from was taken."""
+        """The time of the backup from which each source was restored."""
         self.failed: dict[str, str] = {}
-        """By source: why it was not restored."""
+        """The reason for each source that was not restored."""
 
     async def run(self) -> None:
         """Restore what is still missing, continuing after failures. Raises `ClientError`."""

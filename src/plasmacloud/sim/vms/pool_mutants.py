@@ -72,7 +72,7 @@ def relies_on_a_copy_after_a_power_cut(vm: Vm, disk: DiskState, copy: ReplicaSta
 
 
 def trusts_a_failed_disk(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, msgspec.structs.replace(copy, failed=False), server)
+    return next_step(vm, disk, msgspec.structs.replace(copy, failed=copy.failed and not copy.copied), server)
 
 
 def stays_on_a_hung_disk(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
