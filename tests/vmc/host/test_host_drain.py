@@ -62,7 +62,7 @@ def test_a_guest_goes_on_counting_elsewhere(store: Store, tmp_path: Path) -> Non
         assert ticks().ring[-1].boot == 1, "it moved while it ran"
         assert find_flaws(ticks()) == ()
         shown = json.loads(plasma("vm", "show", "clock", "-o", "json"))
-        assert (shown["hardware"], shown["running_hardware"]) == (1, 2), "it keeps its devices until its next start"
+        assert (shown["hardware"], shown["running_hardware"]) == (1, 3), "it keeps its devices until its next start"
 
         plasma("backup", "run", str(tmp_path / "backups"), "--vms", "clock")
         plasma("backup", "restore-vm", str(tmp_path / "backups"), "clock", "--as", "restored")

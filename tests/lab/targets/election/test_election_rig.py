@@ -226,7 +226,7 @@ def test_a_suite_runs_alone_when_it_is_named_and_last_with_a_preset() -> None:
     assert planned("leader-kill", targets=("canary",)) == ["canary/leader-kill x 20"]
     assert [name for name in planned(preset=DEMO) if "val13" in name] == ["election/val13 x 3"]
     assert (
-        len([name for name in planned() if not name.startswith(("vmc/", "iam/", "prismnet/"))])
+        len([name for name in planned() if not name.startswith(("vmc/", "iam/", "prismnet/", "cluster/"))])
         == len([each for each in SCENARIOS.values() if not (each.any_node or each.when_asked or each.only_on)]) + 1
     )
     assert all("val13" not in name for name in planned(preset=RESILIENCE))
