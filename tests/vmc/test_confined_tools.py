@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.sandbox import can_become, landlock_version
 from plasmacloud.vmc.qemu_programs import TOOL_USER, Qemu, find_qemu
+from plasmacloud.vmc.sandbox import can_become, landlock_version
 
 pytestmark = pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")
 

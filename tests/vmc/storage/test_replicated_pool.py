@@ -224,7 +224,7 @@ def test_a_copy_that_was_complete_gets_only_what_has_changed(store, tmp_path):
     asyncio.run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_replica_that_dies_while_it_catches_up_does_so_the_next_time(store, tmp_path):
     """Whatever moment that is: the guest goes on, and in the end the disks are the same."""
 

@@ -39,7 +39,7 @@ def way_to(world: World, came_from: dict[World, tuple[World, str] | None]) -> li
 @pytest.mark.parametrize(
     ("servers", "replicas", "faults", "moves", "drains"),
     [
-        (2, 2, 1, 1, 0),
+        pytest.param(2, 2, 1, 1, 0, marks=pytest.mark.extended),
         (3, 3, 1, 0, 0),
         pytest.param(2, 2, 2, 0, 0, marks=pytest.mark.extended),
         pytest.param(2, 2, 1, 0, 1, marks=pytest.mark.extended),
@@ -54,6 +54,7 @@ def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(servers, repli
     assert worlds > 1000
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("mutant", "problem"), MUTANTS, ids=lambda value: getattr(value, "__name__", ""))
 def test_each_rule_is_needed(mutant, problem):
     moves = int(mutant is takes_over_with_an_old_owner)

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.sandbox import can_become, landlock_version, open_tap, sandbox_command
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP, Qemu
+from plasmacloud.vmc.sandbox import can_become, landlock_version, open_tap, sandbox_command
 from plasmacloud.vmc.tls_credentials import TlsCredentials
 
 if TYPE_CHECKING:
