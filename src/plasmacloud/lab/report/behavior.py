@@ -91,7 +91,7 @@ COMPONENTS: Final = (
         ("lightningstor",),
         "**Not survived**: no requests are served while two of three hosts or the cluster store are down. Objects may "
         "be lost if two disks fail permanently before healing has finished.\n\n"
-        "**What to do**: restart the host, with an empty directory in place of a failed disk. "
+        "**What to do**: restart the host. After replacing a failed disk, run `plasma disk replaced DIR`. "
         "[More](../how-to/use-object-storage.md)",
     ),
     Component(
@@ -99,7 +99,7 @@ COMPONENTS: Final = (
         ("flaredb",),
         "**Not survived**: a region with two of its three stores down accepts no samples and answers no queries. If "
         "both stores are permanently lost, run `plasma flaredb salvage` on the third, or restore a backup.\n\n"
-        "**What to do**: restart the host, with an empty directory in place of a failed disk. "
+        "**What to do**: restart the host. After replacing a failed disk, run `plasma disk replaced DIR`. "
         "[More](../how-to/store-metrics.md)",
     ),
     Component(
