@@ -40,7 +40,7 @@ def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     """A backup schedule.
 
-    ``place`` opens the destination, which happens anew for each source because S3 credentials may expire. ``subjects``
+    ``place`` opens the destination, which happens again for each source because S3 credentials may expire. ``subjects``
     returns what to back up in addition to the store. ``key`` encrypts the backups. ``keep`` holds the fields of
     `Retention` that were given. The destination remembers them for runs that give none.
     """

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 REBALANCES: Final = PREFIX + "rebalances/"
-"""By pool: a `Rebalance`. Users write it, and the pool's servers delete it when it is finished."""
+"""Each pool's `Rebalance`. Users write it, and the pool's servers delete it when it is finished."""
 PREFIXES: Final = (SERVERS, COPIES, REBALANCES)
 """The key prefixes from which a `ReplicaStatus` is built."""
 

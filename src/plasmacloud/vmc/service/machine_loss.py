@@ -147,7 +147,7 @@ class MachineLosses:
 
     @functools.cached_property
     def _sources(self) -> dict[str, dict[str, list[str]]]:
-        """By VM that has a disk, whether it runs or not: the addresses that can serve the disk, by machine."""
+        """The addresses that can serve each VM's disk, by machine. Stopped VMs are included."""
         found: dict[str, dict[str, list[str]]] = {}
         for name, vm in self.inventory.vms.items():
             copies = self.disks.copies.get(disk_name(name, vm.spec.uuid)) if vm.spec and not vm.spec.deleted else None
