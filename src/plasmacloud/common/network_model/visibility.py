@@ -1,0 +1,53 @@
+"""Reduces the network records to what a user may see."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.records import EVERYWHERE
+from plasmacloud.common.network_model import records
+from plasmacloud.common.network_model.records import HostStatus
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import KINDS, Topology
+
+
+def only(topology: Topology, keep: Callable[[str], bool]) -> Topology:
+    """Return the resources whose full names ``keep`` accepts."""
+    kept = {kind: {name: it for name, it in topology.of(kind).items() if keep(name)} for kind in KINDS}
+    return msgspec.structs.replace(topology, **kept)
+
+
+def visible_network_record(key: str, value: bytes, actor: Actor, project: str | None = None) -> bytes | None:
+    """Return a record without the resources that the actor may not see, or that are not in ``project``."""
+
+    def sees(name: str) -> bool:
+        return (not project or project in (EVERYWHERE, project_of(name))) and actor.may("network.read", name)
+
+    try:
+        if key in (records.TOPOLOGY, records.TRIAL):
+            return msgspec.json.encode(only(msgspec.json.decode(value, type=Topology), sees))
+        if key.startswith(records.STATUS):
+            status = msgspec.json.decode(value, type=HostStatus)
+            gateways = {router: host for router, host in status.gateways.items() if sees(router)}
+            return msgspec.json.encode(msgspec.structs.replace(status, gateways=gateways))
+    except (msgspec.MsgspecError, UnicodeError):
+        return value if actor.may_in("network.read", EVERYWHERE) else None
+    return value
+
+
+def visible_state(state: NetworkState, actor: Actor, project: str | None = None) -> NetworkState:
+    """Return the state with only the network resources and VMs that the actor may see."""
+    if actor.unrestricted and not project:
+        return state
+    view = {}
+    for key, kv in state.view.items():
+        if key.startswith((records.VMS, records.OWNERS)):
+            name = key.rpartition("/")[2]
+            in_project = not project or project in (EVERYWHERE, project_of(name))
+            if in_project and (actor.may("vm.read", name) or actor.may("network.read", name)):
+                view[key] = kv
+        elif (value := visible_network_record(key, kv.value, actor, project)) is not None:
+            view[key] = msgspec.structs.replace(kv, value=value)
+    return NetworkState(view)

@@ -1,0 +1,159 @@
+"""Reduces store views, inventories and events to what a user may see.
+
+A user sees the VMs for which they have ``vm.read``, and the images that they may read or launch. Hosts, pools and
+storage servers are shared infrastructure and stay visible, but without the names of other projects' disks and images.
+Capacity figures that are computed from a reduced inventory cover only the visible VMs.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from plasmacloud.client.types import KeyValue
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.common.network_model import records as network_records
+from plasmacloud.common.network_model.visibility import visible_network_record
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.image_catalog import IMAGES
+from plasmacloud.vmc.model.inventory import Inventory, View
+from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord
+from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
+from plasmacloud.vmc.service.events import InventoryEvent
+
+_BY_VM: Final = (
+    *(records.VMS, records.OWNERS, records.EXPORTS, records.REPORTS),
+    *(records.ARRIVALS, records.DEPARTURES, records.FREEZES, records.MOVES),
+)
+_SHARED: Final = (records.HOSTS, records.ALIVE, records.DRAINS, records.DEATHS, records.SWITCHES, records.IMAGE_SERVERS)
+
+
+def sees_cluster(actor: Actor) -> bool:
+    """Return whether the actor may read across projects, and so may see findings about the cluster as a whole."""
+    return actor.may_in("vm.read", EVERYWHERE)
+
+
+def sees_vm(actor: Actor, name: str) -> bool:
+    return actor.may("vm.read", name)
+
+
+def sees_image(actor: Actor, name: str) -> bool:
+    """Return whether the actor may see an image. The images of the project ``default`` are shared with all projects."""
+    return project_of(name) == DEFAULT_PROJECT or actor.may("image.read", name)
+
+
+def in_project(name: str, project: str | None) -> bool:
+    """Return whether an object passes the filter of a list, in which an empty value or ``*`` selects all projects."""
+    return not project or project in (EVERYWHERE, project_of(name))
+
+
+def visible_inventory(inventory: Inventory, actor: Actor, project: str | None = None) -> Inventory:
+    """Return the inventory without the VMs and images that the actor may not see, or that are not in ``project``."""
+    if actor.unrestricted and not project:
+        return inventory
+    return Inventory(
+        hosts=inventory.hosts,
+        pools={name: visible_pool(pool, actor, project) for name, pool in inventory.pools.items()},
+        vms={name: vm for name, vm in inventory.vms.items() if in_project(name, project) and sees_vm(actor, name)},
+    )
+
+
+def visible_pool(pool: PoolRecord, actor: Actor, project: str | None = None) -> PoolRecord:
+    """Return a pool's record with only the images that the actor may see."""
+    sees = _image_filter(actor, project)
+    return msgspec.structs.replace(
+        pool,
+        images=tuple(filter(sees, pool.images)),
+        isos=tuple(filter(sees, pool.isos)),
+        uefi_only=tuple(filter(sees, pool.uefi_only)),
+        unbootable={name: why for name, why in pool.unbootable.items() if sees(name)},
+        min_memory_mib={name: mib for name, mib in pool.min_memory_mib.items() if sees(name)},
+        default_memory_mib={name: mib for name, mib in pool.default_memory_mib.items() if sees(name)},
+    )
+
+
+def visible_replicas(status: ReplicaStatus, actor: Actor) -> ReplicaStatus:
+    """Return the replication status of the disks that the actor may see."""
+    return ReplicaStatus(
+        {name: _visible_server(server, actor, None) for name, server in status.servers.items()},
+        {disk: copies for disk, copies in status.copies.items() if sees_vm(actor, copies.vm)},
+        {pool: _visible_rebalance(rebalance, actor) for pool, rebalance in status.rebalances.items()},
+    )
+
+
+def visible_events(events: Iterable[InventoryEvent], actor: Actor) -> Iterator[InventoryEvent]:
+    """Yield the events of hosts and pools, and those of the VMs that the actor may see."""
+    return (event for event in events if event.kind != "vm" or sees_vm(actor, event.name))
+
+
+def visible_view(view: View, actor: Actor, project: str | None = None) -> View:
+    """Return the records that the actor may see. Kinds of records that are not known here need `sees_cluster`.
+
+    Some records are rewritten, but keep their revision. Do not share an `InventoryReader` between actors.
+    """
+    if actor.unrestricted and not project:
+        return view
+    reduced = ((key, kv, _visible_value(key, kv.value, actor, project)) for key, kv in view.items())
+    return {key: _with_value(kv, value) for key, kv, value in reduced if value is not None}
+
+
+def vm_of_disk(disk: str) -> str:
+    """Return the name of the VM to which a disk belongs. See `records.disk_name`."""
+    return disk.rpartition("-")[0]
+
+
+def _visible_value(key: str, value: bytes, actor: Actor, project: str | None) -> bytes | None:
+    def if_vm(name: str) -> bytes | None:
+        return value if in_project(name, project) and sees_vm(actor, name) else None
+
+    def rewritten(kind: Any, reduce: Callable[[Any], Any]) -> bytes:
+        return msgspec.json.encode(reduce(msgspec.json.decode(value, type=kind)))
+
+    if key.startswith(_BY_VM):
+        return if_vm(key.removeprefix(records.PREFIX).split("/")[1])
+    if key.startswith(_SHARED):
+        return value
+    if key.startswith(records.SEEDS):
+        return value if actor.may("vm.read-cloud-init", key.removeprefix(records.SEEDS)) else None
+    if key.startswith(IMAGES):
+        return value if _image_filter(actor, project)(key.rpartition("/")[2]) else None
+    if key.startswith(network_records.PREFIX):
+        return visible_network_record(key, value, actor, project)
+    try:
+        if key.startswith(records.COPIES):
+            return if_vm(msgspec.json.decode(value, type=Copies).vm)
+        if key.startswith(SNAPSHOTS):
+            return if_vm(vm_of_disk(msgspec.json.decode(value, type=Snapshot).disk))
+        if key.startswith(records.POOLS):
+            return rewritten(PoolRecord, lambda pool: visible_pool(pool, actor, project))
+        if key.startswith(records.SERVERS):
+            return rewritten(DiskServer, lambda server: _visible_server(server, actor, project))
+        if key.startswith(REBALANCES):
+            return rewritten(Rebalance, lambda rebalance: _visible_rebalance(rebalance, actor))
+    except msgspec.MsgspecError:
+        pass
+    return value if sees_cluster(actor) else None
+
+
+def _with_value(kv: KeyValue, value: bytes) -> KeyValue:
+    return kv if value is kv.value else msgspec.structs.replace(kv, value=value)
+
+
+def _image_filter(actor: Actor, project: str | None) -> Callable[[str], bool]:
+    return lambda name: (in_project(name, project) or project_of(name) == DEFAULT_PROJECT) and sees_image(actor, name)
+
+
+def _visible_server(server: DiskServer, actor: Actor, project: str | None) -> DiskServer:
+    return msgspec.structs.replace(
+        server,
+        images=tuple(filter(_image_filter(actor, project), server.images)),
+        resyncs={disk: it for disk, it in server.resyncs.items() if sees_vm(actor, vm_of_disk(disk))},
+    )
+
+
+def _visible_rebalance(rebalance: Rebalance, actor: Actor) -> Rebalance:
+    moves = {disk: move for disk, move in rebalance.moves.items() if sees_vm(actor, vm_of_disk(disk))}
+    return msgspec.structs.replace(rebalance, moves=moves)
