@@ -4,7 +4,8 @@ from pathlib import Path
 
 from stories import Story
 
-from plasmacloud.console.web.layout import ASSETS, VERSION, Viewer, document
+from plasmacloud.console.web.assets import ASSETS, asset_url
+from plasmacloud.console.web.layout import Viewer, document
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.operations.health.overview import build_overview
@@ -18,8 +19,9 @@ def page_file(directory: Path, story: Story, path: str = "/", *events: TimedEven
     assert page is not None, path
     text = document(page, Viewer(), scene.overview.verdict.level, snapshot.now_ns)
     for name, (_, content) in ASSETS.items():
-        (directory / name).write_text(content)
-        text = text.replace(f"/assets/{name}?{VERSION}", name)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+    text = text.replace(asset_url(""), "")
     file = directory / "page.html"
     file.write_text(text)
     return file

@@ -96,7 +96,7 @@ def test_names_logs_and_reasons_stay_text(tmp_path: Path) -> None:
     ):
         text = document(draw(path, scene(story)), Viewer(name=HOSTILE), Level.WARN, 0)  # type: ignore[arg-type]
         found = Tags(text)
-        assert found.names.count("script") == 1, path
+        assert found.names.count("script") == text.count('<script src="/assets/'), path
         assert "img" not in found.names
         assert found.handlers == []
         assert "\x1b" not in text

@@ -1,76 +1,57 @@
 """The console's ASGI application: pages, live updates and sessions, with the unmodified VM API mounted alongside."""
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any, Final
-from urllib.parse import parse_qs, quote
+from typing import Final
 
 import msgspec
-from litestar import Request, Response, get, post
+from litestar import Response, get
 from litestar.enums import ScopeType
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import ASGIApp, Receive, Scope, Send
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.markup import el
-from plasmacloud.base.tls import ClientTls
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
-from plasmacloud.common.audit.requests import AuditedRequests, mark_recorded
+from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.guard import OPEN, caller_of, log_request, needs, still_admitted
 from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.common.authorization.verifier import Stale, Verifier
+from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application
 from plasmacloud.common.http_api.problems import (
     FORBIDDEN,
     NOT_FOUND,
-    UNAUTHENTICATED,
     Problem,
-    answer_problem,
     answer_store_problem,
 )
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.console.server.browser_sessions import (
     ACCESS,
-    REFRESH,
     WALL,
-    is_our_page,
-    login_cookies,
-    no_cookies,
-    wall_cookie,
     with_identity,
 )
 from plasmacloud.console.server.commands import Reply, parse_command
 from plasmacloud.console.server.live import LivePages
-from plasmacloud.console.server.screen import Stroke, send_strokes, take_screenshot
-from plasmacloud.console.server.serial import MAX_TYPED_BYTES, Consoles
-from plasmacloud.console.server.sign_in import IdentityService, own_path, sign_in_page
+from plasmacloud.console.server.responses import AnyRequest, html
+from plasmacloud.console.server.session_routes import SESSION_ROUTES, answer_error
+from plasmacloud.console.server.sign_in import IdentityService
+from plasmacloud.console.server.viewer_routes import VIEWER_ROUTES
+from plasmacloud.console.web.assets import ASSETS, VERSION
 from plasmacloud.console.web.identity_page import IDENTITY, identity_page
-from plasmacloud.console.web.layout import ASSETS, POLICY, VERSION, Page, Viewer, document, icon_of, plain_document
+from plasmacloud.console.web.layout import Page, Viewer, document, icon_of
 from plasmacloud.console.web.pages import ROUTES
 from plasmacloud.vmc.api.app import make_app as make_vm_api
 from plasmacloud.vmc.api.auth import Callers
 from plasmacloud.vmc.api.waits import Waits
 
 _TICK_S: Final = 1.0
+_MAX_BODY_BYTES: Final = 64 * 1024
 _OF_THE_API: Final = ("/v1/", "/schema", "/livez", "/readyz", "/metrics")
-_HEADERS: Final = {
-    "Content-Security-Policy": POLICY,
-    "Referrer-Policy": "same-origin",
-    "X-Content-Type-Options": "nosniff",
-    "Cache-Control": "no-store",
-}
-_HTML: Final = "text/html"
-AnyRequest = Request[Any, Any, Any]
 
 log = get_logger("console")
-
-
-def _html(text: str, status: int = 200, headers: dict[str, str] | None = None) -> Response[str]:
-    return Response(text, status_code=status, media_type=_HTML, headers={**_HEADERS, **(headers or {})})
 
 
 # -- pages --
@@ -98,7 +79,7 @@ def show_page(request: AnyRequest, live: LivePages, verifier: Verifier | None) -
     now, caller = live.scene.overview, caller_of(request.scope)
     on_wall = WALL in request.cookies and ACCESS not in request.cookies
     viewer = Viewer(name=caller.name if caller is not None and not on_wall else "", reads_only=on_wall)
-    return _html(document(page, viewer, now.verdict.level, now.now_ns))
+    return html(document(page, viewer, now.verdict.level, now.now_ns))
 
 
 @get("/live", opt=needs("vm.read"), sync_to_thread=False)
@@ -144,14 +125,15 @@ async def _page_updates(
         await live.changed(live.version, _TICK_S)
 
 
-@get("/assets/{name:str}", opt=OPEN, sync_to_thread=False)
-def send_asset(name: str) -> Response[str]:
+@get("/assets/{version:str}/{name:path}", opt=OPEN, sync_to_thread=False)
+def send_asset(name: str) -> Response[bytes]:
     """Serve a static asset. It can be cached forever, because its URL changes with its content."""
+    name = name.removeprefix("/")
     if name not in ASSETS:
         raise Problem(NOT_FOUND, f"there is no asset {name!r}")
-    kind, text = ASSETS[name]
+    kind, content = ASSETS[name]
     headers = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
-    return Response(text, media_type=f"{kind}; charset=utf-8", headers=headers)
+    return Response(content, media_type=kind, headers=headers)
 
 
 @get("/command", opt=needs("vm.read"), sync_to_thread=False)
@@ -160,129 +142,7 @@ def read_command(line: str) -> Reply:
     return parse_command(line[:1000])
 
 
-# -- VM consoles --
-
-
-@get("/vms/{name:str}/serial", opt=needs("vm.console"), sync_to_thread=False)
-def read_serial(request: AnyRequest, name: str, consoles: Consoles, waits: Waits) -> ServerSentEvent:
-    """Stream the guest's serial output as JSON strings."""
-    return ServerSentEvent(_serial(name, consoles, lambda: not waits.over and still_admitted(request.scope)))
-
-
-async def _serial(name: str, consoles: Consoles, goes_on: Callable[[], bool]) -> AsyncIterator[ServerSentEventMessage]:
-    async for text in consoles.follow(name, goes_on):
-        event = "begin" if text is None else "text"
-        yield ServerSentEventMessage(event=event, data=msgspec.json.encode(text or "").decode())
-
-
-@post("/vms/{name:str}/serial", status_code=204, opt=needs("vm.console"))
-async def type_serial(request: AnyRequest, name: str, consoles: Consoles) -> None:
-    """Send the request body to the serial console. Only a user's first input is audited, not each keystroke."""
-    caller = caller_of(request.scope)
-    who = caller.name if caller is not None else ""
-    if not await consoles.type(name, who, (await request.body())[:MAX_TYPED_BYTES]):
-        mark_recorded()
-
-
-@get("/vms/{name:str}/screen", opt=needs("vm.console"))
-async def show_screen(name: str, consoles: Consoles) -> Response[bytes]:
-    """Return a PNG screenshot of the VM."""
-    headers = {**_HEADERS, "Cross-Origin-Resource-Policy": "same-origin"}
-    return Response(await take_screenshot(consoles, name), media_type="image/png", headers=headers)
-
-
-@post("/vms/{name:str}/screen", status_code=204, opt=needs("vm.console"))
-async def use_screen(request: AnyRequest, name: str, data: list[Stroke], consoles: Consoles) -> None:
-    """Send keys and clicks to the VM. The start of a user's session is audited, not each input."""
-    await send_strokes(consoles, name, data)
-    caller = caller_of(request.scope)
-    if not consoles.begins_at_screen(name, caller.name if caller is not None else ""):
-        mark_recorded()
-
-
-# -- sessions --
-
-
-def _check_ours(request: AnyRequest) -> None:
-    """Reject cross-origin requests, so that other sites cannot sign a browser in or out."""
-    if not is_our_page(dict(request.scope["headers"])):
-        raise Problem(UNAUTHENTICATED, "cross-origin requests are not allowed here")
-
-
-@get(["/login", "/wall"], opt=OPEN, sync_to_thread=False)
-def show_sign_in(to: str = "/") -> Response[str]:
-    """Show the sign-in form. Wall displays use `/wall#TOKEN`, because browsers never send the URL fragment."""
-    return _html(sign_in_page(own_path(to)))
-
-
-@post("/session", status_code=303, opt=OPEN)
-async def sign_in(request: AnyRequest, identities: IdentityService) -> Response[str]:
-    """Handle the form from `show_sign_in`."""
-    _check_ours(request)
-    form = {name: values[-1] for name, values in parse_qs((await request.body()).decode(errors="replace")).items()}
-    to = own_path(form.get("to", "/"))
-    try:
-        tokens = await identities.log_in(form.get("name", ""), form.get("password", ""))
-    except Problem as problem:
-        return _html(sign_in_page(to, str(problem)), problem.kind.status)
-    cookies = login_cookies(tokens, secure=_is_secure(request))
-    return Response("", status_code=303, headers={"Location": to}, cookies=cookies)
-
-
-@post("/session/renew", status_code=204, opt=OPEN)
-async def renew_session(request: AnyRequest, identities: IdentityService) -> Response[None]:
-    """Renew the short-lived access token. While no identity server is up, services accept it for longer."""
-    _check_ours(request)
-    token = request.cookies.get(REFRESH)
-    if not token:
-        raise Problem(UNAUTHENTICATED, "not signed in")
-    tokens = await identities.refresh(token)
-    return Response(None, status_code=204, cookies=login_cookies(tokens, secure=_is_secure(request)))
-
-
-@post("/session/wall", status_code=204, opt=OPEN)
-async def sign_wall_in(request: AnyRequest, verifier: Verifier | None) -> Response[None]:
-    """Sign a wall display in with an API token. It gets read-only access to what the token's user can see."""
-    _check_ours(request)
-    token = (await request.body()).decode("latin-1").strip()
-    if verifier is not None:
-        try:
-            verifier.identify(token)
-        except (TokenRefused, Stale) as refused:
-            raise Problem(UNAUTHENTICATED, str(refused)) from None
-    return Response(None, status_code=204, cookies=[wall_cookie(token, secure=_is_secure(request))])
-
-
-@post("/session/end", status_code=303, opt=OPEN)
-async def sign_out(request: AnyRequest, identities: IdentityService) -> Response[str]:
-    """End the session everywhere or, if no identity server answers, at least in this browser."""
-    _check_ours(request)
-    if token := request.cookies.get(REFRESH):
-        try:
-            await identities.log_out(token)
-        except Problem as problem:
-            log.warning("sign-out could not revoke the session; only the cookies were cleared", problem=str(problem))
-    return Response("", status_code=303, headers={"Location": "/login"}, cookies=no_cookies(secure=_is_secure(request)))
-
-
-def _is_secure(request: AnyRequest) -> bool:
-    return request.url.scheme == "https"
-
-
 # -- application --
-
-
-def _answer(request: AnyRequest, problem: Problem) -> Response[Any]:
-    """Answer an error. Browsers get an HTML page, or a redirect to the sign-in form if they are not signed in."""
-    if request.method != "GET" or "text/html" not in request.headers.get("accept", ""):
-        return answer_problem(request, problem)
-    if problem.kind is UNAUTHENTICATED:
-        return Response("", status_code=303, headers={"Location": f"/login?to={quote(request.url.path)}"})
-    home = el("p", el("a", "Back to the overview", href="/"))
-    text = plain_document(
-        problem.kind.title, el("h1", problem.kind.title), el("p", f"{problem}. {problem.hint or ''}"), home
-    )
-    return _html(text, problem.kind.status)
 
 
 class ConsoleApp:
@@ -310,30 +170,28 @@ def make_app(
     access: Access,
     identities: IdentityService,
     verifier: Verifier | None,
-    audit: Audit | None = None,
-    hosts_tls: ClientTls | None = None,
+    audit: Audit | None,
+    viewers: Mapping[str, object],
+    tls: TlsFiles | None = None,
 ) -> ConsoleApp:
     """Build the console application.
 
-    With ``verifier``, users must sign in. With ``audit``, their actions are recorded. ``hosts_tls`` is used to connect
-    to the hosts' console servers.
+    With ``verifier``, users must sign in. With ``audit``, their actions are recorded. ``viewers`` are the values from
+    `open_viewers`, and ``tls`` is used to connect to storage servers.
     """
-    routes = [show_page, follow_page, send_asset, read_command, read_serial, type_serial, show_screen, use_screen]
-    sessions = [show_sign_in, sign_in, renew_session, sign_wall_in, sign_out]
-    consoles = Consoles(live, hosts_tls)
-    values = {"live": live, "waits": waits, "consoles": consoles, "identities": identities, "verifier": verifier}
+    values = {"client": client, "live": live, "waits": waits, "identities": identities, "verifier": verifier, **viewers}
     pages = make_application(
         title="PlasmaCloud console",
         description="The web console. Programs should use the VM API, which is served at the same address.",
-        routes=[*routes, *sessions],
+        routes=[show_page, follow_page, send_asset, read_command, *VIEWER_ROUTES, *SESSION_ROUTES],
         values=values,
-        max_body_bytes=MAX_TYPED_BYTES,
+        max_body_bytes=_MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],
-        refusals={Problem: _answer, ClientError: answer_store_problem},
+        refusals={Problem: answer_error, ClientError: answer_store_problem},
     )
 
     def answered(method: str, scope: Scope, status: int, took_s: float) -> None:
         log_request(log, method, scope, status, took_s)
 
     recorded = pages if audit is None else AuditedRequests(pages, audit)
-    return ConsoleApp(IdentifiedRequests(recorded, answered), make_vm_api(client, waits, access, verifier, audit))
+    return ConsoleApp(IdentifiedRequests(recorded, answered), make_vm_api(client, waits, access, verifier, audit, tls))

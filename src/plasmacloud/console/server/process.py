@@ -8,7 +8,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
-from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.writer import open_audit
 from plasmacloud.common.authorization.verifier import open_verifier
@@ -18,6 +18,7 @@ from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.console.server.app import make_app
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.sign_in import IdentityService
+from plasmacloud.console.server.viewer_routes import open_viewers
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.snapshot_watcher import follow
@@ -67,8 +68,8 @@ async def serve(
         live = LivePages(await stack.enter_async_context(follow(client)))
         waits = Waits()
         identities = IdentityService(identity_servers, identity_tls)
-        hosts_tls = ClientTls(tls, protocols=("http/1.1",)) if tls is not None else None
-        app = make_app(client, live, waits, access, identities, verifier, audit, hosts_tls)
+        viewers = await stack.enter_async_context(open_viewers(client, live, tls))
+        app = make_app(client, live, waits, access, identities, verifier, audit, viewers, tls)
         http = HttpServer(app, access.tls)
 
         def stop() -> None:

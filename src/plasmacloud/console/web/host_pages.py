@@ -3,7 +3,7 @@
 from shlex import quote
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.console.web import components
+from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
 from plasmacloud.console.web.page_context import PageContext
@@ -63,12 +63,14 @@ def host_page(scene: PageContext, name: str) -> Page | None:
         at="/hosts",
         said=headline,
         hint=f"host drain {quote(name)}",
+        assets=viewers.ASSETS,
         top={
             "verdict": components.banner(
                 level, headline, count, el("p", el("span", line.says), class_="why"), _figures(line)
             ),
             "actions": _actions(line),
             "hosts": components.host_map((line,)),
+            **viewers.host_parts(scene, name),
             "what-if": components.panel(f"If {name} died now", _what_if(scene, name)),
         },
         columns=(

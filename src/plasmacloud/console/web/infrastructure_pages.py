@@ -2,7 +2,7 @@
 
 from plasmacloud.base.markup import Child, el
 from plasmacloud.base.units import format_size
-from plasmacloud.console.web import components
+from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.page_context import PageContext
@@ -39,9 +39,11 @@ def storage_page(scene: PageContext) -> Page:
     return Page(
         title="Storage",
         at="/storage",
+        assets=viewers.ASSETS,
         said=said,
         top={
             "verdict": components.banner(Level.PASS if healthy else Level.WARN, said, None),
+            **viewers.pool_parts(scene),
             "disks": components.listing(
                 "Disks",
                 ["VM", "pool", "size", "replicas"],

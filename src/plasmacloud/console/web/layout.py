@@ -1,14 +1,13 @@
 """The layout shared by all pages, and a Content Security Policy that allows only the console's own assets."""
 
-import hashlib
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
-from importlib.resources import files
 from typing import Final
 
 import msgspec
 
 from plasmacloud.base.markup import Markup, el, join, trusted
+from plasmacloud.console.web.assets import VERSION, asset_url
 from plasmacloud.operations.health.verdict import Level
 
 POLICY: Final = "; ".join(
@@ -25,7 +24,6 @@ POLICY: Final = "; ".join(
     )
 )
 """Content Security Policy: https://www.w3.org/TR/CSP3/"""
-_SVG: Final = "http://www.w3.org/2000/svg"
 _PAGES: Final = (
     ("/", "Overview"),
     ("/hosts", "Hosts"),
@@ -48,6 +46,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     """A rendered page. ``top`` spans the full width, and ``columns`` are side by side if there is space.
 
     ``said`` is announced by screen readers when it changes. ``hint`` is the placeholder of the command bar.
+    ``assets`` names the stylesheets and JavaScript modules that the page needs in addition to the common ones.
     """
 
     title: str
@@ -56,6 +55,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     columns: tuple[Parts, ...] = ()
     said: str = ""
     hint: str = "…"
+    assets: tuple[str, ...] = ()
 
     @property
     def parts(self) -> dict[str, Markup]:
@@ -73,32 +73,6 @@ class Viewer(msgspec.Struct, frozen=True, kw_only=True):
     reads_only: bool = False
 
 
-def asset(name: str) -> str:
-    """Return the text of a bundled stylesheet or script."""
-    text = (files("plasmacloud.console.web") / name).read_text(encoding="utf-8")
-    return (
-        (files("plasmacloud.base") / "colours.css").read_text(encoding="utf-8") + text if name.endswith("css") else text
-    )
-
-
-def _icon(level: Level, colour: str) -> str:
-    """Render the favicon, which shows the cluster's status even in a background tab."""
-    stroke = {Level.PASS: "M4 9l3 3 5-8", Level.WARN: "M8 3v6M8 11.5v1.5", Level.FAIL: "M4 4l8 8M12 4l-8 8"}[level]
-    path = el("path", d=stroke, stroke="white", stroke_width="2", fill="none")
-    return el("svg", el("rect", width="16", height="16", rx="3", fill=colour), path, xmlns=_SVG, viewBox="0 0 16 16")
-
-
-ASSETS: Final[Mapping[str, tuple[str, str]]] = {
-    "pass.svg": ("image/svg+xml", _icon(Level.PASS, "#17724a")),
-    "warn.svg": ("image/svg+xml", _icon(Level.WARN, "#8a5a00")),
-    "fail.svg": ("image/svg+xml", _icon(Level.FAIL, "#b3261e")),
-    "console.css": ("text/css", asset("console.css")),
-    "console.js": ("text/javascript", asset("console.js")),
-}
-VERSION: Final = hashlib.sha256("".join(text for _, text in ASSETS.values()).encode()).hexdigest()[:12]
-"""A hash of the assets. A page that was opened before an upgrade reloads when it changes."""
-
-
 def document(page: Page, viewer: Viewer, level: Level, now_ns: int) -> str:
     """Render a full HTML document. ``level`` is the status of the whole cluster, not of the page's subject."""
     body = [
@@ -108,7 +82,7 @@ def document(page: Page, viewer: Viewer, level: Level, now_ns: int) -> str:
         _silence(),
         el("main", _main(page), id="main"),
     ]
-    return _html(page.title, body, level=level)
+    return _html(page.title, body, level=level, assets=page.assets)
 
 
 def plain_document(title: str, *body: Markup) -> str:
@@ -116,14 +90,16 @@ def plain_document(title: str, *body: Markup) -> str:
     return _html(title, [el("main", body, id="main", class_="narrow")])
 
 
-def _html(title: str, body: list[Markup], *, level: Level | None = None) -> str:
+def _html(title: str, body: list[Markup], *, level: Level | None = None, assets: tuple[str, ...] = ()) -> str:
     head = [
         el("meta", charset="utf-8"),
         el("meta", name="viewport", content="width=device-width, initial-scale=1"),
         el("title", f"{title} · PlasmaCloud"),
         el("link", rel="icon", id="icon", href=icon_of(level or Level.PASS)),
-        el("link", rel="stylesheet", href=f"/assets/console.css?{VERSION}"),
-        el("script", src=f"/assets/console.js?{VERSION}", defer=True),
+        el("link", rel="stylesheet", href=asset_url("console.css")),
+        *(el("link", rel="stylesheet", href=asset_url(name)) for name in assets if name.endswith(".css")),
+        *(el("script", src=asset_url(name), defer=True) for name in ("session.js", "console.js")),
+        *(el("script", src=asset_url(name), type="module") for name in assets if name.endswith(".js")),
     ]
     live = "yes" if level is not None else None
     page = el("html", el("head", head), el("body", body, data_live=live, data_version=VERSION), lang="en")
@@ -132,7 +108,7 @@ def _html(title: str, body: list[Markup], *, level: Level | None = None) -> str:
 
 def icon_of(level: Level) -> str:
     """Return the URL of the favicon for a status level."""
-    return f"/assets/{level.value}.svg?{VERSION}"
+    return asset_url(f"{level.value}.svg")
 
 
 def _main(page: Page) -> Iterator[Markup]:

@@ -1,13 +1,13 @@
 """The VM list, and the page of one VM with its protection status and remedies."""
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.console.web import components
+from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.network_names import requested_network
-from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Move, disk_name
+from plasmacloud.vmc.model.records import Copies, Move, disk_name
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
@@ -73,12 +73,12 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
     advice = tuple(each for each in scene.overview.advice if each.subject in (name, host))
     cure = components.command(advice[0].command) if advice and advice[0].cures and level is not Level.PASS else None
     happened = [each for each in scene.events if each.kind == "vm" and each.name == name]
-    runs = vm.owner is not None and vm.owner.phase in HAS_GUEST
     return Page(
         title=f"{level.sign} {headline}",
         at="/vms",
         said=f"{name} is {state}",
         hint=f"vm migrate {name}",
+        assets=viewers.ASSETS,
         top={
             "verdict": components.banner(
                 level,
@@ -89,8 +89,7 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
             ),
             "facts": _facts(vm, scene.snapshot.inventory),
             "actions": _actions(vm, state),
-            "screen": _screen(name) if runs and vm.spec is not None and vm.spec.screen else el("div"),
-            "console": _console(name) if runs else el("p", "No console: the VM is not running.", class_="soft"),
+            **viewers.vm_parts(scene, vm),
         },
         columns=(
             {"needs": components.panel("Protection requirements", _needs(scene, vm, protection))},
@@ -150,22 +149,6 @@ def _actions(vm: Vm, state: str) -> Markup:
         verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "pause", "migrate"]
     commands = [components.command(f"plasma vm {verb} {vm.name}") for verb in verbs]
     return el("div", commands, class_="acts", role="group", aria_label="Actions")
-
-
-def _screen(name: str) -> Markup:
-    """Render the canvas on which the script draws the VM's screen."""
-    canvas = el(
-        "canvas", class_="screen", tabindex="0", role="application", aria_label=f"Screen of {name}", data_vm=name
-    )
-    keys = "Click to type. Press Esc, then Tab to leave. Ctrl+Alt+End sends Ctrl+Alt+Del."
-    return el("section", el("h2", "Screen ", el("small", keys)), canvas)
-
-
-def _console(name: str) -> Markup:
-    """Render the element into which the script streams the serial console."""
-    log = el("pre", class_="serial", tabindex="0", role="log", aria_label=f"Serial console of {name}", data_vm=name)
-    keys = "Click to type. Press Esc, then Tab to leave."
-    return el("section", el("h2", "Console ", el("small", keys)), log)
 
 
 def _needs(scene: PageContext, vm: Vm, protection: Protection | None) -> Markup:

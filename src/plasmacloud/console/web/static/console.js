@@ -1,0 +1,122 @@
+// Live page updates, running clocks and the command bar. The server escapes all HTML that it sends.
+"use strict";
+
+const SILENCE_MS = 3000, HIDDEN_MS = 30000;
+let heard = performance.now(); // when the store last responded
+
+// -- live updates
+
+// A part is replaced only when the server's HTML for it changes, so whatever a script has built inside it survives.
+const shown = new Map([...document.querySelectorAll(".part")].map((part) => [part.id, part.innerHTML]));
+
+function show(id, text) {
+  const part = $(id), parsed = document.createElement("template");
+  parsed.innerHTML = text;
+  for (const link of parsed.content.querySelectorAll('a[href^="/"]')) link.setAttribute("href", BASE + link.getAttribute("href"));
+  const html = parsed.innerHTML;
+  if (!part || shown.get(id) === html) return;
+  shown.set(id, html);
+  const focused = part.contains(document.activeElement) ? document.activeElement.outerHTML : null;
+  part.innerHTML = html;
+  if (focused) [...part.querySelectorAll("a, button")].find((each) => each.outerHTML === focused)?.focus();
+  startClocks(part);
+  part.dispatchEvent(new Event("part-shown", { bubbles: true }));
+}
+
+function startClocks(part) {
+  for (const clock of part.querySelectorAll("time[data-ms]")) clock.began = performance.now() - clock.dataset.ms;
+}
+
+function duration(ms) { // same format as the server's `format_elapsed`
+  const s = ms / 1000;
+  if (s < 60) return `${s.toFixed(1)} s`;
+  return s < 3600 ? `${Math.round(s / 60)} min` : s < 172800 ? `${Math.round(s / 3600)} h` : `${Math.round(s / 86400)} days`;
+}
+
+setInterval(() => {
+  if (!document.body.dataset.live || document.hidden) return;
+  const now = performance.now(), silent = now - heard > SILENCE_MS;
+  if (silent) $("silent-for").textContent = duration(now - heard);
+  else for (const clock of document.querySelectorAll("time[data-ms]")) clock.textContent = duration(now - clock.began);
+  $("silence").hidden = !silent;
+  document.body.classList.toggle("silent", silent);
+}, 100);
+
+let source, again;
+
+function follow() { // browsers allow only six connections per server, so hidden tabs poll instead of streaming
+  clearTimeout(again);
+  source?.close();
+  source = new EventSource(`${BASE}/live?page=${encodeURIComponent(location.pathname.slice(BASE.length) || "/")}`);
+  source.addEventListener("page", (event) => {
+    const news = JSON.parse(event.data);
+    document.title = news.title;
+    $("icon").href = BASE + news.icon;
+    for (const [id, html] of Object.entries(news.parts)) show(id, html);
+  });
+  source.addEventListener("gone", () => location.reload());
+  source.addEventListener("tick", (event) => {
+    const tick = JSON.parse(event.data);
+    if (tick.version !== document.body.dataset.version) location.reload();
+    heard = performance.now() - tick.age_ms;
+    $("live").textContent = tick.now;
+    if (document.hidden) { source.close(); again = setTimeout(follow, HIDDEN_MS); }
+  });
+  source.onerror = async () => {
+    if (source.readyState !== EventSource.CLOSED) return; // the browser reconnects by itself
+    await renew();
+    const page = await fetch(location.pathname, { method: "HEAD", headers: { Accept: "text/html" } }).catch(() => null);
+    if (page?.redirected) location.replace(page.url); // the sign-in page
+    else again = setTimeout(follow, 1000);
+  };
+}
+
+document.addEventListener("visibilitychange", () => {
+  if (document.hidden || !document.body.dataset.live) return;
+  heard = performance.now();
+  follow();
+});
+
+// -- commands
+
+const bar = $("command"), answer = $("answer");
+
+document.addEventListener("click", (event) => {
+  const button = event.target.closest(".do");
+  if (!button || !bar) return;
+  bar.value = button.textContent.trim().replace(/^plasma /, "");
+  bar.focus();
+});
+
+document.addEventListener("keydown", (event) => {
+  if (event.key !== "/" || !bar || event.target.closest("input, textarea, select, dialog, .serial, .screen")) return;
+  event.preventDefault();
+  bar.focus();
+});
+
+async function run(line) {
+  const found = await (await fetch(`/command?line=${encodeURIComponent(line)}`)).json();
+  if (found.page) return location.assign(found.page);
+  if (!found.method) return found.says || found.detail;
+  const headers = { "Content-Type": "application/json", "Idempotency-Key": `${Date.now()}-${Math.random()}` };
+  const reply = await fetch(found.path, { method: found.method, headers: { ...headers, ...found.headers }, body: found.body });
+  const body = reply.status === 204 ? {} : await reply.json();
+  if (!reply.ok) return [body.detail, body.hint].filter(Boolean).join(". ");
+  return body.status ? `${body.name} is ${body.status.state}${body.status.reason ? `: ${body.status.reason}` : ""}` : "done";
+}
+
+$("bar")?.addEventListener("submit", async (event) => {
+  event.preventDefault();
+  answer.textContent = "…";
+  try {
+    answer.textContent = (await run(bar.value)) || "";
+    bar.select();
+  } catch (problem) {
+    answer.textContent = `Request failed: ${problem.message}`;
+  }
+});
+
+if (document.body.dataset.live) {
+  startClocks(document);
+  follow();
+}
