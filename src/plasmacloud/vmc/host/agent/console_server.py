@@ -20,7 +20,7 @@ import re
 import socket
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosed
@@ -36,7 +36,7 @@ from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 
 POSITION_HEADER = "console-position"
-_PATH = re.compile(r"/v1/vms/([a-z0-9.-]+)/(console|screen|screenshot|ports/\d{1,5})")
+_PATH = re.compile(r"/v1/vms/([a-z0-9.@-]+)/(console|screen|screenshot|ports/\d{1,5})")
 _QUERY = ("from", "last", "run", "once")
 _LOOK_EVERY_S = 0.03
 _TYPED_WITHIN_S = 2.0
@@ -128,7 +128,7 @@ class ConsoleServer:
 
     def _find(self, connection: ServerConnection, request: Request) -> Response | None:
         """Return an HTTP error if the request is invalid or its target is not on this host."""
-        path = _PATH.fullmatch(urlsplit(request.path).path)
+        path = _PATH.fullmatch(unquote(urlsplit(request.path).path))
         if path is None:
             return connection.respond(http.HTTPStatus.NOT_FOUND, "consoles are at /v1/vms/NAME/console\n")
         if path[2].startswith("ports/"):
@@ -230,7 +230,7 @@ def _kind(path: str) -> str:
 
 
 def _parts(path: str) -> re.Match[str]:
-    found = _PATH.fullmatch(urlsplit(path).path)
+    found = _PATH.fullmatch(unquote(urlsplit(path).path))
     assert found is not None, "other requests are refused"
     return found
 

@@ -1,0 +1,31 @@
+"""Connections to the console server of a host."""
+
+from typing import Final
+
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import InvalidStatus, WebSocketException
+
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
+
+_CONNECT_S: Final = 3.0
+_MAX_MESSAGE_BYTES: Final = 32 << 20  # a screenshot is one message
+
+
+async def connect_to_host(place: VmLocation, path: str, tls: TlsFiles | None) -> ClientConnection:
+    """Open a WebSocket to ``path`` on a host. Raises `NoConsole` if the host refuses it or does not answer."""
+    try:
+        return await connect(
+            place.url(path),
+            ssl=place.context(tls),
+            compression=None,
+            proxy=None,
+            open_timeout=_CONNECT_S,
+            close_timeout=0.5,
+            max_size=_MAX_MESSAGE_BYTES,
+        )
+    except InvalidStatus as error:
+        why = bytes(error.response.body or b"").decode(errors="replace").strip() or str(error)
+        raise NoConsole(f"{place.host} refused the connection: {why}") from error
+    except (OSError, WebSocketException) as error:
+        raise NoConsole(f"cannot reach {place.host} at {place.address}: {error or 'timed out'}") from error
