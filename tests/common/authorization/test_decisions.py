@@ -23,6 +23,7 @@ from plasmacloud.common.authorization.records import EVERYWHERE, Group, Role, Us
                 "vm.resume",
                 "vm.migrate",
                 "vm.console",
+                "vm.forward",
                 "vm.snapshot",
             },
         ),

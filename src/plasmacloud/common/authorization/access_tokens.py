@@ -37,7 +37,10 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Claims(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The claims of an access token, with Unix times. ``cnf`` binds the token to a client certificate."""
+    """The claims of an access token, with Unix times. ``cnf`` binds the token to a client certificate.
+
+    ``auth_time`` is when the user logged in. Tokens from releases up to 0.2.0 do not have it.
+    """
 
     iss: str
     sub: str
@@ -48,6 +51,7 @@ class Claims(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     jti: str
     epoch: str
     cnf: Confirmation | None = None
+    auth_time: int | None = None
 
 
 class _Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -27,6 +27,19 @@ NEEDED: Final[dict[str, Role]] = {
     "vm.put": Role.ADMIN,
     "vm.delete": Role.ADMIN,
     "vm.read-cloud-init": Role.ADMIN,
+    "vm.forward": Role.OPERATOR,
+    "image.read": Role.VIEWER,
+    "image.put": Role.ADMIN,
+    "image.delete": Role.ADMIN,
+    "backup.read": Role.VIEWER,
+    "backup.create": Role.OPERATOR,
+    "backup.restore": Role.ADMIN,
+    "backup.delete": Role.ADMIN,
+    "quota.read": Role.VIEWER,
+    "quota.change": Role.ADMIN,
+    "cluster.read": Role.VIEWER,
+    "cluster.change": Role.ADMIN,
+    "host.change": Role.ADMIN,
     "host.drain": Role.OPERATOR,
     "host.confirm-dead": Role.ADMIN,
     "network.read": Role.VIEWER,
@@ -49,6 +62,12 @@ NEEDED: Final[dict[str, Role]] = {
 }
 """The minimum role for each action."""
 
+CREATE_CREDENTIAL: Final = "credential.create"
+"""The action that lets a short-lived credential grant lasting access. No role has it; only a policy can permit it."""
+ACTIONS: Final = (*NEEDED, CREATE_CREDENTIAL)
+IN_PROJECTS: Final = ("vm.", "image.", "network.", "backup.")
+"""The prefixes of the actions whose objects have full names."""
+
 _RANK: Final = {role: rank for rank, role in enumerate(Role)}
 
 
@@ -59,14 +78,14 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True):
     why: str
 
 
-UNDER_POLICIES: Final = tuple(action for action in NEEDED if not action.startswith("iam."))
+UNDER_POLICIES: Final = tuple(action for action in ACTIONS if not action.startswith("iam."))
 """The actions that policies apply to. IAM actions are exempt, so that a policy can always be removed."""
 
 
 def decide(directory: Directory, user: str, action: str, project: str, name: str = "") -> Decision:
     """Decide whether a user may perform an action on a resource. Use `EVERYWHERE` for resources in no project."""
-    if action not in NEEDED:
-        return Decision(allowed=False, why=f"unknown action {action}; known actions: {', '.join(NEEDED)}")
+    if action not in ACTIONS:
+        return Decision(allowed=False, why=f"unknown action {action}; known actions: {', '.join(ACTIONS)}")
     who = directory.users.get(user)
     if who is None or who.disabled:
         return Decision(allowed=False, why=f"{user} is disabled" if who else f"user {user} does not exist")
@@ -83,7 +102,9 @@ def decide(directory: Directory, user: str, action: str, project: str, name: str
 
 
 def _decide_by_role(directory: Directory, user: str, action: str, project: str) -> Decision:
-    needed = NEEDED[action]
+    needed = NEEDED.get(action)
+    if needed is None:
+        return Decision(allowed=False, why=f"no role includes {action}, and no policy permits it")
     where = "everything" if project == EVERYWHERE else f"the project {project}"
     best = max(directory.bindings_of(user, project), key=lambda binding: _RANK[binding.role], default=None)
     if best is None:

@@ -4,47 +4,103 @@ A route that declares no action requires the global admin role.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from litestar.handlers import BaseRouteHandler
 from litestar.types import Scope
 
 from plasmacloud.base.logging import Logger
 from plasmacloud.common.authorization.access_tokens import TokenRefused
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.common.authorization.decisions import CREATE_CREDENTIAL, IN_PROJECTS, Decision
+from plasmacloud.common.authorization.projects import project_of, short_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.authorization.secret_tokens import without_secrets
-from plasmacloud.common.authorization.verifier import Caller, Stale, Verifier
+from plasmacloud.common.authorization.verifier import RECENT_LOGIN_S, Caller, Stale, Verifier
 from plasmacloud.common.http_api.authentication import client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, ProblemKind
 
 STALE: Final = ProblemKind("identities-stale", 503, "The IAM data has been unavailable for too long")
+LOGIN_TOO_OLD: Final = ProblemKind("recent-login-required", 403, "This call needs a recent login")
 
 _ACTION: Final = "action"
+_PROJECT: Final = "project"
+_ANY_PROJECT: Final = "any_project"
+_GRANTS: Final = "grants_access"
 _UNNAMED: Final = "iam.change"
 _CALLER: Final = "plasma.caller"
 _ABOUT: Final = "plasma.about"
-_JUDGE: Final = "plasma.judge"
-_REQUIRE: Final = "plasma.require"
+_ADMISSION: Final = "plasma.admission"
+_GUARDED: Final = "plasma.guarded"
 
 
-def needs(action: str) -> dict[str, Any]:
-    """Return the route ``opt`` value that declares its action."""
-    return {_ACTION: action}
+def needs(action: str, *, project: str = "") -> dict[str, Any]:
+    """Return the route ``opt`` value that declares its action.
+
+    The project is ``project`` if given, else the path parameter ``project``, else that of the full name in the path.
+    """
+    return {_ACTION: action} | ({_PROJECT: project} if project else {})
+
+
+def lists(action: str) -> dict[str, Any]:
+    """Return the route ``opt`` value that admits callers who have the action in any project.
+
+    The handler must check or filter the objects that it touches with `actor_of`.
+    """
+    return {_ACTION: action, _ANY_PROJECT: True}
 
 
 OPEN: Final = needs("open")
 """The route ``opt`` value that allows unauthenticated callers."""
 IDENTIFIED: Final = needs("identified")
 """The route ``opt`` value that allows any caller with a valid token."""
+GRANTS_ACCESS: Final = {_GRANTS: True}
+"""An additional route ``opt`` value for routes that create credentials or permissions; see `require_lasting`."""
+
+
+class Requirement(NamedTuple):
+    """What a route has declared. An empty ``action`` means that the route has declared nothing."""
+
+    action: str
+    project: str
+    any_project: bool
+    grants_access: bool
+
+
+def requirement_of(handler: BaseRouteHandler) -> Requirement:
+    """Return what a route requires of its callers."""
+    opt = handler.opt
+    return Requirement(opt.get(_ACTION, ""), opt.get(_PROJECT, ""), _ANY_PROJECT in opt, _GRANTS in opt)
+
+
+def resource_of(action: str, full_name: str) -> tuple[str, str]:
+    """Return the project and the name within it that an action on ``full_name`` is judged by.
+
+    Without a name, VM actions are judged by the default project, as before there were others, and the rest globally.
+    """
+    if action.startswith(IN_PROJECTS) and (full_name or action.startswith("vm.")):
+        return project_of(full_name), short_name(full_name)
+    return EVERYWHERE, full_name
+
+
+class _Admission(NamedTuple):
+    """An admitted request. ``judge`` repeats the decision with the current records."""
+
+    verifier: Verifier
+    judge: Callable[[], Caller]
 
 
 class IdentityGuard:
     """A route guard that authenticates and authorises callers.
 
-    ``project_of`` returns the project that a request acts on. ``only_here`` means that the server listens on loopback.
+    ``project_of`` replaces the rule that finds a request's project. ``only_here`` means that the server listens on
+    loopback.
     """
 
-    def __init__(self, verifier: Verifier, project_of: Callable[[str, Connection], str], *, only_here: bool) -> None:
+    def __init__(
+        self, verifier: Verifier, project_of: Callable[[str, Connection], str] | None = None, *, only_here: bool
+    ) -> None:
         self._only_here = only_here
         self._verifier = verifier
         self._project_of = project_of
@@ -54,13 +110,15 @@ class IdentityGuard:
 
         It is async only so that it runs on the event loop of the store mirror.
         """
+        state = connection.scope["state"]
+        state[_GUARDED] = True
         refuse_web_pages(connection, only_here=self._only_here)
-        action = handler.opt.get(_ACTION, _UNNAMED)
-        if action == OPEN[_ACTION] or connection.scope["path"].startswith("/schema"):
+        required = requirement_of(handler)
+        action = required.action or _UNNAMED
+        if action == OPEN[_ACTION] or connection.scope["path"].split("/")[:2] == ["", "schema"]:
             return
 
-        state = connection.scope["state"]
-        project, name = self._project_of(action, connection), str(connection.path_params.get("name", ""))
+        project, name = self._resource(action, required, connection)
         if action != IDENTIFIED[_ACTION]:
             state[_ABOUT] = f"{action} {project}" + (f"/{name}" if name else "")
 
@@ -69,17 +127,25 @@ class IdentityGuard:
             state[_CALLER] = caller  # set before deciding, so that a refusal is attributed too
             if action != IDENTIFIED[_ACTION]:
                 decision = self._verifier.decide(caller, action, project, name)
-                if not decision.allowed:
+                if not (decision.allowed or (required.any_project and self._may_somewhere(caller, action))):
                     raise Problem(FORBIDDEN, decision.why)
             return caller
 
-        def require_also(effect: str, of: str) -> None:
-            decision = self._verifier.decide(judge(), effect, self._project_of(effect, connection), of)
-            if not decision.allowed:
-                raise Problem(FORBIDDEN, f"this request also needs {effect} for {of}, but {decision.why}")
-
         judge()
-        state[_JUDGE], state[_REQUIRE] = judge, require_also
+        state[_ADMISSION] = _Admission(self._verifier, judge)
+        if required.grants_access:
+            require_lasting(connection.scope)
+
+    def _resource(self, action: str, required: Requirement, connection: Connection) -> tuple[str, str]:
+        name = str(connection.path_params.get("name", ""))
+        if self._project_of is not None:
+            return self._project_of(action, connection), name
+        project = required.project or str(connection.path_params.get("project", ""))
+        return (project, name) if project else resource_of(action, name)
+
+    def _may_somewhere(self, caller: Caller, action: str) -> bool:
+        projects = (DEFAULT_PROJECT, *self._verifier.directory.projects)
+        return any(self._verifier.decide(caller, action, project).allowed for project in projects)
 
     def _identify(self, authorization: str, certificate: bytes | None) -> Caller:
         scheme, _, token = authorization.partition(" ")
@@ -94,13 +160,53 @@ class IdentityGuard:
             raise Problem(STALE, str(stale)) from None
 
 
+def _admission_of(scope: Scope) -> _Admission | None:
+    admission: _Admission | None = scope["state"].get(_ADMISSION)
+    return admission
+
+
+def actor_for(verifier: Verifier, caller: Caller) -> Actor:
+    """Return the permissions of a caller who was authenticated without the guard."""
+    return Actor.of(caller.name, lambda: verifier.directory)
+
+
+def actor_of(scope: Scope) -> Actor:
+    """Return the permissions of an admitted request's caller. On a server without IAM they are unrestricted."""
+    admission, caller = _admission_of(scope), caller_of(scope)
+    if admission is not None and caller is not None:
+        return actor_for(admission.verifier, caller)
+    if scope["state"].get(_GUARDED):  # an open route, or an error page after a refusal
+        return Actor("", lambda *_: Decision(allowed=False, why="authentication required"))
+    return UNRESTRICTED
+
+
 def require(scope: Scope, action: str, name: str) -> None:
-    """Raise `Problem` unless the caller may also do this, as a side effect of the route's own action.
+    """Raise `Problem` unless the caller may also do this to the full name, as a side effect of the route's action.
 
     A server without IAM has no permissions to check.
     """
-    if (check := scope["state"].get(_REQUIRE)) is not None:
-        check(action, name)
+    if (admission := _admission_of(scope)) is not None:
+        decision = admission.verifier.decide(admission.judge(), action, *resource_of(action, name))
+        if not decision.allowed:
+            raise Problem(FORBIDDEN, f"this request also needs {action} for {name}, but {decision.why}")
+
+
+def may_grant(verifier: Verifier, caller: Caller) -> bool:
+    """Return whether a caller may create credentials or permissions that outlive the caller's own credential."""
+    return not caller.temporary or verifier.decide(caller, CREATE_CREDENTIAL, EVERYWHERE).allowed
+
+
+def require_lasting(scope: Scope) -> None:
+    """Raise `Problem` if the request's credential is too short-lived to create credentials or permissions."""
+    admission, caller = _admission_of(scope), caller_of(scope)
+    if admission is None or caller is None or may_grant(admission.verifier, caller):
+        return
+    if caller.by_api_token or caller.certified:
+        hint = f"use `plasma login`, or have a policy permit {CREATE_CREDENTIAL} for {caller.name}"
+        raise Problem(FORBIDDEN, "a token that expires cannot grant access that outlives it", hint=hint)
+    minutes = round(RECENT_LOGIN_S / 60)
+    hint = f"log in again with `plasma login {caller.name}`, or sign out of the console and sign in again"
+    raise Problem(LOGIN_TOO_OLD, f"granting access needs a login from the last {minutes} minutes", hint=hint)
 
 
 def caller_of(scope: Scope) -> Caller | None:
@@ -117,9 +223,9 @@ def about_of(scope: Scope) -> str:
 
 def still_admitted(scope: Scope) -> bool:
     """Return whether the request would still be authorised, for long-running responses."""
-    judge = scope["state"].get(_JUDGE)
+    admission = _admission_of(scope)
     try:
-        return judge is None or judge() is not None
+        return admission is None or admission.judge() is not None
     except Problem:
         return False
 

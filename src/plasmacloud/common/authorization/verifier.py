@@ -33,6 +33,7 @@ from plasmacloud.common.authorization.directory import Directory, read_directory
 from plasmacloud.common.authorization.records import PublicKey, User
 
 MAX_STALE_S: Final = 24 * 3600.0
+RECENT_LOGIN_S: Final = 3600.0
 _MOST_KNOWN: Final = 10_000
 _PAUSE_S: Final = 1.0
 
@@ -48,12 +49,14 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
     ``token_id`` identifies the token in logs. ``certified`` means that the token was issued for a certificate whose
     common name is the caller's name. ``by_api_token`` means that ``token_id`` is that of an API token.
+    ``temporary`` marks an API token that expires, a certificate-bound token, or a login that is not recent.
     """
 
     name: str
     token_id: str
     certified: bool = False
     by_api_token: bool = False
+    temporary: bool = False
 
 
 class Copy(Protocol):
@@ -127,7 +130,10 @@ class Verifier:
         user = _check_enabled(directory.users.get(claims.sub))
         if user.epoch != claims.epoch:
             raise TokenRefused("the token has been revoked")
-        return Caller(name=claims.sub, token_id=claims.jti, certified=claims.cnf is not None)
+        certified = claims.cnf is not None
+        # Both times come from the clocks of identity servers, so this server's own clock does not matter.
+        old = claims.auth_time is not None and claims.iat - claims.auth_time > RECENT_LOGIN_S
+        return Caller(name=claims.sub, token_id=claims.jti, certified=certified, temporary=certified or old)
 
     def decide(self, caller: Caller, action: str, project: str, name: str = "") -> Decision:
         """Decide whether the caller may perform an action on the named resource in a project."""
@@ -141,7 +147,7 @@ class Verifier:
         if record.expires_s and record.expires_s <= self._now():
             raise TokenRefused("the API token has expired")
         _check_enabled(self.directory.users.get(record.user))
-        return Caller(name=record.user, token_id=record.id, by_api_token=True)
+        return Caller(name=record.user, token_id=record.id, by_api_token=True, temporary=bool(record.expires_s))
 
     def _read(self, token: str, directory: Directory) -> Claims:
         """Return a token's claims. The signature check is cached for as long as the signing key exists."""

@@ -24,6 +24,8 @@ class IdentifiedRequests:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != ScopeType.HTTP:
+            if scope["type"] == ScopeType.WEBSOCKET:
+                scope.setdefault("state", {})["request_id"] = _request_id(scope)
             await self._app(scope, receive, send)
             return
         asked = scope["method"]

@@ -9,7 +9,6 @@ from litestar.handlers import BaseRouteHandler
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.common.authorization.guard import IdentityGuard
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import Authenticator, certificate_name
@@ -24,7 +23,7 @@ class Callers:
 
     def __init__(self, access: Access, verifier: Verifier | None) -> None:
         self._only_here = is_loopback(access.listen.host)
-        self._identities = None if verifier is None else IdentityGuard(verifier, _project_of, only_here=self._only_here)
+        self._identities = None if verifier is None else IdentityGuard(verifier, only_here=self._only_here)
         self._authenticator = Authenticator(token=access.token, certificates=access.certificates, command="")
 
     async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
@@ -40,8 +39,3 @@ class Callers:
                 origin=connection.headers.get("origin", ""),
                 host=connection.headers.get("host", ""),
             )
-
-
-def _project_of(action: str, _connection: Connection) -> str:
-    """Return the project of an action. All VMs are in the default project, and hosts are in none."""
-    return DEFAULT_PROJECT if action.startswith("vm.") else EVERYWHERE
