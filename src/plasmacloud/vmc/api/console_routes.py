@@ -22,6 +22,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.common.authorization.guard import needs, still_admitted
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, Problem
 from plasmacloud.common.http_api.websocket import Upgrade, WebSocket, require_handshake
+from plasmacloud.vmc.api.auth import SECRET
 from plasmacloud.vmc.api.host_connection import connect_to_host
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
@@ -38,7 +39,7 @@ _Request = Request[Any, Any, Any]
 _Count = Annotated[int, Parameter(ge=0)]
 
 
-@get("/v1/vms/{name:str}/console", opt=needs("vm.console"), include_in_schema=False)
+@get("/v1/vms/{name:str}/console", opt=needs("vm.console") | SECRET, include_in_schema=False)
 async def open_console(
     request: _Request,
     client: Client,
@@ -70,21 +71,21 @@ async def open_console(
     return relay.accept({POSITION_HEADER: begins_at})
 
 
-@get("/v1/vms/{name:str}/screen", opt=needs("vm.console"), include_in_schema=False)
+@get("/v1/vms/{name:str}/screen", opt=needs("vm.console") | SECRET, include_in_schema=False)
 async def open_screen(request: _Request, client: Client, pools: PoolAccess, name: str) -> ASGIApp:
     """Relay a VNC session (RFC 6143)."""
     place = await _locate(request.scope, client, name)
     return (await _connect(request.scope, client, pools, name, place, "screen")).accept({})
 
 
-@get("/v1/vms/{name:str}/screenshot", opt=needs("vm.console"), include_in_schema=False)
+@get("/v1/vms/{name:str}/screenshot", opt=needs("vm.console") | SECRET, include_in_schema=False)
 async def open_screenshot(request: _Request, client: Client, pools: PoolAccess, name: str) -> ASGIApp:
     """Send a PNG screenshot as one message."""
     place = await _locate(request.scope, client, name)
     return (await _connect(request.scope, client, pools, name, place, "screenshot")).accept({})
 
 
-@get("/v1/vms/{name:str}/ports/{port:int}", opt=needs("vm.forward"), include_in_schema=False)
+@get("/v1/vms/{name:str}/ports/{port:int}", opt=needs("vm.forward") | SECRET, include_in_schema=False)
 async def open_port(
     request: _Request, client: Client, pools: PoolAccess, name: str, port: Annotated[int, Parameter(ge=1, le=65535)]
 ) -> ASGIApp:
