@@ -9,7 +9,7 @@ import msgspec
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.units import format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
-from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, Copies, DiskServer, disk_name
+from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, Copies, DiskServer
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
     def resync(self, copies: Copies) -> ResyncProgress | None:
         """Return the progress of the disk's resync, if its primary reports one."""
         primary = self.servers.get(copies.server)
-        found = primary.resyncs.get(disk_name(copies.vm, copies.uuid)) if primary else None
+        found = primary.resyncs.get(copies.disk) if primary else None
         return found if found is not None and found.to == copies.joining else None
 
     def say(self, copies: Copies, *, progress: bool = True) -> str:
@@ -170,7 +170,7 @@ def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
 
     return ReplicaStatus(
         {server.name: server for server in decoded(SERVERS, DiskServer)},
-        {disk_name(each.vm, each.uuid): each for each in decoded(COPIES, Copies) if not each.deleted},
+        {each.disk: each for each in decoded(COPIES, Copies) if not each.deleted},
         {each.pool: each for each in decoded(REBALANCES, Rebalance)},
     )
 

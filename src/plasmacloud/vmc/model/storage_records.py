@@ -64,6 +64,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
     images: tuple[str, ...] = ()  # the images that it has; not reported by protocol 1
     protocol: int = 1  # the newest replication protocol that it speaks; see `PROTOCOL`
+    renames: bool = False  # whether it understands `Copies.original_name`
 
 
 class Copies(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,7 +96,13 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     restored: str = ""  # the last `VmSpec.rollback` that was carried out
     holders: tuple[str, ...] = ()  # servers that may have a file for this disk
     deleted: bool = False  # the VM is deleted; each holder removes its file, and the last removes this record
+    original_name: str = ""  # see `VmSpec.original_name`
     since_ns: int = 0
+
+    @property
+    def disk(self) -> str:
+        """The name of the disk."""
+        return disk_name(self.original_name or self.vm, self.uuid)
 
     @property
     def synced(self) -> tuple[str, ...]:
@@ -138,6 +145,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # see `export_name`; empty if no export is open
     address: str = ""  # host:port of the NBD server
     tls: bool = False  # whether the server requires TLS
+    guest_certificates: bool = False  # whether it accepts them; a server of release 0.2.0 needs the host's certificate
     closed: tuple[str, ...] = ()  # the exports that were closed to make way for this one
     closed_ns: int = 0
     opened_ns: int = 0
@@ -148,6 +156,11 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
     volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
     volume_problem: str = ""  # why a volume cannot be created or grown
+
+
+def disk_name(vm: str, uuid: str) -> str:
+    """Return the name of the disk of a VM that was created under this name. It is unique even if the name is reused."""
+    return f"{vm}-{uuid[:8]}"
 
 
 def volume_export_name(export: str, volume: str) -> str:

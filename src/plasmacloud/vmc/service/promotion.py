@@ -17,7 +17,6 @@ from plasmacloud.vmc.model.records import (
     Export,
     VmSpec,
     decode_record,
-    disk_name,
     encode_record,
 )
 from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -34,7 +33,7 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     spec = (await client.get(VMS + vm)).first
     if spec is None:
         raise VmError(f"there is no VM {vm!r}", hint="see `plasma vm list`")
-    key = COPIES + disk_name(vm, decode_record(spec.value, VmSpec).uuid)
+    key = COPIES + decode_record(spec.value, VmSpec).disk
     stored, exported = (await client.get(key)).first, (await client.get(EXPORTS + vm)).first
     if stored is None:
         raise VmError(f"the disk of {vm!r} has not been created")
