@@ -144,9 +144,20 @@ def read_request(request: bytes) -> Requested:
     """Verify a signing request's signature and return its subject. Raises `ConfigError`."""
     asked = _load_request(request)
     names = asked.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return Requested(str(names[0].value) if len(names) == 1 else "", _digest(asked))
+
+
+def key_digest(certificate: bytes | Path) -> str:
+    """Return `Requested.key` for a DER certificate or a PEM file. Raises `ValueError` or `ConfigError`."""
+    load = (
+        _load_certificate(certificate) if isinstance(certificate, Path) else x509.load_der_x509_certificate(certificate)
+    )
+    return _digest(load)
+
+
+def _digest(holder: x509.Certificate | x509.CertificateSigningRequest) -> str:
     form = serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
-    digest = hashlib.sha256(asked.public_key().public_bytes(*form)).hexdigest()
-    return Requested(str(names[0].value) if len(names) == 1 else "", digest)
+    return hashlib.sha256(holder.public_key().public_bytes(*form)).hexdigest()
 
 
 def sign_request(directory: Path, request: bytes, hosts: Sequence[str], *, days: int = DEFAULT_DAYS) -> bytes:
@@ -247,6 +258,11 @@ def read_holder(der: bytes) -> Holder:
     certificate = x509.load_der_x509_certificate(der)
     names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return Holder(str(names[0].value) if len(names) == 1 else "", *_uses(certificate))
+
+
+def issued_s(der: bytes) -> float:
+    """Return the Unix time at which this CA signed a DER certificate. Raises `ValueError` if it is malformed."""
+    return (x509.load_der_x509_certificate(der).not_valid_before_utc + _BACKDATED).timestamp()
 
 
 def _uses(certificate: x509.Certificate) -> tuple[bool, bool]:

@@ -9,6 +9,9 @@ A server that verifies client certificates does so on every connection: a resume
 certificate has since expired or whose CA was removed. Python cannot disable resumption in TLS 1.2, so each connection
 starts with a fresh context.
 
+In a closed cluster (`base.files.machine_roster`), a server that requires client certificates admits only the cluster's
+current machines. The rule is enforced here, below every protocol, so that no listener can omit it.
+
 The minimum version is TLS 1.2, unless a `TlsPolicy` raises it; the application protocol is negotiated by ALPN (RFC
 7301).
 """
@@ -23,8 +26,9 @@ from typing import Any, Self
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.machine_roster import MachineRoster, roster_of
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tls_errors import AlertContext
+from plasmacloud.base.tls_errors import AlertContext, AlertSslObject, NotAMachine
 
 _LOOK_EVERY_S = 1.0
 
@@ -42,6 +46,11 @@ class TlsFiles(msgspec.Struct, frozen=True):
     def of(cls, directory: Path, name: str) -> Self:
         """Return the paths in the layout of `plasma pki`: ``NAME.crt``, ``NAME.key`` and ``ca.crt``."""
         return cls(directory / f"{name}.crt", directory / f"{name}.key", directory / "ca.crt")
+
+    @property
+    def roster(self) -> MachineRoster:
+        """The machines of the cluster that this certificate belongs to."""
+        return roster_of(self.certificate)
 
     def check(self) -> None:
         """Raise `ConfigError` when a certificate comes without its key, or the other way round."""
@@ -122,11 +131,13 @@ class ServerTls:
         protocols: tuple[str, ...] = ("h2", "http/1.1"),
         clock: Callable[[], float] = time.monotonic,
         policy: TlsPolicy = _DEFAULT_POLICY,
+        also_admits: Callable[[bytes], bool] = lambda _certificate: False,
     ) -> None:
         """Load the files. Raises `ConfigError`.
 
         ``require_client`` admits only clients with a certificate from the CA (mutual TLS). ``ask_client`` also admits
-        clients without a certificate and leaves authorization to the application.
+        clients without a certificate and leaves authorization to the application. In a closed cluster,
+        ``require_client`` admits only its machines and the verified DER certificates that ``also_admits`` accepts.
         """
         if files.certificate is None:
             raise ConfigError("TLS: a server needs a certificate and its key")
@@ -137,6 +148,7 @@ class ServerTls:
             )
         self._files = files
         self._verify = ssl.CERT_REQUIRED if require_client else ssl.CERT_OPTIONAL if ask_client else ssl.CERT_NONE
+        self._also_admits = also_admits
         self._protocols = protocols
         self._clock = clock
         self._looked_at = clock()
@@ -165,7 +177,10 @@ class ServerTls:
 
     def _first(self) -> AlertContext:
         """Create the initial context of one connection; the handshake then switches to the current certificate."""
-        context = self._without_files(AlertContext(ssl.PROTOCOL_TLS_SERVER))
+        if self._verify == ssl.CERT_REQUIRED:
+            context = self._without_files(_MachineContext(self._files.roster, self._also_admits))
+        else:
+            context = self._without_files(AlertContext(ssl.PROTOCOL_TLS_SERVER))
         context.sni_callback = self._choose
         return context
 
@@ -214,6 +229,52 @@ class _NoResumptionContext(AlertContext):
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
         return self.first().wrap_bio(incoming, outgoing, *args, **named)
+
+
+class _MachineConnection(AlertSslObject):
+    """A server-side connection that transfers data only while the roster admits its client."""
+
+    roster: MachineRoster
+    also_admits: Callable[[bytes], bool]
+    _admitted_by: object = None  # the version of the roster that was last applied
+
+    def do_handshake(self) -> None:
+        super().do_handshake()
+        self._check()
+
+    def read(self, len: int = 1024, buffer: Any = None) -> Any:
+        if self.roster.current() is not self._admitted_by:
+            self._check()
+        return super().read(len, buffer)
+
+    def write(self, data: Any) -> int:
+        if self.roster.current() is not self._admitted_by:
+            self._check()
+        return super().write(data)
+
+    def _check(self) -> None:
+        version, certificate = self.roster.current(), self.getpeercert(binary_form=True) or b""
+        if not self.roster.admits(certificate) and not self.also_admits(certificate):
+            raise NotAMachine(f"{common_name(self.getpeercert())!r} is not a current machine of this cluster")
+        self._admitted_by = version
+
+
+class _MachineContext(AlertContext):
+    """The initial context of a `_MachineConnection`."""
+
+    sslobject_class = _MachineConnection
+
+    def __new__(cls, _roster: MachineRoster, _also_admits: Callable[[bytes], bool]) -> Self:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
+
+    def __init__(self, roster: MachineRoster, also_admits: Callable[[bytes], bool]) -> None:
+        self._roster, self._also_admits = roster, also_admits
+
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
+        made = super().wrap_bio(incoming, outgoing, *args, **named)
+        assert isinstance(made, _MachineConnection)
+        made.roster, made.also_admits = self._roster, self._also_admits
+        return made
 
 
 class ClientTls:

@@ -34,6 +34,7 @@ class AlertCallback:
 
 _NOT_TLS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "UNEXPECTED_MESSAGE", "RECORD_LAYER_FAILURE"}
 _WORDS = {
+    "NOT_A_MACHINE": "the peer's certificate does not belong to a current machine of this cluster",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
     "NO_SHARED_CIPHER": "no cipher in common with the peer",
     "UNSUPPORTED_PROTOCOL": "the peer does not support TLS 1.2 or later",
@@ -48,6 +49,12 @@ _WORDS = {
     "TLSV1_UNRECOGNIZED_NAME": "the peer does not recognize the server name",
     "UNEXPECTED_EOF_WHILE_READING": "the peer closed the connection",
 }
+
+
+class NotAMachine(ssl.SSLError):
+    """The peer's certificate is valid, but the port is reserved for the current machines of a closed cluster."""
+
+    reason = "NOT_A_MACHINE"
 
 
 def speaks_no_tls(error: BaseException | None) -> bool:
@@ -67,7 +74,7 @@ def describe_tls_error(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-class _AlertSslObject(ssl.SSLObject):
+class AlertSslObject(ssl.SSLObject):
     """An SSL object that passes the alert to its callback before raising a handshake error."""
 
     spoken_to: "tuple[ssl.MemoryBIO, Callable[[bytes, ssl.SSLError], None]] | None" = None
@@ -87,11 +94,11 @@ class _AlertSslObject(ssl.SSLObject):
 class AlertContext(ssl.SSLContext):
     """An SSL context whose connections deliver handshake alerts to a `AlertCallback`."""
 
-    sslobject_class = _AlertSslObject
+    sslobject_class = AlertSslObject
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
         made = super().wrap_bio(incoming, outgoing, *args, **named)
         speak = AlertCallback.take()
-        if speak is not None and isinstance(made, _AlertSslObject):
+        if speak is not None and isinstance(made, AlertSslObject):
             made.spoken_to = (outgoing, speak)
         return made
