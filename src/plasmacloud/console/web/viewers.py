@@ -1,23 +1,29 @@
-"""The interactive parts of the VM, host and storage pages, which scripts fill in."""
+"""The interactive parts of the VM, host and storage pages, which scripts fill in.
+
+The browser replaces a part whenever its HTML changes. So a part that holds a terminal or a graph does not depend on
+the VM's state, and the scripts read the current host from a part of its own.
+"""
 
 from typing import Final
 
-from plasmacloud.base.markup import Markup, el
+from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web.layout import Parts
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST
 
-ASSETS: Final = ("viewers.js",)
+ASSETS: Final = ("vendor/xterm/css/xterm.css", "vendor/uplot/dist/uPlot.min.css", "viewers.css", "viewers.js")
 
 
 def vm_parts(scene: PageContext, vm: Vm) -> Parts:
-    """Render a VM's screen and serial console."""
-    runs = vm.owner is not None and vm.owner.phase in HAS_GUEST
-    return {
-        "screen": _screen(vm.name) if runs and vm.spec is not None and vm.spec.screen else el("div"),
-        "console": _console(vm.name) if runs else el("p", "No console: the VM is not running.", class_="soft"),
-    }
+    """Render a VM's serial console and screen."""
+    host = vm.owner.host if vm.owner is not None and vm.owner.phase in HAS_GUEST else ""
+    if scene.may("vm.console", vm.name):
+        has_screen = vm.spec is not None and vm.spec.screen
+        consoles = el("div", _serial(vm.name), _screen(vm.name) if has_screen else None, class_="viewers")
+    else:
+        consoles = el("p", "The serial console and the screen need the operator role.", class_="soft")
+    return {"place": el("span", id="vm-host", data_host=host, hidden=True), "console": consoles}
 
 
 def host_parts(scene: PageContext, name: str) -> Parts:
@@ -30,17 +36,17 @@ def pool_parts(scene: PageContext) -> Parts:
     return {}
 
 
+def _serial(name: str) -> Markup:
+    return _viewer("serial", "Serial console", name)
+
+
 def _screen(name: str) -> Markup:
-    """Render the canvas on which the script draws the VM's screen."""
-    canvas = el(
-        "canvas", class_="screen", tabindex="0", role="application", aria_label=f"Screen of {name}", data_vm=name
-    )
-    keys = "Click to type. Press Esc, then Tab to leave. Ctrl+Alt+End sends Ctrl+Alt+Del."
-    return el("section", el("h2", "Screen ", el("small", keys)), canvas)
+    return _viewer("screen", "Screen", name, el("button", "Send Ctrl+Alt+Del", type="button", data_does="reboot"))
 
 
-def _console(name: str) -> Markup:
-    """Render the element into which the script streams the serial console."""
-    log = el("pre", class_="serial", tabindex="0", role="log", aria_label=f"Serial console of {name}", data_vm=name)
-    keys = "Click to type. Press Esc, then Tab to leave."
-    return el("section", el("h2", "Console ", el("small", keys)), log)
+def _viewer(kind: str, title: str, vm: str, *buttons: Child) -> Markup:
+    enlarge = el("button", "Full window", type="button", data_does="enlarge", aria_pressed="false")
+    head = el("div", el("h2", title), el("span", role="status", class_="soft"), buttons, enlarge, class_="toolbar")
+    keys = el("p", "Click to type. Ctrl+] releases the keyboard.", class_="soft keys")
+    display = el("div", class_=kind, role="group", aria_label=f"{title} of {vm}", data_vm=vm)
+    return el("section", head, display, keys, class_="viewer")
