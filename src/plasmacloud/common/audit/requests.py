@@ -53,7 +53,8 @@ def judge(method: str, status: int, *, known: bool, may_be_done: bool) -> AuditO
     """
     if status in (401, 403):
         return AuditOutcome.REFUSED
-    if method in ("GET", "HEAD") or not known:
+    reads = method in ("GET", "HEAD") and status != 101  # Status 101 opens a WebSocket, such as a VM's console.
+    if reads or not known:
         return None
     if status < 400:
         return AuditOutcome.DONE

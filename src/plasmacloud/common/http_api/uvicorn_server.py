@@ -14,15 +14,18 @@ from typing import Any
 import uvicorn
 from litestar.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY, PEER_SCOPE_KEY
 from plasmacloud.common.http_api.listener import bind
+from plasmacloud.common.http_api.websocket import with_handshakes_as_requests
 
 __all__ = ["DRAIN_S", "HttpServer", "PeerCertificateProtocol", "bind"]
 
 DRAIN_S = 2
 _MAX_CONNECTIONS = 512
+_MAX_MESSAGE_BYTES = 1 << 20
 
 
 class PeerCertificateProtocol(H11Protocol):
@@ -30,20 +33,31 @@ class PeerCertificateProtocol(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        tls = transport.get_extra_info("ssl_object")
-        if tls is None or tls.context.verify_mode == ssl.CERT_NONE:
-            return
-        described, certificate = tls.getpeercert(), tls.getpeercert(binary_form=True) or b""
-        app = self.app
+        self.app = _with_certificate(self.app, transport)
 
-        async def with_certificate(scope: Any, receive: Any, send: Any) -> None:
-            extensions = scope.setdefault("extensions", {})
-            extensions[CLIENT_CERTIFICATE_SCOPE_KEY] = certificate
-            if described:
-                extensions[PEER_SCOPE_KEY] = described
-            await app(scope, receive, send)
 
-        self.app = with_certificate
+class _WebSocketProtocol(WebSocketsSansIOProtocol):
+    """A WebSocket protocol that passes the client's certificate to the application."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self.app = with_handshakes_as_requests(_with_certificate(self.app, transport))
+
+
+def _with_certificate(app: Any, transport: asyncio.BaseTransport) -> Any:
+    tls = transport.get_extra_info("ssl_object")
+    if tls is None or tls.context.verify_mode == ssl.CERT_NONE:
+        return app
+    described, certificate = tls.getpeercert(), tls.getpeercert(binary_form=True) or b""
+
+    async def with_certificate(scope: Any, receive: Any, send: Any) -> None:
+        extensions = scope.setdefault("extensions", {})
+        extensions[CLIENT_CERTIFICATE_SCOPE_KEY] = certificate
+        if described:
+            extensions[PEER_SCOPE_KEY] = described
+        await app(scope, receive, send)
+
+    return with_certificate
 
 
 class HttpServer(uvicorn.Server):
@@ -63,7 +77,9 @@ class HttpServer(uvicorn.Server):
             uvicorn.Config(
                 app,
                 http=PeerCertificateProtocol,
-                ws="none",
+                ws=_WebSocketProtocol,
+                ws_max_size=_MAX_MESSAGE_BYTES,
+                ws_per_message_deflate=False,
                 lifespan="off",
                 interface="asgi3",
                 log_config=None,

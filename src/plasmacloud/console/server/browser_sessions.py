@@ -12,6 +12,8 @@ from typing import Any, Final
 import msgspec
 from litestar.datastructures import Cookie
 
+from plasmacloud.common.http_api.websocket import is_handshake
+
 ACCESS: Final = "plasma-access"
 REFRESH: Final = "plasma-refresh"
 WALL: Final = "plasma-wall"
@@ -52,7 +54,7 @@ def with_identity(scope: Any) -> Any:
     if b"authorization" in named:
         return scope
     cookies = cookies_of(headers)
-    reads = scope["method"] in _READING
+    reads = scope["method"] in _READING and not is_handshake(scope)  # A WebSocket also carries input.
     token = cookies.get(ACCESS) or (cookies.get(WALL) if reads else None)
     if not token or not (reads or is_our_page(named)):
         return scope
