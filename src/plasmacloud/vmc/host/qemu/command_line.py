@@ -192,7 +192,8 @@ def _screen(spec: VmSpec, run: str) -> tuple[str, ...]:
     if not spec.screen:
         return ()
     pointer = ("-device", "qemu-xhci,id=usb0", "-device", "usb-tablet,id=pointer0,bus=usb0.0")
-    return (*pointer, "-vnc", f"unix:{run}.vnc")
+    # Many viewers ask for exclusive access by default, which would disconnect all others.
+    return (*pointer, "-vnc", f"unix:{run}.vnc,share=ignore")
 
 
 def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
