@@ -108,7 +108,7 @@ class SnapshotReader:
                 case DiskServer() as server:
                     servers[server.name] = server
                 case Copies(deleted=False) as disk:
-                    copies[records.disk_name(disk.vm, disk.uuid)] = disk
+                    copies[disk.disk] = disk
                 case Rebalance() as rebalance:
                     rebalances[rebalance.pool] = rebalance
                 case Report() as report:
