@@ -54,6 +54,7 @@ from plasmacloud.vmc.model.storage_records import Copies as Copies
 from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
 from plasmacloud.vmc.model.storage_records import Export as Export
 from plasmacloud.vmc.model.storage_records import PoolRecord as PoolRecord
+from plasmacloud.vmc.model.storage_records import disk_name as disk_name
 
 PREFIX = "/plasmacloud/vmc/v1/"
 """The prefix includes the format version. A record that older readers would misread needs a new version."""
@@ -131,6 +132,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     ovn: bool = False  # whether its VMs can attach to OVN networks
     tls: bool = False  # whether its console server and incoming migrations use TLS
     certificate: bool = False  # whether it has a certificate for servers that require TLS
+    guest_ca: str = ""  # the PEM certificate of the CA with which it certifies its guests; see `guest_certificates`
     hardware: int = 1  # the newest hardware version that it can provide; see `hardware`
     features: tuple[str, ...] = ()  # see `Devices.features`
     cpu_models: tuple[str, ...] = ()  # the named CPU models that it can provide
@@ -245,7 +247,14 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...] = ()
     rollback: str = ""
     """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start."""
+    original_name: str = ""
+    """If the VM has been renamed: the name that it was created with, which its disk keeps."""
     created_ns: int = 0
+
+    @property
+    def disk(self) -> str:
+        """The name of the VM's disk."""
+        return disk_name(self.original_name or self.name, self.uuid)
 
 
 class CloudInit(msgspec.Struct, frozen=True, kw_only=True):
@@ -317,6 +326,7 @@ class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     address: str = ""  # host:port where QEMU waits for the guest's memory
     tls: bool = False  # whether it requires TLS
+    guest_ca: str = ""  # the CA of this QEMU's certificate; empty if it has the host's, for a source of release 0.2.0
     hardware: int = 1  # the hardware version that this QEMU was started with
     plugged: Plugged | None = None  # and its devices
     problem: str = ""
@@ -413,11 +423,6 @@ def decode_record(value: bytes, kind: type[Record]) -> Record:
 def move_key(vm: str, generation: int) -> str:
     """Return the key of a move. Keys sort by generation."""
     return f"{MOVES}{vm}/{generation:010d}"
-
-
-def disk_name(vm: str, uuid: str) -> str:
-    """Return the name of a VM's disk, which is unique even if the VM's name is reused."""
-    return f"{vm}-{uuid[:8]}"
 
 
 def export_name(vm: str, uuid: str, generation: int) -> str:

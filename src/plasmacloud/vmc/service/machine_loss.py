@@ -17,7 +17,6 @@ from plasmacloud.guests import linux
 from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.controller.placement import Choice
 from plasmacloud.vmc.model.inventory import Inventory
-from plasmacloud.vmc.model.records import disk_name
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, ip_of
 from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.storage.images.provisioning import BLANK, BUILT_IN
@@ -150,7 +149,7 @@ class MachineLosses:
         """The addresses that can serve each VM's disk, by machine. Stopped VMs are included."""
         found: dict[str, dict[str, list[str]]] = {}
         for name, vm in self.inventory.vms.items():
-            copies = self.disks.copies.get(disk_name(name, vm.spec.uuid)) if vm.spec and not vm.spec.deleted else None
+            copies = self.disks.copies.get(vm.spec.disk) if vm.spec and not vm.spec.deleted else None
             if copies is not None:
                 found[name] = defaultdict(list)
                 for server in self.disks.sources(copies):

@@ -56,7 +56,7 @@ _ATTEMPTS: Final = 5
 _UNCHANGED: Final = Configuration()
 _NOT_COPIED: Final = (
     *("name", "image", "running", "deleted", "force", "paused", "starts", "restarts", "migrations", "migrate_to"),
-    *("instance_id", "rollback", "created_ns"),
+    *("instance_id", "rollback", "original_name", "created_ns"),
 )
 """The fields of `VmSpec` that describe one VM's history, and which a clone does not inherit."""
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
@@ -419,7 +419,7 @@ async def change(
 
     async def changed(before: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
         now = await _read_cluster(client)  # It is read after the spec, so it has every volume that the spec expects.
-        copies = now.places.copies.get(records.disk_name(name, before.uuid))
+        copies = now.places.copies.get(before.disk)
         spec = msgspec.structs.replace(before, **{field: value for field, value in wanted.items() if value is not None})
         segment, txn = await _allocate(client, name, card.segment if card is not None else "")
         spec = msgspec.structs.replace(spec, segment=segment or spec.segment)

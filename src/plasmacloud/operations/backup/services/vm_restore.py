@@ -92,7 +92,7 @@ class VmRestore:
             return replace(spec, uuid=new_uuid(taken), devices=for_clone(old.devices))
 
         async def is_disk_gone() -> bool:
-            return (await self._client.get(records.COPIES + records.disk_name(name, old.uuid))).first is None
+            return not any([(await self._client.get(records.COPIES + disk)).kvs for disk in (old.disk, spec.disk)])
 
         if await wait_for(is_disk_gone, _OLD_DISK_S):
             return spec
@@ -120,7 +120,7 @@ def _fresh(old: VmSpec, name: str, *, running: bool) -> VmSpec:
     """Return the settings without the requests that were addressed to the old VM."""
     requests = {"force": False, "paused": False, "starts": 0, "restarts": 0, "migrations": 0, "migrate_to": ""}
     identity = {"name": name, "instance_id": old.instance_id or old.uuid, "created_ns": time.time_ns()}
-    return replace(old, running=running, deleted=False, **requests, **identity)
+    return replace(old, running=running, deleted=False, original_name="", **requests, **identity)
 
 
 def isolated(old: VmSpec, name: str) -> VmSpec:

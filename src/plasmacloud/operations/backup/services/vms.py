@@ -90,7 +90,7 @@ class VmSource:
         if spec.volumes:
             raise StorageError("a server of its pool runs an older release, which can back up only the root volume")
         places = (await image_servers(client, spec.pool, self._tls))[spec.pool]
-        await receive_disk(places, records.disk_name(spec.name, spec.uuid), file)
+        await receive_disk(places, spec.disk, file)
         rest = msgspec.json.encode(saved)
         file.write(rest + len(rest).to_bytes(8))
         return {"identity": spec.uuid}
