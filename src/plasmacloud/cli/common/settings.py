@@ -113,6 +113,7 @@ class Settings:
         With ``service``, the client does not use the user's login, because a service outlives the session that started
         it. Raises `ConfigError`.
         """
+        from plasmacloud.base.files.machine_roster import serve_as
         from plasmacloud.base.tls import ClientTls
         from plasmacloud.cli.common.password_input import read_user
         from plasmacloud.client import Client
@@ -120,6 +121,8 @@ class Settings:
         tls = None if self.tls is None else ClientTls(self.tls)
         user = read_user(self.user, self.password_file)
         token = None if service else _own_token()
+        if service:
+            serve_as(None if self.tls is None else self.tls.certificate)
         return lambda: Client(self.endpoint_list, timeout=self.timeout_s, tls=tls, user=user, token=token)
 
     def run(self, work: "Callable[[Client], Awaitable[T]]", *, service: bool = False) -> T:
