@@ -20,6 +20,7 @@ from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.api.auth import Callers
+from plasmacloud.vmc.api.console_routes import CONSOLE_ROUTES
 from plasmacloud.vmc.api.device_routes import DeviceRoutes
 from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
@@ -94,6 +95,7 @@ def make_app(
             VmRoutes,
             DeviceRoutes,
             SnapshotRoutes,
+            *CONSOLE_ROUTES,
             HostRoutes,
             *NETWORK_ROUTES,
             list_pools,
