@@ -1,10 +1,13 @@
 """`plasma vm serve`: the HTTP API of VMs and hosts."""
 
+import functools
 from pathlib import Path
+from typing import Any
 
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.backup_options import backup_options, backup_target
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.server_options import max_stale_option
@@ -33,6 +36,8 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.option("--iam", is_flag=True, help="Authenticate all callers and authorize them by role (see plasma iam).")
 @max_stale_option
 @click.option("--insecure", is_flag=True, help="Allow remote access without TLS or without authentication.")
+@click.option("--advertise", default="", metavar="URL", help="The URL that `plasma login` learns.  [default: --listen]")
+@backup_options
 @log_options
 @cluster_command
 def serve(
@@ -48,6 +53,8 @@ def serve(
     insecure: bool,
     log_level: str,
     log_format: str,
+    advertise: str,
+    **backups: Any,
 ) -> None:
     """Serve the HTTP API for VMs and hosts, in the foreground.
 
@@ -57,6 +64,8 @@ def serve(
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.common.http_api.access import make_access
+    from plasmacloud.common.http_api.http_client import parse_url
+    from plasmacloud.operations.api.app import make_app
     from plasmacloud.vmc.api import server
 
     if iam and token_file:
@@ -73,4 +82,11 @@ def serve(
         identified=iam,
     )
     stale_s = max_stale_s if iam else None
-    settings.run(lambda client: server.serve(client, access, max_stale_s=stale_s, pool_tls=settings.tls), service=True)
+    application = functools.partial(make_app, backups=backup_target(**backups))
+    url = advertise and parse_url(advertise, what="--advertise").text
+    settings.run(
+        lambda client: server.serve(
+            client, access, max_stale_s=stale_s, pool_tls=settings.tls, application=application, advertise=url
+        ),
+        service=True,
+    )

@@ -1,9 +1,11 @@
 """The API as one ASGI application. The OpenAPI document is at ``/schema/openapi.json``."""
 
-from litestar import Response, get
-from litestar.types import Scope
+from collections.abc import Mapping, Sequence
 
-from plasmacloud.base.errors import ConfigError
+from litestar import Response, get
+from litestar.types import ControllerRouterHandler, Scope
+
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
@@ -20,20 +22,23 @@ from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.api.auth import Callers
+from plasmacloud.vmc.api.change_routes import CHANGE_ROUTES
 from plasmacloud.vmc.api.console_routes import CONSOLE_ROUTES
 from plasmacloud.vmc.api.device_routes import DeviceRoutes
 from plasmacloud.vmc.api.events import list_events
-from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
+from plasmacloud.vmc.api.host_routes import HostRoutes, what_if_any_host_dies
+from plasmacloud.vmc.api.image_routes import ImageRoutes
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
+from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess, SnapshotRoutes
+from plasmacloud.vmc.api.task_routes import TASK_ROUTES
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.service.vms import VmError, read_inventory
+from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.what_if import simulate_host_loss
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
 
 MAX_BODY_BYTES = 256 * 1024
 
@@ -85,8 +90,14 @@ def make_app(
     verifier: Verifier | None = None,
     audit: Audit | None = None,
     pool_tls: TlsFiles | None = None,
+    *,
+    routes: Sequence[ControllerRouterHandler] = (),
+    values: Mapping[str, object] | None = None,
 ) -> IdentifiedRequests:
-    """Build the API application. With ``verifier``, callers must authenticate; with ``audit``, calls are recorded."""
+    """Build the API application. With ``verifier``, callers must authenticate; with ``audit``, calls are recorded.
+
+    ``routes`` and ``values`` add the routes that span services; see `plasmacloud.operations.api.app`.
+    """
     metrics = Metrics(verifier)
     app = make_application(
         title="PlasmaVMC",
@@ -98,8 +109,12 @@ def make_app(
             *CONSOLE_ROUTES,
             HostRoutes,
             *NETWORK_ROUTES,
-            list_pools,
-            list_tasks,
+            *CHANGE_ROUTES,
+            ImageRoutes,
+            what_if_any_host_dies,
+            *POOL_ROUTES,
+            *TASK_ROUTES,
+            *routes,
             list_events,
             livez,
             readyz,
@@ -111,14 +126,13 @@ def make_app(
             "metrics": metrics,
             "orders": VmActions(client, waits),
             "pools": PoolAccess(pool_tls),
+            **(values or {}),
         },
         max_body_bytes=MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],
         refusals={
-            VmError: answer_refusal,
-            ImageRefused: answer_refusal,
+            PlasmaError: answer_refusal,
             NetworkError: answer_network_refusal,
-            ConfigError: answer_refusal,
             ClientError: answer_store_problem,
         },
         operation_id=name_of_handler,

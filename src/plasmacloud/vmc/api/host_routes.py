@@ -1,11 +1,13 @@
-"""The routes ``/v1/hosts``, ``/v1/pools`` and ``/v1/tasks``."""
+"""The routes ``/v1/hosts`` and ``/v1/what-if``."""
 
 from typing import Any
 
-from litestar import Controller, Request, get, post
+import msgspec
+from litestar import Controller, Request, delete, get, post
+from litestar.types import Scope
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import caller_of, needs
+from plasmacloud.common.authorization.guard import actor_of, caller_of, lists, needs
 from plasmacloud.common.http_api.authentication import certificate_name, check_operator
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
@@ -16,17 +18,24 @@ from plasmacloud.common.http_api.problems import (
     UNAUTHENTICATED,
     refusals,
 )
-from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer, DrainRequest
-from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
+from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
 from plasmacloud.vmc.service.host_details import HostDetails, read_host
 from plasmacloud.vmc.service.host_status import DeathNote, HostStatus, host_statuses
-from plasmacloud.vmc.service.tasks import Task, read_tasks
+from plasmacloud.vmc.service.requests.host_views import visible_host, visible_outlook
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
 
 _ACTION_RESPONSES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+
+
+class HostDrain(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A request to drain a host. ``reason`` is shown with the host. With ``keep_disks``, only its VMs move."""
+
+    reason: str = ""
+    keep_disks: bool = False
 
 
 class HostRoutes(Controller):
@@ -35,25 +44,40 @@ class HostRoutes(Controller):
     path = "/v1/hosts"
     tags = ["hosts"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/", summary="List hosts", responses=refusals(STORE), opt=needs("vm.read"))
-    async def list_hosts(self, client: Client) -> list[HostStatus]:
+    @get("/", summary="List hosts", responses=refusals(STORE), opt=lists("vm.read"))
+    async def list_hosts(self, client: Client, scope: Scope) -> list[HostStatus]:
         """Return all hosts with their resource usage, sorted by name."""
-        return host_statuses(await read_inventory(client))
+        return [visible_host(host, actor_of(scope)) for host in host_statuses(await read_inventory(client))]
 
-    @get("/{name:str}", summary="Get a host", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
-    async def show_host(self, name: str, client: Client) -> HostDetails:
+    @get("/{name:str}", summary="Get a host", responses=refusals(NOT_FOUND, STORE), opt=lists("vm.read"))
+    async def show_host(self, name: str, client: Client, scope: Scope) -> HostDetails:
         """Return a host with its reachable pools and networks, and where its VMs would go if it died now."""
-        return await read_host(client, name)
+        return visible_host(await read_host(client, name), actor_of(scope))
 
     @get(
         "/{name:str}/what-if",
         summary="Simulate the loss of a host",
         responses=refusals(NOT_FOUND, STORE),
-        opt=needs("vm.read"),
+        opt=lists("vm.read"),
     )
-    async def what_if_host_dies(self, name: str, client: Client) -> Outlook:
+    async def what_if_host_dies(self, name: str, client: Client, scope: Scope) -> Outlook:
         """Return where each of the host's VMs would restart if it died now."""
-        return await simulate_host_loss(client, name)
+        return visible_outlook(await simulate_host_loss(client, name), actor_of(scope))
+
+    @get(
+        "/{name:str}/evacuated-vms",
+        summary="List the VMs that a drain has moved away",
+        responses=refusals(NOT_FOUND, STORE),
+        opt=needs("host.drain"),
+    )
+    async def list_evacuated_vms(self, name: str, client: Client, scope: Scope) -> list[str]:
+        """Return the VMs that the current drain has moved off the host, highest priority first."""
+        return [vm for vm in await read_evacuated_vms(client, name) if actor_of(scope).may("vm.read", vm)]
+
+    @delete("/{name:str}", summary="Remove a host", responses=_ACTION_RESPONSES, opt=needs("host.change"))
+    async def remove_host(self, name: str, client: Client) -> None:
+        """Remove a host permanently. Refused while it is alive or still has VMs."""
+        await hosts.remove(client, name)
 
     @post(
         "/{name:str}/drain",
@@ -62,9 +86,10 @@ class HostRoutes(Controller):
         responses=_ACTION_RESPONSES,
         opt=needs("host.drain"),
     )
-    async def drain_host(self, name: str, client: Client, data: DrainRequest | None = None) -> DrainAnswer:
+    async def drain_host(self, name: str, client: Client, data: HostDrain | None = None) -> DrainAnswer:
         """Start moving all VMs off the host, and place no new ones on it. The host's state shows the progress."""
-        was_drained = await hosts.drain(client, name, reason=data.reason if data is not None else "")
+        data = data or HostDrain()
+        was_drained = await hosts.drain(client, name, reason=data.reason, disks=not data.keep_disks)
         return DrainAnswer(drained=True, was_drained=was_drained)
 
     @post(
@@ -96,13 +121,13 @@ class HostRoutes(Controller):
         return DeathNote(said.operator, said.reason)
 
 
-@get("/v1/pools", summary="List online pools", responses=refusals(STORE), opt=needs("vm.read"), tags=["pools"])
-async def list_pools(client: Client) -> list[PoolRecord]:
-    """Return the pools that have a running server, with their images."""
-    return [*(await read_inventory(client)).pools.values()]
-
-
-@get("/v1/tasks", summary="List running tasks", responses=refusals(STORE), opt=needs("vm.read"), tags=["tasks"])
-async def list_tasks(client: Client) -> list[Task]:
-    """Return all long-running tasks, regardless of who started them."""
-    return await read_tasks(client)
+@get(
+    "/v1/what-if",
+    summary="Simulate the loss of each host",
+    responses=refusals(STORE),
+    opt=lists("vm.read"),
+    tags=["hosts"],
+)
+async def what_if_any_host_dies(client: Client, scope: Scope) -> Outlook:
+    """Return whether the cluster would survive the loss of each machine in turn."""
+    return visible_outlook(await simulate_host_loss(client), actor_of(scope))

@@ -2,6 +2,9 @@
 
 import asyncio
 import contextlib
+from collections.abc import Callable
+
+from litestar.types import ASGIApp
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
@@ -10,6 +13,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import open_audit
 from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.discovery import API, announced
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.vmc.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
@@ -18,12 +22,19 @@ log = get_logger("api")
 
 
 async def serve(
-    client: Client, access: Access, *, max_stale_s: float | None = None, pool_tls: TlsFiles | None = None
+    client: Client,
+    access: Access,
+    *,
+    max_stale_s: float | None = None,
+    pool_tls: TlsFiles | None = None,
+    application: Callable[..., ASGIApp] = make_app,
+    advertise: str = "",
 ) -> None:
     """Serve the API until a stop signal arrives, then give open requests two seconds. Raises `ConfigError`.
 
     If ``max_stale_s`` is set, callers need IAM identities, which stay valid for that long while the store is
-    unreachable. The store must then be reachable at startup, or `ClientError` is raised.
+    unreachable. The store must then be reachable at startup, or `ClientError` is raised. Such a server announces
+    its URL, or ``advertise``, for `plasma login` to find. ``application`` takes the arguments of `make_app`.
     """
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(bind(access.listen))
@@ -31,8 +42,9 @@ async def serve(
         if max_stale_s is not None:
             verifier = await stack.enter_async_context(open_verifier(client, max_stale_s=max_stale_s))
             audit = await stack.enter_async_context(open_audit(client, "vm"))
+            await stack.enter_async_context(announced(client, API, advertise or access.url))
         waits = Waits()
-        http = HttpServer(make_app(client, waits, access, verifier, audit, pool_tls), access.tls)
+        http = HttpServer(application(client, waits, access, verifier, audit, pool_tls), access.tls)
 
         def stop() -> None:
             waits.end()

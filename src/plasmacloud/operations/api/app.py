@@ -1,0 +1,31 @@
+"""The complete public API, which `plasma vm serve` and the console serve."""
+
+from litestar.types import ControllerRouterHandler
+
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.operations.api.backup_routes import BackupRoutes, Backups, BackupTarget
+from plasmacloud.operations.api.state_routes import STATE_ROUTES
+from plasmacloud.operations.api.status_routes import STATUS_ROUTES
+from plasmacloud.vmc.api.app import make_app as make_vm_api
+from plasmacloud.vmc.api.waits import Waits
+
+
+def make_app(
+    client: Client,
+    waits: Waits,
+    access: Access,
+    verifier: Verifier | None = None,
+    audit: Audit | None = None,
+    pool_tls: TlsFiles | None = None,
+    *,
+    backups: BackupTarget | None = None,
+) -> IdentifiedRequests:
+    """Build the application. Without ``backups``, the backup routes refuse and say how to configure a destination."""
+    routes: list[ControllerRouterHandler] = [*STATE_ROUTES, *STATUS_ROUTES, BackupRoutes]
+    values = {"backups": Backups(backups)}
+    return make_vm_api(client, waits, access, verifier, audit, pool_tls, routes=routes, values=values)

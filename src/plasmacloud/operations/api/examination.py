@@ -1,0 +1,20 @@
+"""Runs all checks of `plasma doctor`."""
+
+from typing import TYPE_CHECKING
+
+from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.doctor_checks import run_checks
+from plasmacloud.operations.health.doctor_inputs import gather_inputs
+from plasmacloud.operations.health.overview import build_overview
+from plasmacloud.operations.health.snapshot_watcher import follow
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+
+async def examine(client: "Client", tls: "TlsFiles | None") -> list[Advice]:
+    """Return the current advice of `plasma status`, followed by upcoming problems. Raises `ClientError`."""
+    async with follow(client) as follower:
+        today = build_overview(follower.current()).advice
+    return [*today, *run_checks(await gather_inputs(client, tls))]

@@ -1,0 +1,82 @@
+"""The documents of ``/v1/state``: the store's records, as far as the caller may see them."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal
+
+import msgspec
+
+from plasmacloud.client.types import KeyValue
+from plasmacloud.common.network_model import records as network_records
+from plasmacloud.vmc.model import records, replica_status
+from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.store_health import StoreHealth
+
+Part = Literal["inventory", "replicas", "moves", "networks", "health"]
+"""A group of records. ``health`` has everything that `plasma status` needs, including the state of the store."""
+
+_PREFIXES: Final[Mapping[Part, tuple[str, ...]]] = {
+    "inventory": vms.PREFIXES,
+    "replicas": replica_status.PREFIXES,
+    "moves": (records.MOVES,),
+    "networks": (network_records.PREFIX, records.VMS, records.OWNERS),
+}
+
+
+def prefixes_of(parts: Iterable[Part]) -> tuple[str, ...]:
+    """Return the key prefixes of the records in ``parts``."""
+    found: list[str] = []
+    for part in parts:
+        if part == "health":
+            from plasmacloud.operations.health.snapshot import PREFIXES  # It imports the records of all services.
+
+            found += PREFIXES
+        else:
+            found += _PREFIXES[part]
+    return tuple(dict.fromkeys(found))
+
+
+class StateRecord(msgspec.Struct, frozen=True):
+    """A record of the store. Its value is JSON in the format of the server's release."""
+
+    key: str
+    value: bytes
+    create_revision: int
+    mod_revision: int
+
+
+class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
+    """Records of the store, or in a stream the changes since the previous message.
+
+    ``complete`` is false if the caller sees only some projects, in which case nothing about capacity or the cluster as
+    a whole follows from the records. ``protections`` is computed from all records, on request. ``age_s`` is the time
+    since the server last heard from the store.
+    """
+
+    records: list[StateRecord]
+    deleted: list[str] = []
+    complete: bool
+    store: StoreHealth | None = None
+    protections: dict[str, Protection] = {}
+    age_s: float = 0.0
+
+
+def changes_between(before: View, now: View) -> tuple[list[StateRecord], list[str]]:
+    """Return the records that are new or different, and the keys that are gone."""
+    changed = [
+        StateRecord(key, kv.value, kv.create_revision, kv.mod_revision)
+        for key, kv in now.items()
+        if before.get(key) != kv and key.isprintable()
+    ]
+    return changed, [key for key in before if key not in now and key.isprintable()]
+
+
+def with_changes(view: View, state: ClusterState) -> View:
+    """Return the view after the changes in ``state``, in key order."""
+    now = dict(view)
+    for key in state.deleted:
+        now.pop(key, None)
+    for it in state.records:
+        now[it.key] = KeyValue(it.key.encode(), it.value, it.create_revision, it.mod_revision, version=0, lease=0)
+    return dict(sorted(now.items()))

@@ -1,0 +1,149 @@
+"""``/v1/state`` and its stream, from which the command line renders lists and progress."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Annotated, Final
+
+import msgspec
+from litestar import get
+from litestar.params import QueryParameter
+from litestar.response import ServerSentEvent, ServerSentEventMessage
+from litestar.types import Scope
+
+from plasmacloud.client import Client, ClientError, Mirror
+from plasmacloud.common.authorization.guard import actor_of, lists, needs, still_admitted
+from plasmacloud.common.http_api.problems import NOT_FOUND, STORE, Problem, refusals
+from plasmacloud.operations.api.state import ClusterState, Part, changes_between, prefixes_of
+from plasmacloud.operations.api.state_reader import read_parts
+from plasmacloud.vmc.api.waits import Waits
+from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
+from plasmacloud.vmc.service.protection import Protection, read_protections
+from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health
+from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_view
+
+_TICK_S: Final = 1.0
+"""The longest time between two messages of a stream. A client takes a longer silence for a dead server."""
+
+_Parts = Annotated[list[Part] | None, QueryParameter(name="part", description="Default: inventory.")]
+_Protections = Annotated[bool, QueryParameter(name="protections", description="Say which VMs are protected.")]
+_Last = Annotated[bool, QueryParameter(name="last", description="If the VM has no host now, return its last one.")]
+
+
+class ConsoleLocation(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a VM's console is. ``over`` says why the VM will not run by itself, and is otherwise empty."""
+
+    host: str
+    reachable: bool
+    over: str
+    screen: bool
+    network: bool
+
+
+@get("/v1/state", summary="Read the state", responses=refusals(STORE), opt=lists("vm.read"), tags=["state"])
+async def get_state(
+    client: Client, scope: Scope, part: _Parts = None, protections: _Protections = False
+) -> ClusterState:
+    """Return the records that the caller may see. Their format follows the release, unlike other routes."""
+    actor = actor_of(scope)
+    protected: dict[str, Protection] = {}
+    view, store = await read_parts(client, part or ["inventory"])
+    if protections and (store is None or store.spare >= 0):
+        known = await read_protections(client)
+        found = ((name, known.of(vm)) for name, vm in known.inventory.vms.items() if sees_vm(actor, name))
+        protected = {name: protection for name, protection in found if protection is not None}
+    records, _ = changes_between({}, visible_view(view, actor))
+    return ClusterState(records=records, complete=sees_cluster(actor), store=store, protections=protected)
+
+
+@get("/v1/state/stream", summary="Follow the state", responses=refusals(STORE), opt=lists("vm.read"), tags=["state"])
+async def follow_state(client: Client, waits: Waits, scope: Scope, part: _Parts = None) -> ServerSentEvent:
+    """Stream the state and then its changes as server-sent events, with at least one message a second.
+
+    The stream ends when the caller's token or permission does.
+    """
+    parts = part or ["inventory"]
+    await client.get(prefixes_of(parts)[0], count_only=True)  # Refuse with a status code while that is still possible.
+    return ServerSentEvent(_messages(client, waits, scope, parts))
+
+
+async def _messages(
+    client: Client, waits: Waits, scope: Scope, parts: list[Part]
+) -> AsyncIterator[ServerSentEventMessage]:
+    actor = actor_of(scope)
+    sent: View = {}
+    with contextlib.suppress(ClientError):  # The client reconnects, and is then told the reason.
+        async with client.mirror(prefixes_of(parts)) as mirror, _StoreWatch(client, wanted="health" in parts) as store:
+            while not waits.over and still_admitted(scope):
+                revision, now = mirror.revision, visible_view(mirror.view, actor)
+                records, deleted = changes_between(sent, now)
+                state = ClusterState(
+                    records=records,
+                    deleted=deleted,
+                    complete=sees_cluster(actor),
+                    store=store.health,
+                    age_s=round(store.age_s(mirror), 3),
+                )
+                yield ServerSentEventMessage(event="state", data=msgspec.json.encode(state))
+                sent = now
+                async with waits.within(_TICK_S):
+                    await mirror.changed(revision)
+
+
+class _StoreWatch:
+    """Polls the health of the store's members in the background, since it cannot be watched."""
+
+    def __init__(self, client: Client, *, wanted: bool) -> None:
+        self._client = client
+        self._wanted = wanted
+        self._asked_s = 0.0
+        self._task: asyncio.Task[None] | None = None
+        self.health: StoreHealth | None = None
+
+    def age_s(self, mirror: Mirror) -> float:
+        """Return the seconds since the store responded. Without a leader, a health response counts."""
+        if self.health is not None and not self.health.leader:
+            return min(mirror.age_s, asyncio.get_running_loop().time() - self._asked_s)
+        return mirror.age_s
+
+    async def __aenter__(self) -> "_StoreWatch":
+        if self._wanted:
+            await self._ask()
+            self._task = asyncio.create_task(self._keep_asking())
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _ask(self) -> None:
+        with contextlib.suppress(ClientError):
+            self.health = await read_store_health(self._client)
+            self._asked_s = asyncio.get_running_loop().time()
+
+    async def _keep_asking(self) -> None:
+        while True:
+            await asyncio.sleep(_TICK_S)
+            await self._ask()
+
+
+@get(
+    "/v1/vms/{name:str}/location",
+    summary="Locate a VM's console",
+    responses=refusals(NOT_FOUND, STORE),
+    opt=needs("vm.read"),
+    tags=["state"],
+)
+async def locate_console(name: str, client: Client, last: _Last = False) -> ConsoleLocation:
+    """Return the host that the WebSocket routes of this VM would connect to now."""
+    try:
+        place: VmLocation = await locate_vm(client, name, last=last)
+    except NoConsole as error:
+        raise Problem(NOT_FOUND, str(error), hint=error.hint) from None
+    return ConsoleLocation(
+        host=place.host, reachable=bool(place.address), over=place.over, screen=place.screen, network=place.network
+    )
+
+
+STATE_ROUTES: Final = (get_state, follow_state, locate_console)

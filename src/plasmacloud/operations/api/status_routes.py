@@ -1,0 +1,42 @@
+"""``/v1/status`` and ``/v1/doctor``: the health of the cluster, or of the caller's VMs."""
+
+from typing import Final
+
+from litestar import get
+from litestar.types import Scope
+
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import actor_of, lists, needs
+from plasmacloud.common.http_api.problems import STORE, refusals
+from plasmacloud.operations.api.examination import examine
+from plasmacloud.operations.api.status import StatusReport, cluster_report, project_report
+from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.overview import build_overview
+from plasmacloud.operations.health.snapshot_watcher import read_snapshot
+from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.service.visibility import sees_cluster, visible_inventory
+
+
+@get("/v1/status", summary="Get the status", responses=refusals(STORE), opt=lists("vm.read"), tags=["status"])
+async def get_status(client: Client, scope: Scope) -> StatusReport:
+    """Return whether any one machine may fail. This also works while the store has no quorum."""
+    actor, snapshot = actor_of(scope), await read_snapshot(client)
+    overview = build_overview(snapshot)
+    if sees_cluster(actor):
+        return cluster_report(overview)
+    return project_report(visible_inventory(snapshot.inventory, actor), overview.protections, snapshot.now_ns)
+
+
+@get(
+    "/v1/doctor",
+    summary="Find upcoming problems",
+    responses=refusals(STORE),
+    opt=needs("cluster.read"),
+    tags=["status"],
+)
+async def run_doctor(client: Client, pools: PoolAccess) -> list[Advice]:
+    """Return the findings of `plasma doctor`, each with the command that fixes or explains it."""
+    return await examine(client, pools.tls)
+
+
+STATUS_ROUTES: Final = (get_status, run_doctor)

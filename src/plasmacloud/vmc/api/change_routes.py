@@ -1,0 +1,110 @@
+"""The routes that create a VM, or change a part of one without replacing the rest.
+
+Each answers as soon as the change is stored. ``GET /v1/vms/NAME?wait=30s`` then waits for its effect.
+"""
+
+from litestar import patch, post
+from litestar.types import Scope
+
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import lists, needs, require
+from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.vmc.model.configuration import WantedNic
+from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.service import apply, vm_devices, vms
+from plasmacloud.vmc.service.requests import vm_requests
+from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
+
+_REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+
+
+@post("/v1/vms", summary="Create a VM", responses=_REFUSALS, tags=["vms"], opt=lists("vm.put"))
+async def create_vm(data: NewVm, client: Client, scope: Scope) -> VmChange:
+    """Create a VM, unless one of that name exists."""
+    require(scope, "vm.put", data.name)
+    if data.running:
+        require(scope, "vm.start", data.name)
+    warnings: list[str] = []
+    spec = await vm_requests.launch_vm(client, data, warnings.append)
+    return VmChange(name=spec.name, uuid=spec.uuid, warnings=warnings)
+
+
+@patch(
+    "/v1/vms/{name:str}", summary="Change some settings of a VM", responses=_REFUSALS, tags=["vms"], opt=needs("vm.put")
+)
+async def patch_vm(name: str, data: VmPatch, client: Client) -> VmChange:
+    """Change the given settings, and keep all others, including those that another request changes meanwhile."""
+    warnings: list[str] = []
+    spec = await vm_requests.patch_vm(client, name, data, warnings.append)
+    return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
+
+
+@post("/v1/vms/{name:str}/disks", summary="Add a disk", responses=_REFUSALS, tags=["vms"], opt=needs("vm.put"))
+async def add_disk(name: str, data: NewDisk, client: Client) -> VmChange:
+    """Add a disk. An existing disk is never replaced."""
+    warnings: list[str] = []
+    spec, disk = await vm_requests.add_disk(client, name, data, warnings.append)
+    return VmChange(name=name, uuid=spec.uuid, device=disk, warnings=warnings)
+
+
+@patch(
+    "/v1/vms/{name:str}/disks/{disk:str}",
+    summary="Grow, attach or detach a disk",
+    responses=_REFUSALS,
+    tags=["vms"],
+    opt=needs("vm.put"),
+)
+async def patch_disk(name: str, disk: str, data: DiskPatch, client: Client) -> VmChange:
+    """Make one change to an existing disk. The root disk is called ``root``."""
+    warnings: list[str] = []
+    spec = await vm_requests.patch_disk(client, name, disk, data, warnings.append)
+    return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
+
+
+@post("/v1/vms/{name:str}/nics", summary="Add a NIC", responses=_REFUSALS, tags=["vms"], opt=needs("vm.put"))
+async def add_nic(name: str, data: WantedNic, client: Client) -> VmChange:
+    """Add a NIC in the first free slot."""
+    names: list[str] = []
+    spec = await vm_devices.add_nic(client, name, data, names.append)
+    return VmChange(name=name, uuid=spec.uuid, device=names[-1])
+
+
+@post(
+    "/v1/vms/{name:str}/cancel-migration",
+    status_code=200,
+    summary="Cancel a live migration",
+    responses=_REFUSALS,
+    tags=["vms"],
+    opt=needs("vm.migrate"),
+)
+async def cancel_migration(name: str, client: Client) -> VmChange:
+    """Keep a migrating VM on its host, unless the switchover has already happened."""
+    return VmChange(name=name, uuid=(await vms.stay(client, name)).uuid)
+
+
+@post(
+    "/v1/vm-checks",
+    status_code=200,
+    summary="Check a set of VMs",
+    responses=_REFUSALS,
+    tags=["vms"],
+    opt=lists("vm.put"),
+)
+async def check_vms(data: dict[str, WantedVm], client: Client, scope: Scope) -> list[str]:
+    """Check that a PUT of each VM would be accepted, and that all fit together. Return the warnings.
+
+    Nothing is changed.
+    """
+    for name in data:
+        require(scope, "vm.put", name)
+    steps = list(apply.plan(data, await vms.read_inventory(client)))
+    for step in steps:
+        if "running" in step.changes or (step.action is apply.Action.LAUNCH and step.wanted.running):
+            require(scope, "vm.start" if step.wanted.running else "vm.stop", step.vm)
+    warnings: list[str] = []
+    await apply.check(client, steps, warnings.append)
+    return warnings
+
+
+CHANGE_ROUTES = (create_vm, patch_vm, add_disk, patch_disk, add_nic, cancel_migration, check_vms)
+"""Plain handlers, because Litestar lets only those share a path with a controller that was registered before them."""

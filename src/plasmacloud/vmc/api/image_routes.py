@@ -1,0 +1,127 @@
+"""The ``/v1/images`` routes: upload, list and delete disk images and ISO files."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Annotated, Any, Final
+
+from litestar import Controller, Request, delete, get, put
+from litestar.exceptions import InternalServerException
+from litestar.openapi.spec import OpenAPIFormat, OpenAPIMediaType, OpenAPIType, Operation, RequestBody, Schema
+from litestar.params import QueryParameter
+from litestar.types import Scope
+
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import actor_of, lists, needs, require
+from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, STORE, Problem, refusals
+from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.service.requests import image_requests
+from plasmacloud.vmc.service.requests.image_requests import DEFAULT_MAX_BYTES, ImageUpload, ListedImage, UploadedImages
+from plasmacloud.vmc.service.visibility import in_project, sees_image
+
+_IDLE_S: Final = 60.0
+
+Project = Annotated[str, QueryParameter(name="project", description="List only what this project can use.")]
+_Pool = Annotated[str, QueryParameter(name="pool", min_length=1, description="The storage pool.")]
+_AnyPool = Annotated[str, QueryParameter(name="pool", description="List only this pool.")]
+_Sha256 = Annotated[
+    str, QueryParameter(name="sha256", pattern="^([0-9A-Fa-f]{64})?$", description="The expected checksum of the body.")
+]
+_Replace = Annotated[bool, QueryParameter(name="replace", description="Replace an image of the same name.")]
+_DataDisk = Annotated[bool, QueryParameter(name="data_disk", description="Accept an image that cannot boot.")]
+_MaxBytes = Annotated[int, QueryParameter(name="max_bytes", ge=1, description="The limit for each unpacked image.")]
+_Force = Annotated[bool, QueryParameter(name="force", description="Delete it even if a new VM still needs it.")]
+
+
+class _WithFile(Operation):
+    """An operation whose handler streams the request body, which Litestar therefore cannot describe."""
+
+    def __init__(self, **fields: Any) -> None:
+        file = OpenAPIMediaType(schema=Schema(type=OpenAPIType.STRING, format=OpenAPIFormat.BINARY))
+        body = RequestBody(content={"application/octet-stream": file}, required=True)
+        super().__init__(**fields | {"request_body": body})
+
+
+class ImageRoutes(Controller):
+    """Routes for images."""
+
+    path = "/v1/images"
+    tags = ["images"]  # noqa: RUF012 - Litestar's convention
+
+    @get("/", summary="List images", responses=refusals(CONFLICT, STORE), opt=lists("image.read"))
+    async def list_images(
+        self, client: Client, pools: PoolAccess, scope: Scope, pool: _AnyPool = "", project: Project = ""
+    ) -> list[ListedImage]:
+        """Return the images of the caller's projects, and those of the project ``default``, which all can launch."""
+        actor = actor_of(scope)
+        return [
+            image
+            for image in await image_requests.list_images(client, pool, pools.tls)
+            if sees_image(actor, image.name) and ("@" not in image.name or in_project(image.name, project))
+        ]
+
+    @put(
+        "/{name:str}",
+        status_code=200,
+        summary="Upload an image",
+        responses=refusals(NOT_FOUND, CONFLICT, STORE),
+        opt=needs("image.put"),
+        request_max_body_size=None,
+        operation_class=_WithFile,
+    )
+    async def upload_image(
+        self,
+        request: Request[Any, Any, Any],
+        name: str,
+        client: Client,
+        pools: PoolAccess,
+        pool: _Pool = "default",
+        sha256: _Sha256 = "",
+        replace: _Replace = False,
+        data_disk: _DataDisk = False,
+        max_bytes: _MaxBytes = DEFAULT_MAX_BYTES,
+    ) -> UploadedImages:
+        """Import the request body, and answer when the image can be launched. A broken upload leaves nothing behind.
+
+        The body is a raw, qcow2, vmdk, vhdx, vdi or vhd image, an ISO file or an OVA, and may be compressed.
+        """
+        if replace:
+            require(request.scope, "image.delete", name)
+        upload = ImageUpload(
+            name=name,
+            pool=pool,
+            size_bytes=request.content_length or 0,
+            sha256=sha256,
+            replace=replace,
+            data_disk=data_disk,
+            max_bytes=max_bytes,
+        )
+        return await image_requests.upload_image(client, upload, _body_of(request), pools.tls)
+
+    @delete(
+        "/{name:str}",
+        summary="Delete an image",
+        responses=refusals(NOT_FOUND, CONFLICT, STORE),
+        opt=needs("image.delete"),
+    )
+    async def delete_image(
+        self, name: str, client: Client, pools: PoolAccess, scope: Scope, pool: _Pool = "default", force: _Force = False
+    ) -> None:
+        """Delete an image. Disks that were created from it are unaffected."""
+        await image_requests.delete_image(client, name, pool, pools.tls, force=force, actor=actor_of(scope))
+
+
+async def _body_of(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
+    """Yield the request body. Raises `Problem` if it stalls or is cut off, so that no partial image is accepted."""
+    parts = request.stream()
+    while True:
+        try:
+            async with asyncio.timeout(_IDLE_S):
+                part = await anext(parts, None)
+        except TimeoutError:
+            raise Problem(INVALID, f"no data has arrived for {_IDLE_S:.0f} s") from None
+        except InternalServerException:  # Litestar's report of a closed connection
+            raise Problem(INVALID, "the connection closed before the upload was complete") from None
+        if part is None:
+            return
+        if part:
+            yield part

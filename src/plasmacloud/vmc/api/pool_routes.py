@@ -1,0 +1,55 @@
+"""The routes for storage pools and their replicas."""
+
+from typing import Annotated
+
+from litestar import get, post
+from litestar.params import QueryParameter
+from litestar.types import Scope
+
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import actor_of, lists, needs
+from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.service.promotion import promote_replica
+from plasmacloud.vmc.service.requests import pool_requests
+from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest, RebalancePlan
+from plasmacloud.vmc.service.visibility import visible_pool
+from plasmacloud.vmc.service.vms import read_inventory
+
+_REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+_DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only report which replicas would move.")]
+
+
+@get("/v1/pools", summary="List online pools", responses=refusals(STORE), opt=lists("vm.read"), tags=["pools"])
+async def list_pools(client: Client, scope: Scope) -> list[PoolRecord]:
+    """Return the pools that have a running server, with the images that the caller may see."""
+    return [visible_pool(pool, actor_of(scope)) for pool in (await read_inventory(client)).pools.values()]
+
+
+@post(
+    "/v1/pools/{name:str}/rebalance",
+    status_code=200,
+    summary="Rebalance a pool",
+    responses=_REFUSALS,
+    opt=needs("cluster.change"),
+    tags=["pools"],
+)
+async def rebalance_pool(name: str, client: Client, dry_run: _DryRun = False) -> RebalancePlan:
+    """Start moving replicas so that each server holds a share that matches its capacity."""
+    return await pool_requests.rebalance_pool(client, name, dry_run=dry_run)
+
+
+@post(
+    "/v1/vms/{name:str}/promote-replica",
+    status_code=200,
+    summary="Continue from an outdated replica",
+    responses=_REFUSALS,
+    opt=needs("cluster.change"),
+    tags=["pools"],
+)
+async def promote_vm_replica(name: str, data: PromotionRequest, client: Client) -> PromotionAnswer:
+    """Make an outdated replica the primary, after all current ones were lost. Later writes are permanently lost."""
+    return PromotionAnswer(await promote_replica(client, name, data.server, dry_run=not data.accept_data_loss))
+
+
+POOL_ROUTES = (list_pools, rebalance_pool, promote_vm_replica)

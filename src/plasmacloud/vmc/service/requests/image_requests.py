@@ -1,0 +1,115 @@
+"""Requests to upload, list and delete the images of a pool."""
+
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_file, list_everywhere, until_known
+from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.storage.images.ova import Appliance
+from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, ImportImage
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+DEFAULT_MAX_BYTES: Final = 100 << 30
+
+
+class ImageUpload(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of an upload. ``size_bytes`` is 0 if it is unknown, and ``max_bytes`` limits each unpacked image."""
+
+    name: str
+    pool: str = "default"
+    size_bytes: int = 0
+    sha256: str = ""
+    replace: bool = False
+    data_disk: bool = False
+    max_bytes: int = DEFAULT_MAX_BYTES
+
+
+class UploadedImages(msgspec.Struct, frozen=True):
+    """The images that an uploaded file has become. An OVA can have several, and describes an ``appliance``."""
+
+    images: tuple[ImageInfo, ...]
+    appliance: Appliance | None = None
+
+
+class ListedImage(msgspec.Struct, frozen=True, kw_only=True):
+    """An image of a pool. ``problem`` says why it is unusable, and ``missing_at`` lists the servers that lack it."""
+
+    name: str
+    pool: str
+    format: str
+    file_bytes: int
+    needs_uefi: bool
+    problem: str | None
+    missing_at: list[str]
+
+
+async def upload_image(
+    client: "Client", upload: ImageUpload, data: AsyncIterator[bytes], tls: "TlsFiles | None"
+) -> UploadedImages:
+    """Import a file into all servers of a pool, and return when it can be launched. Raises `ImageRefused`."""
+    places = (await image_servers(client, upload.pool, tls))[upload.pool]
+    request = ImportImage(
+        name=upload.name,
+        size_bytes=upload.size_bytes,
+        sha256=upload.sha256,
+        replace=upload.replace,
+        must_boot=not upload.data_disk,
+    )
+    imported = await import_file(places, request, data, upload.max_bytes)
+    for image in imported.images:
+        await until_known(client, upload.pool, image.name, image)
+    return UploadedImages(imported.images, imported.appliance)
+
+
+async def list_images(client: "Client", pool: str, tls: "TlsFiles | None") -> list[ListedImage]:
+    """Return the images of one pool, or of all if ``pool`` is empty. Raises `ImageRefused`."""
+    servers = await image_servers(client, pool, tls)
+    return [image for name, places in servers.items() for image in merge_listings(name, await list_everywhere(places))]
+
+
+def merge_listings(pool: str, by_server: Mapping[str, tuple[ImageInfo, ...]]) -> list[ListedImage]:
+    """Return one entry for each image that any server of the pool has, sorted by name."""
+    found: dict[str, ListedImage] = {}
+    for address, images in by_server.items():
+        for image in images:
+            new = ListedImage(
+                name=image.name,
+                pool=pool,
+                format=image.format,
+                file_bytes=image.file_bytes,
+                needs_uefi=image.needs_uefi,
+                problem=image.problem or None,
+                missing_at=[*by_server],
+            )
+            found.setdefault(image.name, new).missing_at.remove(address)
+    return [found[name] for name in sorted(found)]
+
+
+async def _vms_that_need(client: "Client", name: str, pool: str) -> list[str]:
+    """Return the VMs that have never started, and whose disks are to be created from this image."""
+    return [
+        vm.name
+        for vm in (await read_inventory(client)).vms.values()
+        if vm.spec
+        and vm.spec.pool == pool
+        and not vm.highest_generation
+        and name in (vm.spec.image, *(volume.image for volume in vm.spec.volumes))
+    ]
+
+
+async def delete_image(
+    client: "Client", name: str, pool: str, tls: "TlsFiles | None", *, force: bool, actor: Actor = UNRESTRICTED
+) -> None:
+    """Delete an image. Without ``force``, refuse if a VM still needs it. Raises `ImageRefused`."""
+    places = (await image_servers(client, pool, tls))[pool]
+    if not force and (needing := await _vms_that_need(client, name, pool)):
+        who = next((f"VM {vm}" for vm in needing if actor.may("vm.read", vm)), "a VM of another project")
+        hint = "start or delete the VM first, or use --force"
+        raise ImageRefused(f"{who} still needs image {name} to create its disk", hint=hint)
+    await delete_everywhere(places, name)

@@ -1,0 +1,47 @@
+"""Requests to rebalance a pool and to promote a replica."""
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from plasmacloud.vmc.model.replica_status import ReplicaMove
+from plasmacloud.vmc.service.pool_capacity import start_rebalance
+from plasmacloud.vmc.service.vms import NoSuchPool, VmError
+from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance, read_placement
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+class RebalancePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The replicas that a rebalance moves, by disk. ``already_running`` means that an earlier request planned them."""
+
+    moves: dict[str, ReplicaMove]
+    already_running: bool
+
+
+class PromotionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A request to continue from an outdated replica. Without ``accept_data_loss``, it is only checked."""
+
+    server: str = ""
+    accept_data_loss: bool = False
+
+
+class PromotionAnswer(msgspec.Struct, frozen=True):
+    """The storage server whose replica is, or would be, the new primary."""
+
+    server: str
+
+
+async def rebalance_pool(client: "Client", pool: str, *, dry_run: bool) -> RebalancePlan:
+    """Start a rebalance unless one is running, and return its moves. Raises `VmError`."""
+    placement = await read_placement(client)
+    if pool not in placement.inventory.pools:
+        raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint="see `plasma pool list`")
+    if any(server.protocol < 2 for server in placement.places.active(pool).values()):
+        raise VmError(f"a server of the pool {pool!r} runs release 0.2.0", hint="finish the upgrade first")
+    running = placement.pending_moves(pool)
+    moves = dict(running or plan_rebalance(placement, pool))
+    if moves and not running and not dry_run:
+        await start_rebalance(client, pool, moves)
+    return RebalancePlan(moves=moves, already_running=bool(running))

@@ -1,0 +1,146 @@
+"""Requests to launch a VM and to change some of its settings or one of its disks."""
+
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.cloud_init import with_ssh_keys
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.devices import Bus
+from plasmacloud.vmc.model.network_names import NetworkName
+from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
+from plasmacloud.vmc.service import vm_devices, vms
+from plasmacloud.vmc.service.vms import Warn
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_Cpus = Annotated[int, Meta(ge=1, le=1024)]
+_Positive = Annotated[int, Meta(ge=1)]
+_Size = Annotated[int, Meta(ge=0)]
+_Priority = Annotated[int, Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)]
+
+
+class NewVm(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A VM to create. Without ``memory_mib``, it gets as much memory as its image and firmware need."""
+
+    name: str
+    image: str
+    cpus: _Cpus = 1
+    memory_mib: _Positive | None = None
+    disk_bytes: _Size = 0
+    pool: str = "default"
+    running: bool = True
+    priority: _Priority = 0
+    after: tuple[str, ...] = ()
+    spread: str = ""
+    network: NetworkName = "none"
+    screen: bool = False
+    hardware: int | None = None
+    cpu_model: str | None = None
+    cloud_init: CloudInit | None = None
+
+
+class VmPatch(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Changes to a VM. Omitted settings are unchanged.
+
+    ``tags`` replaces all tags, whereas ``add_tags`` and ``remove_tags`` keep the others. ``cloud_init`` keeps the
+    stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys.
+    """
+
+    cpus: _Cpus | None = None
+    memory_mib: _Positive | None = None
+    disk_bytes: _Size | None = None
+    priority: _Priority | None = None
+    after: tuple[str, ...] | None = None
+    spread: str | None = None
+    network: NetworkName | None = None
+    screen: bool | None = None
+    hardware: int | None = None
+    cpu_model: str | None = None
+    cloud_init: CloudInit | None = None
+    ssh_keys: tuple[str, ...] = ()
+    add_tags: tuple[str, ...] = ()
+    remove_tags: tuple[str, ...] = ()
+
+
+class NewDisk(WantedDisk, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A disk to add. Without ``name``, it gets the first free one of disk1, disk2 and so on."""
+
+    name: str = ""
+
+
+class DiskPatch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One change to a disk: grow it to ``size_bytes`` or by ``grow_bytes``, or attach it to ``bus`` or detach it."""
+
+    size_bytes: _Positive | None = None
+    grow_bytes: _Positive | None = None
+    attached: bool | None = None
+    bus: Bus | None = None
+
+
+class VmChange(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored change that the cluster is now carrying out. ``device`` names the disk or NIC that it has added."""
+
+    name: str
+    uuid: str
+    device: str | None = None
+    warnings: list[str] = []
+
+
+async def launch_vm(client: "Client", new: NewVm, warn: Warn = None) -> VmSpec:
+    """Create a VM. Raises `VmError` or `ConfigError`."""
+    own = {name: getattr(new, name) for name in NewVm.__struct_fields__ if name not in Configuration.__struct_fields__}
+    return await vms.launch(client, **own, configuration=new.configuration, warn=warn)
+
+
+async def patch_vm(client: "Client", name: str, patch: VmPatch, warn: Warn = None) -> VmSpec:
+    """Change the given settings without undoing concurrent changes to others. Raises `VmError` or `ConfigError`."""
+
+    def configuration(spec: VmSpec) -> Configuration:
+        tags = {*(spec.tags if patch.tags is None else patch.tags), *patch.add_tags} - {*patch.remove_tags}
+        return replace(patch.configuration, tags=tuple(tags))
+
+    def seed(before: CloudInit | None) -> CloudInit:
+        files = patch.cloud_init
+        keys = patch.ssh_keys or (files and files.ssh_keys) or (before and before.ssh_keys) or ()
+        return with_ssh_keys(files or before, keys)
+
+    return await vms.change(
+        client,
+        name,
+        cpus=patch.cpus,
+        memory_mib=patch.memory_mib,
+        priority=patch.priority,
+        after=patch.after,
+        spread=patch.spread,
+        network=patch.network,
+        screen=patch.screen,
+        hardware=patch.hardware,
+        cpu_model=patch.cpu_model,
+        disk_bytes=patch.disk_bytes,
+        cloud_init=seed if patch.cloud_init or patch.ssh_keys else None,
+        configuration=configuration,
+        warn=warn,
+    )
+
+
+async def add_disk(client: "Client", vm: str, new: NewDisk, warn: Warn = None) -> tuple[VmSpec, str]:
+    """Add a disk, and return the spec and the disk's name. Raises `VmError` or `ConfigError`."""
+    wanted = WantedDisk(**{field: getattr(new, field) for field in WantedDisk.__struct_fields__})
+    spec = await vm_devices.add_disk(client, vm, new.name, wanted, warn)
+    return spec, new.name or spec.volumes[-1].name
+
+
+async def patch_disk(client: "Client", vm: str, disk: str, patch: DiskPatch, warn: Warn = None) -> VmSpec:
+    """Grow, attach or detach a disk. Raises `VmError` or `ConfigError`."""
+    if [patch.size_bytes, patch.grow_bytes, patch.attached].count(None) != 2 or (patch.bus and not patch.attached):
+        raise ConfigError("give exactly one of size_bytes, grow_bytes and attached, and a bus only to attach a disk")
+    if size_bytes := patch.size_bytes or patch.grow_bytes:
+        return await vm_devices.grow_disk(client, vm, disk, size_bytes, by=bool(patch.grow_bytes), warn=warn)
+    if patch.attached:
+        return await vm_devices.attach_disk(client, vm, disk, patch.bus)
+    return await vm_devices.detach_disk(client, vm, disk)
