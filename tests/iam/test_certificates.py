@@ -17,7 +17,7 @@ from iam_server import IamServer, Store, User, until
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.iam.certificates import read_holder
-from plasmacloud.iam.sessions import LoginRefused
+from plasmacloud.iam.plans import LoginRefused
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 

@@ -12,7 +12,7 @@ from joserfc import jwt
 from joserfc.jwk import ECKey, Key, OKPKey, RSAKey
 
 from plasmacloud.iam.openid.id_tokens import LEEWAY_S, MAX_CHARS, Expected, UnknownKey, read_id_token, read_keys
-from plasmacloud.iam.sessions import LoginRefused
+from plasmacloud.iam.plans import LoginRefused
 
 NOW_S = 1_800_000_000
 EXPECTED = Expected(issuer="https://login.example", client_id="plasma", nonce="n1")

@@ -11,8 +11,7 @@ from plasmacloud.common.authorization.records import EVERYWHERE, Provider, Provi
 from plasmacloud.iam import plans
 from plasmacloud.iam.changes import check_administrators
 from plasmacloud.iam.openid.users import plan_login, read_external_user
-from plasmacloud.iam.plans import IamError
-from plasmacloud.iam.sessions import LoginRefused
+from plasmacloud.iam.plans import IamError, LoginRefused
 
 CORP = Provider(name="corp", issuer="https://login.example", client_id="plasma", make_users=True)
 CAROL = {"sub": "u1", "preferred_username": "Carol"}
@@ -67,7 +66,7 @@ def test_a_service_account_does_not_log_in(here: Installation) -> None:
     [
         ({"sub": "u1"}, {}, "did not send the user name claim preferred_username"),
         (CAROL | {"preferred_username": ["carol"]}, {}, "did not send the user name claim"),
-        (CAROL | {"preferred_username": "carol+test@example.org"}, {}, "unusable user name"),
+        (CAROL | {"preferred_username": "carol test@example.org"}, {}, "unusable user name"),
         (CAROL | {"preferred_username": "a/../b"}, {}, "unusable user name"),
         (CAROL | {"email": "carol@example.org", "email_verified": False}, {"user_claim": "email"}, "not verified"),
         (CAROL | {"email": "carol@example.org", "email_verified": "false"}, {"user_claim": "email"}, "not verified"),

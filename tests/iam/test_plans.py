@@ -55,7 +55,7 @@ def test_whoever_comes_later_by_the_same_name_inherits_nothing(here: Installatio
 
 
 def test_names_that_are_refused(here: Installation) -> None:
-    for name in ("", "Ann", "a/b", "group:ops", "a" * 65, "*", "ann\n", "-a"):
+    for name in ("", "Ann", "a/b", "group:ops", "a" * 129, "*", "ann\n", "-a"):
         with pytest.raises(BadName):
             plans.add_user(here.directory, name, hashed="x", machine=False, now_s=NOW_S)
     with pytest.raises(IamError, match="already"):

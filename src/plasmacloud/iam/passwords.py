@@ -10,10 +10,9 @@ from typing import Final, TypeVar
 from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
+from plasmacloud.iam.password_strength import MAX_CHARS, check_length, check_new_password
 from plasmacloud.iam.plans import IamError
 
-MIN_CHARS: Final = 8
-MAX_CHARS: Final = 256
 MEMORY_KIB: Final = 64 * 1024
 _PASSES: Final = 3
 """The passes and memory that RFC 9106 recommends when memory is scarce. One lane limits a hash to one core."""
@@ -41,10 +40,14 @@ class Passwords:
         """Shut down the hashing thread, cancelling queued work."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
+    async def hash_new(self, password: str, user: str) -> str:
+        """Hash a password that a user has chosen. Raises `IamError` if its length is invalid or it is trivial."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, check_new_password, password, user)
+        return await self.hash(password)
+
     async def hash(self, password: str) -> str:
-        """Hash a new password. Raises `IamError` if its length is invalid."""
-        if not MIN_CHARS <= len(password) <= MAX_CHARS:
-            raise IamError(f"a password must have at least {MIN_CHARS} characters and at most {MAX_CHARS}")
+        """Hash a password. Raises `IamError` if its length is invalid."""
+        check_length(password)
         return await self._run(lambda: self._hasher.hash(_normalized(password)))
 
     async def is_right(self, password: str, hashed: str) -> bool:

@@ -41,6 +41,10 @@ class NotFound(IamError):
     """The object of the request does not exist."""
 
 
+class LoginRefused(IamError):
+    """A login failed. For a password login, the error does not reveal whether the name or the password was wrong."""
+
+
 class BadPolicy(IamError):
     """A policy's text is invalid."""
 
@@ -71,13 +75,14 @@ def add_user(directory: Directory, name: str, *, hashed: str, machine: bool, now
         issuer=issuer,
         without_password=not hashed,
     )
-    return {records.USERS + name: user, records.PASSWORDS + name: Password(hashed=hashed) if hashed else None}
+    password = Password(hashed=hashed) if hashed else None
+    return {records.USERS + name: user, records.PASSWORDS + name: password, records.SECOND_FACTORS + name: None}
 
 
 def delete_user(directory: Directory, name: str) -> Plan:
     """Plan the deletion of a user and all references, so that a later user of the same name inherits nothing."""
     _user(directory, name)
-    plan: Plan = {records.USERS + name: None, records.PASSWORDS + name: None}
+    plan: Plan = {records.USERS + name: None, records.PASSWORDS + name: None, records.SECOND_FACTORS + name: None}
     plan |= {key: None for key, binding in directory.bindings.items() if binding.subject == name}
     plan |= {records.API_TOKENS + token.id: None for token in directory.api_tokens.values() if token.user == name}
     for group in directory.groups.values():
@@ -249,9 +254,9 @@ def revoke_api_token(directory: Directory, token_id: str) -> Plan:
 
 
 def make_administrator(directory: Directory, name: str, hashed: str, now_s: float) -> Plan:
-    """Plan a global administrator. An existing user is enabled and gets the new password, to recover lost access."""
+    """Plan a global administrator. To recover lost access, an existing user is enabled and loses the second factor."""
     if name in directory.users:
-        plan = set_password(directory, name, hashed)
+        plan = set_password(directory, name, hashed) | {records.SECOND_FACTORS + name: None}
         user = plan[records.USERS + name]
         assert isinstance(user, User)
         plan[records.USERS + name] = msgspec.structs.replace(user, disabled=False)

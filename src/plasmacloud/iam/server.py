@@ -16,8 +16,9 @@ from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.app import make_app
-from plasmacloud.iam.changes import change
+from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.housekeeping import AUDIT_DAYS, run_housekeeping
+from plasmacloud.iam.password_strength import generate_password
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.signing import rotate
 
@@ -45,6 +46,15 @@ async def serve(client: Client, access: Access, *, audit_days: int = AUDIT_DAYS)
     log.info("stopped")
 
 
+async def ensure_administrator(client: Client, name: str) -> str | None:
+    """Create the first administrator and return a generated password, or return None if an administrator exists."""
+    if (await read_now(client)).administrators():
+        return None
+    password = generate_password()
+    await initialize(client, name, password, again=False)
+    return password
+
+
 async def initialize(client: Client, name: str, password: str, *, again: bool) -> None:
     """Create the first administrator, and the realm, default project and signing keys if they are missing.
 
@@ -53,7 +63,7 @@ async def initialize(client: Client, name: str, password: str, *, again: bool) -
     """
     passwords = Passwords()
     try:
-        hashed = await passwords.hash(password)
+        hashed = await passwords.hash_new(password, name)
     finally:
         passwords.close()
     now_s = time.time()

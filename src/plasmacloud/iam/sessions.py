@@ -20,15 +20,15 @@ from plasmacloud.common.authorization.directory import Directory, read_directory
 from plasmacloud.common.authorization.records import Password, Session, User
 from plasmacloud.common.authorization.secret_tokens import SecretToken, make_token, parse_token
 from plasmacloud.iam.passwords import Passwords
-from plasmacloud.iam.plans import IamError
+from plasmacloud.iam.plans import LoginRefused
+from plasmacloud.iam.second_factors import GUARDED, CodeRequired, SecondFactors
+from plasmacloud.iam.sign_in_links import redeem
 from plasmacloud.iam.signing import Signer
+
+__all__ = ["LOST_ANSWER_S", "SESSION_S", "BoundToken", "LoginRefused", "Sessions", "Tokens", "rotated"]
 
 SESSION_S: Final = 30 * 24 * 3600
 LOST_ANSWER_S: Final = 30.0
-
-
-class LoginRefused(IamError):
-    """A login failed. For a password login, the error does not reveal whether the name or the password was wrong."""
 
 
 class Tokens(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +76,7 @@ class Sessions:
         self._passwords = passwords
         self._signer = Signer(client)
         self._now = now
+        self.second_factors = SecondFactors(client, now)
 
     async def check_password(self, name: str, password: str) -> tuple[Directory, User]:
         """Check a password, and return the records read and the user.
@@ -84,7 +85,7 @@ class Sessions:
         """
         found = await self._read(name, records.PASSWORDS + name)
         directory, secret = read_directory(found), found.get(records.PASSWORDS + name)
-        hashed = msgspec.json.decode(secret, type=Password).hashed if secret else ""
+        hashed = msgspec.json.decode(secret, type=Password).hashed.removeprefix(GUARDED) if secret else ""
         right = await self._passwords.is_right(password, hashed)
         user = directory.users.get(name)
         if not right or user is None or user.disabled or user.machine:
@@ -93,10 +94,24 @@ class Sessions:
             raise LoginRefused("wrong user name or password")
         return directory, user
 
-    async def log_in(self, name: str, password: str) -> Tokens:
-        """Log in with a password and return the first tokens. Raises the errors of `check_password`."""
+    async def check_factors(self, name: str, password: str, code: str) -> tuple[Directory, User]:
+        """Like `check_password`, but also consume a code if the user has a second factor."""
         directory, user = await self.check_password(name, password)
+        try:
+            await self.second_factors.check(name, code)
+        except LoginRefused as refused:
+            describe(name, "show a password without a code" if isinstance(refused, CodeRequired) else "show a code")
+            raise
+        return directory, user
+
+    async def log_in(self, name: str, password: str, code: str = "") -> Tokens:
+        """Log in with a password and return the first tokens. Raises the errors of `check_password`."""
+        directory, user = await self.check_factors(name, password, code)
         return await self._begin(directory, user, SESSION_S)
+
+    async def log_in_by_link(self, secret: str) -> Tokens:
+        """Log in with the secret of a sign-in link. Raises `LoginRefused` and `ClientError`."""
+        return await self.begin(await redeem(self._client, secret, self._now()), SESSION_S)
 
     async def begin(self, name: str, lasts_s: float) -> Tokens:
         """Start a session for a user who has authenticated in another way. Raises `LoginRefused` and `ClientError`."""
@@ -127,7 +142,12 @@ class Sessions:
         describe(user.name, "log in")
         token, now_s = make_token(secret_tokens.REFRESH), self._now()
         session = Session(
-            user=user.name, epoch=user.epoch, digest=token.digest, rotated_s=now_s, ends_s=now_s + lasts_s
+            user=user.name,
+            epoch=user.epoch,
+            digest=token.digest,
+            rotated_s=now_s,
+            ends_s=now_s + lasts_s,
+            began_s=now_s,
         )
         lease = await self._client.lease_grant(max(int(lasts_s), 1))
         await self._client.put(records.SESSIONS + token.id, msgspec.json.encode(session), lease=lease.id)
@@ -173,12 +193,14 @@ class Sessions:
     async def _tokens(self, directory: Directory, user: User, refresh: SecretToken, session: Session) -> Tokens:
         return Tokens(
             user=user.name,
-            access_token=await self._sign(directory, user),
+            access_token=await self._sign(directory, user, auth_time=int(session.began_s)),
             refresh_token=str(refresh),
             refresh_expires_in=max(int((session.ends_s or self._now() + SESSION_S) - self._now()), 0),
         )
 
-    async def _sign(self, directory: Directory, user: User, bound_to: Confirmation | None = None) -> str:
+    async def _sign(
+        self, directory: Directory, user: User, bound_to: Confirmation | None = None, auth_time: int | None = None
+    ) -> str:
         now_s = int(self._now())
         claims = Claims(
             iss=directory.issuer,
@@ -190,5 +212,6 @@ class Sessions:
             jti=secrets.token_hex(8),
             epoch=user.epoch,
             cnf=bound_to,
+            auth_time=auth_time,
         )
         return await self._signer.sign(claims, directory.keys)

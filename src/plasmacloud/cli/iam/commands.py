@@ -17,6 +17,7 @@ from plasmacloud.iam.client.session import at
     lazy={
         "serve": Lazy("plasmacloud.cli.iam.serve:serve", "Run an identity server."),
         "init": Lazy("plasmacloud.cli.iam.serve:init", "Create the first administrator."),
+        "sign-in-link": Lazy("plasmacloud.cli.iam.serve:sign_in_link", "Print a single-use link to the console."),
         "user": Lazy("plasmacloud.cli.iam.user:user", "Add, delete and disable users."),
         "group": Lazy("plasmacloud.cli.iam.group:group", "Manage groups of users."),
         "project": Lazy("plasmacloud.cli.iam.group:project", "Create and delete projects."),

@@ -1,4 +1,4 @@
-"""`plasma iam serve` and `plasma iam init`, which need access to the store instead of a login."""
+"""`plasma iam serve`, `init` and `sign-in-link`, which need access to the store instead of a login."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import click
 
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
@@ -64,7 +64,10 @@ def serve(
         insecure=insecure,
         identified=True,
     )
-    settings.run(lambda client: server.serve(client, access, audit_days=audit_days), service=True)
+    settings.run(
+        lambda client: server.serve(client, access, audit_days=audit_days),
+        service=True,
+    )
 
 
 @click.command(epilog=examples("plasma iam init ann", "plasma iam init ann --new-password-file - < password"))
@@ -82,3 +85,23 @@ def init(settings: Settings, name: str, new_password_file: Path | None, again: b
     password = new_password(name, new_password_file)
     settings.run(lambda client: server.initialize(client, name, password, again=again))
     click.echo(f"{name} is administrator of everything")
+
+
+@click.command(
+    "sign-in-link",
+    epilog=examples("plasma iam sign-in-link ann", "plasma iam sign-in-link ann --console https://cloud.example"),
+)
+@click.argument("name")
+@click.option("--console", default="http://127.0.0.1:7360", show_default=True, metavar="URL", help="The console's URL.")
+@click.option("--lifetime", type=Duration(), default="1h", show_default=True, metavar="TIME", help="Time to use it in.")
+@cluster_command
+def sign_in_link(settings: Settings, name: str, console: str, lifetime: float) -> None:
+    """Print a link that signs NAME in to the console once, without a password or a second factor.
+
+    This command writes directly to the store, so it needs store access but no login.
+    """
+    from plasmacloud.common.http_api.http_client import parse_url
+    from plasmacloud.iam.sign_in_links import create_sign_in_link
+
+    parse_url(console, what="--console")
+    click.echo(settings.run(lambda client: create_sign_in_link(client, name, console, lifetime)))

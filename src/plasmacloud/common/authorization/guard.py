@@ -9,9 +9,12 @@ from typing import Any, Final, NamedTuple
 from litestar.handlers import BaseRouteHandler
 from litestar.types import Scope
 
+from plasmacloud.base.files.machine_roster import MachineRoster, roster_of
 from plasmacloud.base.logging import Logger
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.common.authorization.certificate_callers import identify_certificate
 from plasmacloud.common.authorization.decisions import CREATE_CREDENTIAL, IN_PROJECTS, Decision
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
@@ -24,10 +27,13 @@ from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Pro
 STALE: Final = ProblemKind("identities-stale", 503, "The IAM data has been unavailable for too long")
 LOGIN_TOO_OLD: Final = ProblemKind("recent-login-required", 403, "This call needs a recent login")
 
+INTERACTIVE_S: Final = 12 * 3600.0
+
 _ACTION: Final = "action"
 _PROJECT: Final = "project"
 _ANY_PROJECT: Final = "any_project"
 _GRANTS: Final = "grants_access"
+_UNLESS_CLOSED: Final = "open_unless_closed"
 _UNNAMED: Final = "iam.change"
 _CALLER: Final = "plasma.caller"
 _ABOUT: Final = "plasma.about"
@@ -57,6 +63,8 @@ IDENTIFIED: Final = needs("identified")
 """The route ``opt`` value that allows any caller with a valid token."""
 GRANTS_ACCESS: Final = {_GRANTS: True}
 """An additional route ``opt`` value for routes that create credentials or permissions; see `require_lasting`."""
+OPEN_UNLESS_CLOSED: Final = {_UNLESS_CLOSED: True}
+"""An additional route ``opt`` value that waives the route's action, except in a closed cluster."""
 
 
 class Requirement(NamedTuple):
@@ -85,22 +93,29 @@ def resource_of(action: str, full_name: str) -> tuple[str, str]:
 
 
 class _Admission(NamedTuple):
-    """An admitted request. ``judge`` repeats the decision with the current records."""
+    """An admitted request. ``judge`` repeats the decision with the current records and a grace period."""
 
     verifier: Verifier
-    judge: Callable[[], Caller]
+    judge: Callable[[float], Caller]
 
 
 class IdentityGuard:
     """A route guard that authenticates and authorises callers.
 
     ``project_of`` replaces the rule that finds a request's project. ``only_here`` means that the server listens on
-    loopback.
+    loopback. In a closed cluster, to which the server's ``tls`` files may belong, a client certificate also identifies
+    a machine or a person.
     """
 
     def __init__(
-        self, verifier: Verifier, project_of: Callable[[str, Connection], str] | None = None, *, only_here: bool
+        self,
+        verifier: Verifier,
+        project_of: Callable[[str, Connection], str] | None = None,
+        *,
+        only_here: bool,
+        tls: TlsFiles | None = None,
     ) -> None:
+        self._certificate = None if tls is None else tls.certificate
         self._only_here = only_here
         self._verifier = verifier
         self._project_of = project_of
@@ -115,15 +130,19 @@ class IdentityGuard:
         refuse_web_pages(connection, only_here=self._only_here)
         required = requirement_of(handler)
         action = required.action or _UNNAMED
-        if action == OPEN[_ACTION] or connection.scope["path"].split("/")[:2] == ["", "schema"]:
+        roster, waived = self._roster(), _UNLESS_CLOSED in handler.opt
+        if connection.scope["path"].split("/")[:2] == ["", "schema"]:
+            action, waived = IDENTIFIED[_ACTION], True
+        if action == OPEN[_ACTION] or (waived and not roster.closed):
             return
 
+        certificate, authorization = client_certificate(connection.scope), connection.headers.get("authorization", "")
         project, name = self._resource(action, required, connection)
         if action != IDENTIFIED[_ACTION]:
             state[_ABOUT] = f"{action} {project}" + (f"/{name}" if name else "")
 
-        def judge() -> Caller:
-            caller = self._identify(connection.headers.get("authorization", ""), client_certificate(connection.scope))
+        def judge(grace_s: float) -> Caller:
+            caller = self._identify(authorization, certificate, grace_s)
             state[_CALLER] = caller  # set before deciding, so that a refusal is attributed too
             if action != IDENTIFIED[_ACTION]:
                 decision = self._verifier.decide(caller, action, project, name)
@@ -131,10 +150,13 @@ class IdentityGuard:
                     raise Problem(FORBIDDEN, decision.why)
             return caller
 
-        judge()
+        judge(0.0)
         state[_ADMISSION] = _Admission(self._verifier, judge)
         if required.grants_access:
             require_lasting(connection.scope)
+
+    def _roster(self) -> MachineRoster:
+        return roster_of(self._certificate)
 
     def _resource(self, action: str, required: Requirement, connection: Connection) -> tuple[str, str]:
         name = str(connection.path_params.get("name", ""))
@@ -147,17 +169,21 @@ class IdentityGuard:
         projects = (DEFAULT_PROJECT, *self._verifier.directory.projects)
         return any(self._verifier.decide(caller, action, project).allowed for project in projects)
 
-    def _identify(self, authorization: str, certificate: bytes | None) -> Caller:
+    def _identify(self, authorization: str, certificate: bytes | None, grace_s: float) -> Caller:
         scheme, _, token = authorization.partition(" ")
-        if scheme.lower() != "bearer" or not token:
-            hint = "send the header 'Authorization: Bearer TOKEN'; `plasma token show` prints one"
-            raise Problem(UNAUTHENTICATED, "authentication required", hint=hint)
         try:
-            return self._verifier.identify(token.strip(), certificate)
+            if scheme.lower() == "bearer" and token:
+                return self._verifier.identify(token.strip(), certificate, grace_s=grace_s)
+            if certificate and not authorization and (roster := self._roster()).closed:
+                if machine := roster.machine_of(certificate):
+                    return Caller(name=f"machine:{machine}", token_id="certificate", root=True)
+                return identify_certificate(self._verifier, certificate)
         except TokenRefused as refused:
             raise Problem(UNAUTHENTICATED, str(refused), hint=refused.hint or "plasma login NAME") from None
         except Stale as stale:
             raise Problem(STALE, str(stale)) from None
+        hint = "send the header 'Authorization: Bearer TOKEN'; `plasma token show` prints one"
+        raise Problem(UNAUTHENTICATED, "authentication required", hint=hint)
 
 
 def _admission_of(scope: Scope) -> _Admission | None:
@@ -167,7 +193,7 @@ def _admission_of(scope: Scope) -> _Admission | None:
 
 def actor_for(verifier: Verifier, caller: Caller) -> Actor:
     """Return the permissions of a caller who was authenticated without the guard."""
-    return Actor.of(caller.name, lambda: verifier.directory)
+    return Actor(caller.name) if caller.root else Actor.of(caller.name, lambda: verifier.directory)
 
 
 def actor_of(scope: Scope) -> Actor:
@@ -186,7 +212,7 @@ def require(scope: Scope, action: str, name: str) -> None:
     A server without IAM has no permissions to check.
     """
     if (admission := _admission_of(scope)) is not None:
-        decision = admission.verifier.decide(admission.judge(), action, *resource_of(action, name))
+        decision = admission.verifier.decide(admission.judge(0.0), action, *resource_of(action, name))
         if not decision.allowed:
             raise Problem(FORBIDDEN, f"this request also needs {action} for {name}, but {decision.why}")
 
@@ -221,11 +247,15 @@ def about_of(scope: Scope) -> str:
     return str(scope["state"].get(_ABOUT, ""))
 
 
-def still_admitted(scope: Scope) -> bool:
-    """Return whether the request would still be authorised, for long-running responses."""
+def still_admitted(scope: Scope, *, interactive: bool = False) -> bool:
+    """Return whether the request would still be authorised, for long-running responses.
+
+    An ``interactive`` connection, such as a console, cannot be reopened unnoticed. It survives the expiry of a login's
+    access token by `INTERACTIVE_S`, but not its revocation or the loss of a permission.
+    """
     admission = _admission_of(scope)
     try:
-        return admission is None or admission.judge() is not None
+        return admission is None or admission.judge(INTERACTIVE_S if interactive else 0.0) is not None
     except Problem:
         return False
 

@@ -37,6 +37,8 @@ PRIVATE: Final = PREFIX + "private/"
 PASSWORDS: Final = PRIVATE + "passwords/"
 SIGNING_KEYS: Final = PRIVATE + "signing-keys/"
 SESSIONS: Final = PRIVATE + "sessions/"
+SECOND_FACTORS: Final = PRIVATE + "second-factors/"
+SIGN_IN_LINKS: Final = PRIVATE + "sign-in-links/"
 PROVIDER_SECRETS: Final = PRIVATE + "provider-secrets/"
 
 EVERYWHERE: Final = "*"
@@ -46,6 +48,8 @@ DEFAULT_PROJECT: Final = "default"
 GROUP: Final = "group:"
 
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9._@-]{0,62}[a-z0-9])?")
+_USER_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9._@+#'-]{0,126}[a-z0-9])?")
+_ENTRA_GUEST: Final = "#ext#"
 
 
 class BadName(PlasmaError):
@@ -56,12 +60,22 @@ class BadName(PlasmaError):
 
 def check_name(name: str, what: str) -> str:
     """Return the name if it is valid, or raise `BadName`. ``what`` is the kind of object, for the message."""
-    if _NAME.fullmatch(name):
+    if (_USER_NAME if what == "user" else _NAME).fullmatch(name):
         return name
+    allowed = (
+        "128 lower-case letters, digits and . _ @ + # ' -"
+        if what == "user"
+        else "64 lower-case letters, digits and . _ @ -"
+    )
     raise BadName(
         f"{name!r} is not a valid {what} name",
-        hint="use up to 64 lower-case letters, digits and . _ @ -, with a letter or digit at both ends",
+        hint=f"use up to {allowed}, with a letter or digit at both ends",
     )
+
+
+def user_name(text: str) -> str:
+    """Return the user name for what a person typed. Entra ID shows the names of guests with an upper-case `#EXT#`."""
+    return text.lower() if _ENTRA_GUEST in text.lower() else text
 
 
 class Role(StrEnum):
@@ -215,11 +229,38 @@ class Password(msgspec.Struct, frozen=True, kw_only=True):
         return "Password()"
 
 
+class SecondFactor(msgspec.Struct, frozen=True, kw_only=True):
+    """A user's TOTP secret, which logins require once it is ``confirmed``.
+
+    ``last_step`` is the time step of the last accepted code. ``recovery`` has the SHA-256 of each unused recovery code.
+    ``failures`` counts the wrong codes since then, and no code is checked before ``locked_until_s``.
+    """
+
+    secret: str
+    confirmed: bool = False
+    last_step: int = 0
+    recovery: tuple[str, ...] = ()
+    failures: int = 0
+    locked_until_s: float = 0.0
+
+    def __repr__(self) -> str:
+        return "SecondFactor()"
+
+
+class SignInLink(msgspec.Struct, frozen=True, kw_only=True):
+    """An unused sign-in link. ``digest`` is the SHA-256 of its secret, and ``epoch`` that of the user."""
+
+    user: str
+    epoch: str
+    digest: str
+    expires_s: float
+
+
 class Session(msgspec.Struct, frozen=True, kw_only=True):
     """A login session.
 
     ``digest`` is the hash of the current refresh token, and ``previous`` that of the one before. ``ends_s`` is when the
-    session's lease expires, or 0 if that was not recorded.
+    session's lease expires and ``began_s`` when the user logged in, or 0 if that was not recorded.
     """
 
     user: str
@@ -228,3 +269,4 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     previous: str = ""
     rotated_s: float = 0.0
     ends_s: float = 0.0
+    began_s: float = 0.0

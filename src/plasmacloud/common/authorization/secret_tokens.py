@@ -1,4 +1,4 @@
-"""Opaque random tokens: API tokens and refresh tokens.
+"""Opaque random tokens: API tokens, refresh tokens and sign-in links.
 
 The format is ``KIND_ID_SECRET``. The ID locates the record, which holds a digest of the secret. The kind prefix lets
 secret scanners find leaked tokens.
@@ -12,11 +12,12 @@ from typing import Final, NamedTuple
 
 API: Final = "plasma-api"
 REFRESH: Final = "plasma-refresh"
+LINK: Final = "plasma-link"
 
-_FORM: Final = re.compile(r"(plasma-api|plasma-refresh)_([0-9a-f]{24})_([0-9a-f]{64})")
+_FORM: Final = re.compile(r"(plasma-api|plasma-refresh|plasma-link)_([0-9a-f]{24})_([0-9a-f]{64})")
 
 
-_SECRETS: Final = re.compile(r"(plasma-(?:api|refresh)_[0-9a-f]{1,24})_\w+|eyJ[\w-]+\.[\w-]+\.[\w-]*")
+_SECRETS: Final = re.compile(r"(plasma-(?:api|refresh|link)_[0-9a-f]{1,24})_\w+|eyJ[\w-]+\.[\w-]+\.[\w-]*")
 """Matches opaque tokens and JSON Web Tokens."""
 
 

@@ -50,6 +50,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     ``token_id`` identifies the token in logs. ``certified`` means that the token was issued for a certificate whose
     common name is the caller's name. ``by_api_token`` means that ``token_id`` is that of an API token.
     ``temporary`` marks an API token that expires, a certificate-bound token, or a login that is not recent.
+    ``expires_s`` is when the token expires, or 0 if it never does. ``root`` marks a machine of the cluster, which
+    has every permission because it can write to the store.
     """
 
     name: str
@@ -57,6 +59,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     certified: bool = False
     by_api_token: bool = False
     temporary: bool = False
+    expires_s: float = 0.0
+    root: bool = False
 
 
 class Copy(Protocol):
@@ -111,20 +115,22 @@ class Verifier:
         """The seconds since the identity service was last available to renew tokens."""
         return max(self._now() - self.directory.served_s, 0.0)
 
-    def identify(self, token: str, certificate: bytes | None = None) -> Caller:
+    def identify(self, token: str, certificate: bytes | None = None, *, grace_s: float = 0.0) -> Caller:
         """Authenticate a token and return its caller. Raises `TokenRefused` and `Stale`.
 
         ``certificate`` is the connection's DER client certificate. It is empty if the client presented none, and None
-        if this server does not request or cannot see client certificates.
+        if this server does not request or cannot see client certificates. The access token of a login is accepted for
+        ``grace_s`` after its expiry.
         """
-        if self.stale_s > self._max_stale_s:
-            raise Stale("cannot authenticate callers: the IAM data has been unavailable for too long")
+        self.check_fresh()
         if token.startswith(secret_tokens.API):
             return self._by_api_token(token)
         directory, now_s = self.directory, self._now()
         claims = self._read(token, directory)
         renewable_s = directory.served_s if self.away_s <= self._max_stale_s else now_s
         latest_s = max(now_s, directory.served_s)
+        if grace_s and claims.cnf is None:
+            renewable_s = min(renewable_s, now_s - grace_s)
         check_claims(claims, issuer=directory.issuer, now_s=now_s, renewable_s=renewable_s, latest_s=latest_s)
         check_confirmation(claims, certificate)
         user = _check_enabled(directory.users.get(claims.sub))
@@ -133,11 +139,18 @@ class Verifier:
         certified = claims.cnf is not None
         # Both times come from the clocks of identity servers, so this server's own clock does not matter.
         old = claims.auth_time is not None and claims.iat - claims.auth_time > RECENT_LOGIN_S
-        return Caller(name=claims.sub, token_id=claims.jti, certified=certified, temporary=certified or old)
+        return Caller(
+            name=claims.sub, token_id=claims.jti, certified=certified, temporary=certified or old, expires_s=claims.exp
+        )
 
     def decide(self, caller: Caller, action: str, project: str, name: str = "") -> Decision:
         """Decide whether the caller may perform an action on the named resource in a project."""
-        return decide(self.directory, caller.name, action, project, name)
+        return decide_for(self.directory, caller, action, project, name)
+
+    def check_fresh(self) -> None:
+        """Raise `Stale` if the mirrored records are too old to authenticate anyone."""
+        if self.stale_s > self._max_stale_s:
+            raise Stale("cannot authenticate callers: the IAM data has been unavailable for too long")
 
     def _by_api_token(self, text: str) -> Caller:
         token = secret_tokens.parse_token(text, secret_tokens.API)
@@ -147,7 +160,13 @@ class Verifier:
         if record.expires_s and record.expires_s <= self._now():
             raise TokenRefused("the API token has expired")
         _check_enabled(self.directory.users.get(record.user))
-        return Caller(name=record.user, token_id=record.id, by_api_token=True, temporary=bool(record.expires_s))
+        return Caller(
+            name=record.user,
+            token_id=record.id,
+            by_api_token=True,
+            temporary=bool(record.expires_s),
+            expires_s=record.expires_s,
+        )
 
     def _read(self, token: str, directory: Directory) -> Claims:
         """Return a token's claims. The signature check is cached for as long as the signing key exists."""
@@ -158,6 +177,13 @@ class Verifier:
             if len(self._known) > _MOST_KNOWN:
                 self._known.popitem(last=False)
         return known[0]
+
+
+def decide_for(directory: Directory, caller: Caller, action: str, project: str, name: str = "") -> Decision:
+    """Decide whether a caller may perform an action, according to these records."""
+    if caller.root:
+        return Decision(allowed=True, why=f"{caller.name} is a machine of this cluster")
+    return decide(directory, caller.name, action, project, name)
 
 
 def _revision(view: Mapping[str, KeyValue]) -> int:

@@ -3,6 +3,7 @@
 from typing import Any
 
 from litestar import Request, Response, get
+from litestar.handlers import BaseRouteHandler
 from litestar.types import Scope
 
 from plasmacloud.base.address import is_loopback
@@ -11,9 +12,16 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
 from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, caller_of, log_request
+from plasmacloud.common.authorization.guard import (
+    OPEN,
+    OPEN_UNLESS_CLOSED,
+    IdentityGuard,
+    caller_of,
+    lists,
+    log_request,
+)
 from plasmacloud.common.authorization.metrics import render_staleness
-from plasmacloud.common.authorization.records import EVERYWHERE, BadName
+from plasmacloud.common.authorization.records import BadName, user_name
 from plasmacloud.common.authorization.verifier import Caller, Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
@@ -31,6 +39,7 @@ from plasmacloud.iam.api.project_routes import (
 )
 from plasmacloud.iam.api.provider_routes import ProviderRoutes
 from plasmacloud.iam.api.read_your_writes import ReadYourWrites
+from plasmacloud.iam.api.second_factor_routes import SecondFactorRoutes, reset_second_factor
 from plasmacloud.iam.api.token_routes import (
     list_api_tokens,
     list_keys,
@@ -69,17 +78,27 @@ async def readyz(client: Client) -> Response[str]:
     return Response("ok\n", media_type="text/plain")
 
 
-@get("/metrics", summary="Prometheus metrics", media_type="text/plain", sync_to_thread=False, opt=OPEN)
+@get(
+    "/metrics",
+    summary="Prometheus metrics",
+    media_type="text/plain",
+    sync_to_thread=False,
+    opt=lists("metrics.read") | OPEN_UNLESS_CLOSED,
+)
 def get_metrics(verifier: Verifier) -> Response[bytes]:
     """Return how long the store and the identity service have been unavailable."""
     return Response(render_staleness(verifier), media_type="text/plain; version=0.0.4; charset=utf-8")
 
 
 def make_app(
-    client: Client, verifier: Verifier, passwords: Passwords, access: Access, audit: Audit
+    client: Client,
+    verifier: Verifier,
+    passwords: Passwords,
+    access: Access,
+    audit: Audit,
 ) -> IdentifiedRequests:
     """Build the ASGI application of an identity server."""
-    guard = IdentityGuard(verifier, _project_of, only_here=is_loopback(access.listen.host))
+    guard = IdentityGuard(verifier, only_here=is_loopback(access.listen.host), tls=access.tls)
 
     def provide_caller(request: Request[Any, Any, Any]) -> Caller:
         caller = caller_of(request.scope)
@@ -101,6 +120,8 @@ def make_app(
             make_api_token,
             revoke_api_token,
             UserRoutes,
+            SecondFactorRoutes,
+            reset_second_factor,
             GroupRoutes,
             ProjectRoutes,
             BindingRoutes,
@@ -117,12 +138,13 @@ def make_app(
             "client": client,
             "verifier": verifier,
             "passwords": passwords,
+            "access": access,
             "sessions": sessions,
             "logins": ProviderLogins(client, sessions),
         },
         max_body_bytes=MAX_BODY_BYTES,
         providers={"caller": provide_caller},
-        guards=[guard.admit],
+        guards=[_normalise_user_names, guard.admit],
         refusals={IamError: answer_refusal, BadName: answer_refusal, ClientError: answer_store_problem},
         operation_id=name_of_handler,
     )
@@ -133,6 +155,7 @@ def make_app(
     return IdentifiedRequests(AuditedRequests(ReadYourWrites(app, client, verifier), audit), answered)
 
 
-def _project_of(action: str, connection: Connection) -> str:
-    """Return the project of a role binding request. All other IAM actions are global."""
-    return str(connection.path_params["project"]) if action == "iam.bind" else EVERYWHERE
+async def _normalise_user_names(connection: Connection, _handler: BaseRouteHandler) -> None:
+    """Apply `user_name` to the path, so that a name works as it is copied from the provider."""
+    if connection.scope["path"].startswith(("/v1/users/", "/v1/bindings/")):
+        connection.scope["path_params"] = {key: user_name(text) for key, text in connection.path_params.items()}

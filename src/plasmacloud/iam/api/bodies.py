@@ -1,6 +1,6 @@
 """Request and response bodies of the IAM API. Request bodies omit their secrets from ``repr``."""
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -10,15 +10,18 @@ from plasmacloud.common.authorization.records import Role
 class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A request for tokens.
 
-    The ``password`` grant needs ``username`` and ``password``, and the ``refresh_token`` grant needs ``refresh_token``.
+    The ``password`` grant needs ``username`` and ``password``, and ``code`` if the user has a second factor. The
+    ``refresh_token`` grant needs ``refresh_token``, and ``sign_in_link`` needs the link's fragment as ``link``.
     The others need only a client certificate: ``certificate`` logs a user in, and ``client_credentials`` gives a
     service account a certificate-bound token.
     """
 
-    grant_type: Literal["password", "refresh_token", "certificate", "client_credentials"]
+    grant_type: Literal["password", "refresh_token", "certificate", "client_credentials", "sign_in_link"]
     username: str = ""
     password: str = ""
     refresh_token: str = ""
+    code: str = ""
+    link: str = ""
 
     def __repr__(self) -> str:
         return f"TokenRequest({self.grant_type})"
@@ -65,7 +68,7 @@ class NewPassword(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return "NewPassword()"
 
 
-class Link(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ProviderLink(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The OpenID provider to link a user to, or empty to unlink."""
 
     provider: str = ""
@@ -80,6 +83,7 @@ class UserAnswer(msgspec.Struct, frozen=True, kw_only=True):
     groups: list[str]
     roles: dict[str, Role]
     issuer: str = ""
+    second_factor: bool = False
 
 
 class Members(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -111,7 +115,7 @@ class NewApiToken(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     user: str = ""
     description: str = ""
-    lifetime_s: float = 0.0
+    lifetime_s: Annotated[float, msgspec.Meta(le=100 * 366 * 86_400)] = 0.0
 
 
 class ApiTokenAnswer(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,12 +4,16 @@ from plasmacloud.common.authorization.records import BadName
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, UNAUTHENTICATED, ProblemKind, answer_refusals
 from plasmacloud.iam.openid.metadata import ProviderFailed
 from plasmacloud.iam.openid.provider_client import AuthorizationPending, SlowDown
+from plasmacloud.iam.password_strength import WeakPassword
 from plasmacloud.iam.passwords import TooManyLogins
-from plasmacloud.iam.plans import BadPolicy, NotFound
-from plasmacloud.iam.sessions import LoginRefused
+from plasmacloud.iam.plans import BadPolicy, LoginRefused, NotFound
+from plasmacloud.iam.second_factors import CodeRequired, TooManyCodes, WrongCode
 
 BUSY = ProblemKind("busy", 503, "Too many concurrent requests")
 PROVIDER = ProblemKind("provider-failed", 502, "The OpenID provider is unreachable or sent an invalid response")
+CODE_REQUIRED = ProblemKind("code-required", 401, "The login needs a code from the second factor")
+WRONG_CODE = ProblemKind("wrong-code", 401, "The code is wrong or has been used")
+TOO_MANY_CODES = ProblemKind("too-many-codes", 429, "Too many wrong codes")
 PENDING = ProblemKind("authorization-pending", 400, "The user has not logged in yet; poll again")
 TOO_FAST = ProblemKind("slow-down", 400, "Poll again, and add five seconds to the polling interval")
 
@@ -19,6 +23,10 @@ answer_refusal = answer_refusals(
         BadPolicy: INVALID,
         NotFound: NOT_FOUND,
         LoginRefused: UNAUTHENTICATED,
+        CodeRequired: CODE_REQUIRED,
+        WrongCode: WRONG_CODE,
+        TooManyCodes: TOO_MANY_CODES,
+        WeakPassword: INVALID,
         TooManyLogins: BUSY,
         ProviderFailed: PROVIDER,
         AuthorizationPending: PENDING,

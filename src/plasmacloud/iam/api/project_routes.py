@@ -4,12 +4,21 @@ from typing import Annotated
 
 from litestar import Controller, delete, get, put
 from litestar.params import QueryParameter
+from litestar.types import Scope
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.decisions import Decision, decide
-from plasmacloud.common.authorization.guard import IDENTIFIED, needs
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, Binding, Change, Policy, Project
-from plasmacloud.common.authorization.verifier import Caller
+from plasmacloud.common.authorization.guard import GRANTS_ACCESS, IDENTIFIED, actor_of, lists, needs
+from plasmacloud.common.authorization.records import (
+    DEFAULT_PROJECT,
+    EVERYWHERE,
+    Binding,
+    Change,
+    Policy,
+    Project,
+    user_name,
+)
+from plasmacloud.common.authorization.verifier import Caller, decide_for
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
     FORBIDDEN,
@@ -27,6 +36,7 @@ _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)
 _Limit = Annotated[int, QueryParameter(name="limit", ge=1, le=1000, description="Maximum number of entries.")]
 _READ, _CHANGE, _BIND = needs("iam.read"), needs("iam.change"), needs("iam.bind")
+_GRANT = _CHANGE | GRANTS_ACCESS
 
 
 class ProjectRoutes(Controller):
@@ -35,10 +45,11 @@ class ProjectRoutes(Controller):
     path = "/v1/projects"
     tags = ["roles"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="List projects", responses=_READS, opt=_READ)
-    async def list_projects(self, client: Client) -> list[Project]:
-        """Return all projects, sorted by name."""
-        return [*(await read_now(client)).projects.values()]
+    @get("/", summary="List projects", responses=_READS, opt=lists("iam.read"))
+    async def list_projects(self, client: Client, scope: Scope) -> list[Project]:
+        """Return the projects in which the caller has a role, sorted by name."""
+        actor = actor_of(scope)
+        return [each for each in (await read_now(client)).projects.values() if actor.may_in("iam.read", each.name)]
 
     @put("/{name:str}", status_code=200, summary="Create or update a project", responses=_CHANGES, opt=_CHANGE)
     async def put_project(self, name: str, data: Described, client: Client, caller: Caller) -> Project:
@@ -59,12 +70,19 @@ class BindingRoutes(Controller):
     path = "/v1/bindings"
     tags = ["roles"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="List role bindings", responses=_READS, opt=_READ)
-    async def list_bindings(self, client: Client) -> list[Binding]:
-        """Return all role bindings, sorted by project and subject."""
-        return [*(await read_now(client)).bindings.values()]
+    @get("/", summary="List role bindings", responses=_READS, opt=lists("iam.read"))
+    async def list_bindings(self, client: Client, scope: Scope) -> list[Binding]:
+        """Return the role bindings of the projects in which the caller has a role, sorted by project and subject."""
+        actor = actor_of(scope)
+        return [each for each in (await read_now(client)).bindings.values() if actor.may_in("iam.read", each.project)]
 
-    @put("/{project:str}/{subject:str}", status_code=200, summary="Grant a role", responses=_CHANGES, opt=_BIND)
+    @put(
+        "/{project:str}/{subject:str}",
+        status_code=200,
+        summary="Grant a role",
+        responses=_CHANGES,
+        opt=_BIND | GRANTS_ACCESS,
+    )
     async def bind(self, project: str, subject: str, data: RoleGiven, client: Client, caller: Caller) -> Binding:
         """Grant a role to a user or `group:NAME`, replacing the subject's current role in the project."""
         what = f"make {subject} {data.role} of {project}"
@@ -89,13 +107,13 @@ class PolicyRoutes(Controller):
         """Return all policies, sorted by name."""
         return [*(await read_now(client)).policies.values()]
 
-    @put("/{name:str}", status_code=200, summary="Create or update a policy", responses=_CHANGES, opt=_CHANGE)
+    @put("/{name:str}", status_code=200, summary="Create or update a policy", responses=_CHANGES, opt=_GRANT)
     async def put_policy(self, name: str, data: PolicyText, client: Client, caller: Caller) -> Policy:
         """Create or update a policy. Services apply it within a second."""
         await change(client, caller.name, f"put policy {name}", lambda now: plans.put_policy(now, name, data.text))
         return Policy(name=name, text=data.text)
 
-    @delete("/{name:str}", summary="Delete a policy", responses=_CHANGES, opt=_CHANGE)
+    @delete("/{name:str}", summary="Delete a policy", responses=_CHANGES, opt=_GRANT)
     async def delete_policy(self, name: str, client: Client, caller: Caller) -> None:
         """Delete a policy, so that it no longer affects decisions."""
         await change(client, caller.name, f"delete policy {name}", lambda now: plans.delete_policy(now, name))
@@ -110,9 +128,9 @@ async def explain_decision(
     If ``name`` is omitted and ``project`` is not an existing project, it is read as a resource name in the default
     project.
     """
-    directory = await read_now(client)
+    directory, user = await read_now(client), user_name(user)
     if user != caller.name:
-        may_ask = decide(directory, caller.name, "iam.read", EVERYWHERE)
+        may_ask = decide_for(directory, caller, "iam.read", EVERYWHERE)
         if not may_ask.allowed:
             raise Problem(FORBIDDEN, may_ask.why)
     if not name and project != EVERYWHERE and project not in directory.projects:

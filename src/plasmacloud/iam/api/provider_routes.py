@@ -4,12 +4,12 @@ import msgspec
 from litestar import Controller, Response, delete, get, post, put
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import OPEN, needs
+from plasmacloud.common.authorization.guard import GRANTS_ACCESS, OPEN, needs
 from plasmacloud.common.authorization.records import Provider
 from plasmacloud.common.authorization.verifier import Caller
 from plasmacloud.common.http_api.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, refusals
 from plasmacloud.iam import plans
-from plasmacloud.iam.api.problems import PENDING, PROVIDER, TOO_FAST
+from plasmacloud.iam.api.problems import BUSY, PENDING, PROVIDER, TOO_FAST
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.openid.logins import AuthorizationCode, AuthorizationPage, AuthorizationRequest, ProviderLogins
 from plasmacloud.iam.openid.metadata import check_issuer
@@ -17,7 +17,7 @@ from plasmacloud.iam.openid.provider_client import DeviceAuthorization, Provider
 from plasmacloud.iam.sessions import Tokens
 
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, PROVIDER, STORE)
-_LOGINS = refusals(UNAUTHENTICATED, NOT_FOUND, CONFLICT, PROVIDER, STORE)
+_LOGINS = refusals(UNAUTHENTICATED, NOT_FOUND, CONFLICT, PROVIDER, BUSY, STORE)
 _READ, _CHANGE = needs("iam.read"), needs("iam.change")
 _SECRET = {"Cache-Control": "no-store"}
 
@@ -60,7 +60,13 @@ class ProviderRoutes(Controller):
         """Return all providers, sorted by name and without their secrets."""
         return [*(await read_now(client)).providers.values()]
 
-    @put("/{name:str}", status_code=200, summary="Create or update a provider", responses=_CHANGES, opt=_CHANGE)
+    @put(
+        "/{name:str}",
+        status_code=200,
+        summary="Create or update a provider",
+        responses=_CHANGES,
+        opt=_CHANGE | GRANTS_ACCESS,
+    )
     async def put_provider(self, name: str, data: NewProvider, client: Client, caller: Caller) -> Provider:
         """Create or update a provider. The request fails unless the provider serves valid discovery metadata."""
         fields = {key: value for key, value in msgspec.structs.asdict(data).items() if key != "client_secret"}
@@ -97,7 +103,7 @@ class ProviderRoutes(Controller):
         "/{name:str}/device-token",
         status_code=200,
         summary="Poll a device login",
-        responses=refusals(UNAUTHENTICATED, NOT_FOUND, CONFLICT, PROVIDER, STORE, PENDING, TOO_FAST),
+        responses=refusals(UNAUTHENTICATED, NOT_FOUND, CONFLICT, PROVIDER, STORE, BUSY, PENDING, TOO_FAST),
         opt=OPEN,
     )
     async def exchange_device_code(self, name: str, data: DeviceRequest, logins: ProviderLogins) -> Response[Tokens]:

@@ -4,15 +4,19 @@ import time
 from typing import Any
 
 from litestar import Request, Response, delete, get, post
+from litestar.types import Scope
 
+from plasmacloud.base.files.machine_roster import roster_of
 from plasmacloud.client import Client
 from plasmacloud.common.authorization import secret_tokens
-from plasmacloud.common.authorization.access_tokens import as_jwk
-from plasmacloud.common.authorization.decisions import decide, roles_of
+from plasmacloud.common.authorization.access_tokens import TokenRefused, as_jwk
+from plasmacloud.common.authorization.certificate_callers import user_of
+from plasmacloud.common.authorization.decisions import roles_of
 from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.guard import IDENTIFIED, OPEN, needs
-from plasmacloud.common.authorization.records import EVERYWHERE, ApiToken
-from plasmacloud.common.authorization.verifier import Caller, Verifier
+from plasmacloud.common.authorization.guard import IDENTIFIED, OPEN, may_grant, needs, require_lasting
+from plasmacloud.common.authorization.records import EVERYWHERE, ApiToken, Role, user_name
+from plasmacloud.common.authorization.verifier import Caller, Verifier, decide_for
+from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import client_certificate
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
@@ -26,9 +30,11 @@ from plasmacloud.common.http_api.problems import (
 )
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.bodies import ApiTokenAnswer, LogoutRequest, NewApiToken, TokenRequest, WhoAmI
+from plasmacloud.iam.api.problems import BUSY, CODE_REQUIRED, TOO_MANY_CODES, WRONG_CODE
 from plasmacloud.iam.certificates import read_holder
 from plasmacloud.iam.changes import change, read_now
-from plasmacloud.iam.sessions import SESSION_S, BoundToken, LoginRefused, Sessions, Tokens
+from plasmacloud.iam.plans import LoginRefused
+from plasmacloud.iam.sessions import SESSION_S, BoundToken, Sessions, Tokens
 from plasmacloud.iam.signing import replace
 
 _KEYS_HOLD_S = 600
@@ -38,14 +44,20 @@ _KEYS_HOLD_S = 600
     "/v1/token",
     status_code=200,
     summary="Log in or refresh tokens",
-    responses=refusals(UNAUTHENTICATED, STORE),
+    responses=refusals(UNAUTHENTICATED, CODE_REQUIRED, WRONG_CODE, CONFLICT, TOO_MANY_CODES, BUSY, STORE),
     opt=OPEN,
     tags=["tokens"],
 )
 async def make_tokens(
-    data: TokenRequest, sessions: Sessions, request: Request[Any, Any, Any]
+    data: TokenRequest, sessions: Sessions, request: Request[Any, Any, Any], access: Access, client: Client
 ) -> Response[Tokens | BoundToken]:
     """Issue tokens. A refresh token is single-use, and the response has the next. Bound tokens have none."""
+    certificate, own = client_certificate(request.scope), None if access.tls is None else access.tls.certificate
+    if data.grant_type == "certificate" and certificate and roster_of(own).closed:
+        try:
+            user_of(await read_now(client), certificate)
+        except TokenRefused as refused:
+            raise LoginRefused(str(refused), hint=refused.hint) from None
     return Response(await _make_tokens(data, sessions, request), headers={"Cache-Control": "no-store"})
 
 
@@ -54,7 +66,9 @@ async def _make_tokens(data: TokenRequest, sessions: Sessions, request: Request[
         case "refresh_token":
             return await sessions.refresh(data.refresh_token)
         case "password":
-            return await sessions.log_in(data.username, data.password)
+            return await sessions.log_in(user_name(data.username), data.password, data.code)
+        case "sign_in_link":
+            return await sessions.log_in_by_link(data.link)
     certificate = client_certificate(request.scope)
     holder = read_holder(certificate, time.time())
     if data.grant_type == "certificate":
@@ -125,7 +139,8 @@ async def replace_keys(caller: Caller, client: Client) -> None:
 def who_am_i(caller: Caller, verifier: Verifier) -> WhoAmI:
     """Return the caller's name, groups and roles, including roles from groups."""
     directory = verifier.directory
-    return WhoAmI(name=caller.name, groups=[*directory.groups_of(caller.name)], roles=roles_of(directory, caller.name))
+    roles = {EVERYWHERE: Role.ADMIN} if caller.root else roles_of(directory, caller.name)
+    return WhoAmI(name=caller.name, groups=[*directory.groups_of(caller.name)], roles=roles)
 
 
 @get(
@@ -150,15 +165,21 @@ async def list_api_tokens(caller: Caller, client: Client) -> list[ApiTokenAnswer
     opt=IDENTIFIED,
     tags=["tokens"],
 )
-async def make_api_token(data: NewApiToken, caller: Caller, client: Client) -> Response[ApiTokenAnswer]:
+async def make_api_token(
+    data: NewApiToken, caller: Caller, client: Client, verifier: Verifier, scope: Scope
+) -> Response[ApiTokenAnswer]:
     """Create an API token with the permissions of its user. The secret is returned only in this response.
 
-    A token that is created with an expiring API token ends with it. A certificate-bound token cannot create any.
+    A token that is created with an expiring API token ends with it. A certificate-bound token cannot create any, nor
+    can a login that is more than an hour old. A policy that permits ``credential.create`` lifts these limits.
     """
-    user = data.user or caller.name
-    if caller.certified:
+    user = user_name(data.user) or caller.name
+    limited = not may_grant(verifier, caller)
+    if limited and caller.certified:
         hint = "an administrator can create one: plasma token create --user NAME"
         raise Problem(FORBIDDEN, "a certificate-bound token cannot create a token that works without it", hint=hint)
+    if not caller.by_api_token:
+        require_lasting(scope)
     if data.lifetime_s < 0:
         raise Problem(INVALID, "lifetime_s must not be negative")
     made = secret_tokens.make_token(secret_tokens.API)
@@ -177,7 +198,7 @@ async def make_api_token(data: NewApiToken, caller: Caller, client: Client) -> R
     def plan(directory: Directory) -> plans.Plan:
         nonlocal record
         _check_own(directory, caller, user)
-        if caller.by_api_token:
+        if caller.by_api_token and (limited or not caller.temporary):
             record = plans.derive_api_token(directory, asked, caller.token_id)
         return plans.add_api_token(directory, record)
 
@@ -205,7 +226,7 @@ async def revoke_api_token(token_id: str, caller: Caller, client: Client) -> Non
 
 
 def _is_administrator(directory: Directory, caller: Caller) -> bool:
-    return decide(directory, caller.name, "iam.change", EVERYWHERE).allowed
+    return decide_for(directory, caller, "iam.change", EVERYWHERE).allowed
 
 
 def _check_own(directory: Directory, caller: Caller, user: str) -> None:

@@ -3,13 +3,13 @@
 import time
 
 from litestar import Controller, delete, get, post, put
+from litestar.types import Scope
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.decisions import decide
 from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.guard import IDENTIFIED, needs
-from plasmacloud.common.authorization.records import EVERYWHERE, Group
-from plasmacloud.common.authorization.verifier import Caller
+from plasmacloud.common.authorization.guard import GRANTS_ACCESS, IDENTIFIED, actor_of, needs, require_lasting
+from plasmacloud.common.authorization.records import EVERYWHERE, Group, user_name
+from plasmacloud.common.authorization.verifier import Caller, decide_for
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
     FORBIDDEN,
@@ -20,14 +20,16 @@ from plasmacloud.common.http_api.problems import (
     refusals,
 )
 from plasmacloud.iam import plans
-from plasmacloud.iam.api.bodies import Link, Members, NewPassword, NewUser, UserAnswer
+from plasmacloud.iam.api.bodies import Members, NewPassword, NewUser, ProviderLink, UserAnswer
+from plasmacloud.iam.api.problems import BUSY
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.sessions import Sessions
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
-_CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)
+_CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, BUSY, STORE)
 _READ, _CHANGE = needs("iam.read"), needs("iam.change")
+_GRANT = _CHANGE | GRANTS_ACCESS
 
 
 class UserRoutes(Controller):
@@ -37,18 +39,18 @@ class UserRoutes(Controller):
     tags = ["users"]  # noqa: RUF012 - required by Litestar
 
     @get("/", summary="List users", responses=_READS, opt=_READ)
-    async def list_users(self, client: Client) -> list[UserAnswer]:
+    async def list_users(self, client: Client, sessions: Sessions) -> list[UserAnswer]:
         """Return all users, sorted by name."""
-        directory = await read_now(client)
-        return [_user_answer(directory, name) for name in directory.users]
+        directory, enrolled = await read_now(client), await sessions.second_factors.enrolled()
+        return [_user_answer(directory, name, second_factor=name in enrolled) for name in directory.users]
 
-    @post("/{name:str}", status_code=201, summary="Create a user", responses=_CHANGES, opt=_CHANGE)
+    @post("/{name:str}", status_code=201, summary="Create a user", responses=_CHANGES, opt=_GRANT)
     async def add_user(
         self, name: str, data: NewUser, client: Client, caller: Caller, passwords: Passwords
     ) -> UserAnswer:
         """Create a user, initially without any roles."""
         without = data.machine or (data.provider and not data.password)
-        hashed = "" if without else await passwords.hash(data.password)
+        hashed = "" if without else await passwords.hash_new(data.password, name)
         now_s = time.time()
 
         def plan(directory: Directory) -> plans.Plan:
@@ -70,21 +72,28 @@ class UserRoutes(Controller):
         what = f"disable user {name}"
         await change(client, caller.name, what, lambda now: plans.disable_user(now, name, disabled=True))
 
-    @post("/{name:str}/enable", status_code=204, summary="Enable a user", responses=_CHANGES, opt=_CHANGE)
+    @post("/{name:str}/enable", status_code=204, summary="Enable a user", responses=_CHANGES, opt=_GRANT)
     async def enable_user(self, name: str, client: Client, caller: Caller) -> None:
         """Enable a user. Their API tokens work again, but they must log in again."""
         what = f"enable user {name}"
         await change(client, caller.name, what, lambda now: plans.disable_user(now, name, disabled=False))
 
-    @put("/{name:str}/provider", status_code=204, summary="Link a provider", responses=_CHANGES, opt=_CHANGE)
-    async def link_user(self, name: str, data: Link, client: Client, caller: Caller) -> None:
+    @put("/{name:str}/provider", status_code=204, summary="Link a provider", responses=_CHANGES, opt=_GRANT)
+    async def link_user(self, name: str, data: ProviderLink, client: Client, caller: Caller) -> None:
         """Link a user to an OpenID provider. The next account that logs in with this name is bound to the user."""
         what = f"link user {name} to {data.provider or 'no provider'}"
         await change(client, caller.name, what, lambda now: plans.link_user(now, name, data.provider))
 
     @put("/{name:str}/password", status_code=204, summary="Change a password", responses=_CHANGES, opt=IDENTIFIED)
     async def set_password(
-        self, name: str, data: NewPassword, client: Client, caller: Caller, passwords: Passwords, sessions: Sessions
+        self,
+        name: str,
+        data: NewPassword,
+        client: Client,
+        caller: Caller,
+        passwords: Passwords,
+        sessions: Sessions,
+        scope: Scope,
     ) -> None:
         """Change a password and end all of the user's sessions.
 
@@ -92,11 +101,14 @@ class UserRoutes(Controller):
         """
         if name == caller.name:
             await sessions.check_password(name, data.old)
-        hashed = await passwords.hash(data.new)
+        else:
+            actor_of(scope).require_in("iam.change", EVERYWHERE)
+            require_lasting(scope)
+        hashed = await sessions.second_factors.guard(name, await passwords.hash_new(data.new, name))
 
         def plan(directory: Directory) -> plans.Plan:
             if name != caller.name:
-                decision = decide(directory, caller.name, "iam.change", EVERYWHERE)
+                decision = decide_for(directory, caller, "iam.change", EVERYWHERE)
                 if not decision.allowed:
                     raise Problem(FORBIDDEN, decision.why)
             return plans.set_password(directory, name, hashed)
@@ -115,19 +127,20 @@ class GroupRoutes(Controller):
         """Return all groups, sorted by name."""
         return [*(await read_now(client)).groups.values()]
 
-    @put("/{name:str}", status_code=200, summary="Create or update a group", responses=_CHANGES, opt=_CHANGE)
+    @put("/{name:str}", status_code=200, summary="Create or update a group", responses=_CHANGES, opt=_GRANT)
     async def put_group(self, name: str, data: Members, client: Client, caller: Caller) -> Members:
         """Create a group, or replace its member list."""
-        await change(client, caller.name, f"put group {name}", lambda now: plans.put_group(now, name, data.members))
-        return data
+        members = tuple(map(user_name, data.members))
+        await change(client, caller.name, f"put group {name}", lambda now: plans.put_group(now, name, members))
+        return Members(members=members)
 
-    @delete("/{name:str}", summary="Delete a group", responses=_CHANGES, opt=_CHANGE)
+    @delete("/{name:str}", summary="Delete a group", responses=_CHANGES, opt=_GRANT)
     async def delete_group(self, name: str, client: Client, caller: Caller) -> None:
         """Delete a group and its role bindings. Its members are not deleted."""
         await change(client, caller.name, f"delete group {name}", lambda now: plans.delete_group(now, name))
 
 
-def _user_answer(directory: Directory, name: str) -> UserAnswer:
+def _user_answer(directory: Directory, name: str, *, second_factor: bool) -> UserAnswer:
     user = directory.users[name]
     return UserAnswer(
         name=name,
@@ -136,4 +149,5 @@ def _user_answer(directory: Directory, name: str) -> UserAnswer:
         groups=[*directory.groups_of(name)],
         roles={binding.project: binding.role for binding in directory.bindings.values() if binding.subject == name},
         issuer=user.issuer,
+        second_factor=second_factor,
     )

@@ -10,7 +10,7 @@ from typing import Any, Final
 import jwt
 import msgspec
 
-from plasmacloud.iam.sessions import LoginRefused
+from plasmacloud.iam.plans import LoginRefused
 
 ALGORITHMS: Final = ("RS256", "ES256", "PS256", "EdDSA", "RS384", "ES384", "PS384", "RS512", "ES512", "PS512")
 MAX_CHARS: Final = 32_768

@@ -1,6 +1,6 @@
 """The server side of OpenID logins, from the authorization URL to this service's own tokens.
 
-The CLI on the user's machine generates and keeps `state`, `nonce` and the PKCE verifier, so servers keep no state
+The client (the CLI or the console) generates and keeps `state`, `nonce` and the PKCE verifier, so servers keep no state
 between requests.
 """
 
@@ -26,6 +26,7 @@ from plasmacloud.iam.passwords import TooManyLogins
 from plasmacloud.iam.plans import IamError, NotFound
 from plasmacloud.iam.sessions import Sessions, Tokens
 
+CONSOLE_CALLBACK: Final = "/session/callback"
 _MOST_UNDER_WAY: Final = 50
 
 
@@ -62,14 +63,20 @@ class AuthorizationPage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _check_redirect(uri: str) -> None:
-    """Raise `IamError` unless the redirect URI is a loopback address (RFC 8252, section 7.3)."""
+    """Raise `IamError` unless the redirect URI is a loopback address (RFC 8252, section 7.3) or a console's.
+
+    The provider compares the URI with those that are registered for the client.
+    """
     try:
         url = parse_url(uri)
-        good = uri.startswith("http://") and is_loopback(url.host)
+        good = uri.endswith(CONSOLE_CALLBACK) or (uri.startswith("http://") and is_loopback(url.host))
     except ConfigError:
         good = False
     if not good:
-        raise IamError("redirect_uri must be a loopback address", hint="use http://127.0.0.1:PORT/…")
+        raise IamError(
+            "redirect_uri must be a loopback address or end with " + CONSOLE_CALLBACK,
+            hint="use http://127.0.0.1:PORT/…",
+        )
 
 
 class ProviderLogins:

@@ -18,7 +18,7 @@ from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fet
 from plasmacloud.iam.openid.cached import Cached
 from plasmacloud.iam.openid.id_tokens import Expected, UnknownKey, read_id_token, read_keys
 from plasmacloud.iam.openid.metadata import Metadata, ProviderFailed, metadata_url, read_metadata
-from plasmacloud.iam.sessions import LoginRefused
+from plasmacloud.iam.plans import LoginRefused
 
 REQUEST_S: Final = 4.0
 MAX_ANSWER_BYTES: Final = 256 * 1024

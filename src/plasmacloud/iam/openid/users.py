@@ -14,8 +14,7 @@ import msgspec
 from plasmacloud.common.authorization import records
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.records import BadName, Provider, User, check_name
-from plasmacloud.iam.plans import Plan
-from plasmacloud.iam.sessions import LoginRefused
+from plasmacloud.iam.plans import LoginRefused, Plan
 
 
 class ExternalUser(msgspec.Struct, frozen=True, kw_only=True):

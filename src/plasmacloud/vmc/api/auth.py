@@ -8,11 +8,13 @@ everything (`plasmacloud.common.http_api.authentication`), or each caller has an
 from litestar.handlers import BaseRouteHandler
 
 from plasmacloud.base.address import is_loopback
-from plasmacloud.common.authorization.guard import IdentityGuard
+from plasmacloud.base.files.machine_roster import roster_of
+from plasmacloud.common.authorization.guard import OPEN, IdentityGuard
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
-from plasmacloud.common.http_api.authentication import Authenticator, certificate_name
+from plasmacloud.common.http_api.authentication import Authenticator, certificate_name, client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
+from plasmacloud.common.http_api.problems import UNAUTHENTICATED, Problem
 
 SECRET = {"secret": True}
 """A route option: reading this route requires the same credentials as making changes."""
@@ -23,19 +25,37 @@ class Callers:
 
     def __init__(self, access: Access, verifier: Verifier | None) -> None:
         self._only_here = is_loopback(access.listen.host)
-        self._identities = None if verifier is None else IdentityGuard(verifier, only_here=self._only_here)
+        self._identities = (
+            None if verifier is None else IdentityGuard(verifier, only_here=self._only_here, tls=access.tls)
+        )
+        self._certificate = None if access.tls is None else access.tls.certificate
+        self._token = access.token
         self._authenticator = Authenticator(token=access.token, certificates=access.certificates, command="")
 
     async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
-        """Authorize a request, or raise `Problem`. Without IAM, reads are open unless the route is marked `SECRET`."""
+        """Authorize a request, or raise `Problem`.
+
+        Without IAM, reads are open unless the route is marked `SECRET` or the cluster is closed.
+        """
         if self._identities is not None:
             await self._identities.admit(connection, handler)
             return
         refuse_web_pages(connection, only_here=self._only_here)
-        if connection.scope.get("method") not in ("GET", "HEAD") or SECRET.items() <= handler.opt.items():
+        if (roster := roster_of(self._certificate)).closed:
+            if not (OPEN.items() <= handler.opt.items() or roster.machine_of(client_certificate(connection.scope))):
+                self._admit_by_token(connection)
+        elif connection.scope.get("method") not in ("GET", "HEAD") or SECRET.items() <= handler.opt.items():
             self._authenticator.admit(
                 authorization=connection.headers.get("authorization", ""),
                 subject=certificate_name(connection.scope),
                 origin=connection.headers.get("origin", ""),
                 host=connection.headers.get("host", ""),
             )
+
+    def _admit_by_token(self, connection: Connection) -> None:
+        if not self._token:
+            hint = "run the command on a machine of the cluster, or set iam = true for this server"
+            raise Problem(UNAUTHENTICATED, "only the cluster's machines may use this server", hint=hint)
+        Authenticator(token=self._token, certificates=False, command="").admit(
+            authorization=connection.headers.get("authorization", ""), subject="", origin="", host=""
+        )
