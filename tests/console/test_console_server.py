@@ -148,7 +148,7 @@ def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser:
     wait(browser, "document.getElementById('tokens').innerText.includes('bot')")
     browser.screenshot(cloud.directory / "identity.png")
     as_bot = "-H", f"Authorization: Bearer {token}"
-    assert [status(url + path, *as_bot) for path in ("/vms", "/identity", "/vms/a/screen")] == [200, 403, 403]
+    assert [status(url + path, *as_bot) for path in ("/vms", "/identity", "/v1/vms/a/screen")] == [200, 403, 403]
     assert "ann" not in curl(url + "/live?page=/identity", *as_bot)
 
     browser.evaluate("document.querySelector('#sign-out button').click()")

@@ -14,10 +14,9 @@ POLICY: Final = "; ".join(
     (
         "default-src 'none'",
         "script-src 'self'",
-        "style-src 'self'",
-        "style-src-attr 'unsafe-inline'",  # for the widths of VM blocks
+        "style-src 'self' 'unsafe-inline'",  # for the widths of VM blocks, and the style sheets that xterm.js generates
         "connect-src 'self'",
-        "img-src 'self'",
+        "img-src 'self' data:",  # noVNC decodes JPEG rectangles and cursors from data URLs
         "form-action 'self'",
         "frame-ancestors 'none'",
         "base-uri 'none'",
