@@ -20,6 +20,8 @@ from types import ModuleType
 from plasmacloud.base.errors import ConfigError
 
 VARIABLE = "PLASMA_COMPILED"
+IN_WHEEL = "_compiled"
+"""The folder of the ``plasmacloud`` package into which ``./dev package`` puts a build."""
 
 MODULES: Mapping[str, str] = {
     # module: why it is compiled
@@ -112,8 +114,8 @@ def sources_digest(root: Path = _ROOT) -> str:
 
 
 def build_directory(root: Path = _ROOT) -> Path:
-    """Return the directory that holds all builds of this source tree."""
-    return root.parents[1] / "build" / "compiled"
+    """Return the directory that holds the builds of these sources: inside an installed wheel, or in the checkout."""
+    return root / IN_WHEEL if (root / IN_WHEEL).is_dir() else root.parents[1] / "build" / "compiled"
 
 
 def binary_directory(root: Path = _ROOT) -> Path:

@@ -9,28 +9,43 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE
+from plasmacloud.cluster.supervisor.releases import runs_from_package
 
 UNIT: Final = "plasma.service"
 DIRECTORY: Final = Path("/etc/systemd/system")
+PACKAGED_UNIT: Final = Path("/usr/lib/systemd/system") / UNIT
+PACKAGED_COMMAND: Final = "/usr/bin/plasma"
 NEEDRESTART: Final = Path("/etc/needrestart/conf.d")
 _NEEDRESTART_TEXT: Final = r"""# Restarting plasma.service would power down all guests. Drain the host first.
 $nrconf{override_rc}{qr(^plasma\.service$)} = 0;
 """
 _COMMAND_S: Final = 30.0
+_PACKAGED_STOP_S: Final = 290.0
 
 
 def unit_text(command: list[str], data_dir: str, *, stops_within_s: float) -> str:
     """Return the unit file. ``command`` uses absolute paths; ``stops_within_s`` is the sum over all roles."""
+    return _unit_text(command, f"RequiresMountsFor={_quoted(data_dir)}", stops_within_s)
+
+
+def packaged_unit_text() -> str:
+    """Return the Debian package's unit file. The drop-in adds the machine's mounts and its time to stop."""
+    return _unit_text([PACKAGED_COMMAND, "server"], f"ConditionPathExists={DEFAULT_FILE}", _PACKAGED_STOP_S)
+
+
+def _unit_text(command: list[str], prerequisite: str, stops_within_s: float) -> str:
     return f"""[Unit]
 Description=PlasmaCloud server
 Wants=network-online.target
 After=network-online.target time-sync.target
-RequiresMountsFor={_quoted(data_dir)}
+{prerequisite}
 StartLimitIntervalSec=0
 
 [Service]
@@ -49,6 +64,18 @@ TasksMax=infinity
 [Install]
 WantedBy=multi-user.target
 """
+
+
+def machine_unit_text(config: Path, data_dir: str, *, stops_within_s: float) -> str:
+    """Return the unit file that runs this installation with ``config``."""
+    copied_from_package = PACKAGED_UNIT.exists() and Path(sys.prefix).parent == Path(data_dir, "releases")
+    if not runs_from_package() and not copied_from_package:
+        program = [sys.executable, "-m", "plasmacloud"]
+    elif (config, Path(data_dir)) == (DEFAULT_FILE, Path(DEFAULT_DATA)):
+        return packaged_unit_text()
+    else:
+        program = [PACKAGED_COMMAND]
+    return unit_text([*program, "server", "--config", str(config)], data_dir, stops_within_s=stops_within_s)
 
 
 def drop_in_text(data_dirs: Sequence[str], optional_dirs: Sequence[str], *, stops_within_s: float) -> str:
@@ -102,10 +129,13 @@ def check_systemd() -> None:
 
 
 def install_unit(text: str, drop_in: str) -> None:
-    """Write, enable and start the unit. Raises `PlasmaError`."""
+    """Enable and start the unit, after writing it unless the Debian package provides it. Raises `PlasmaError`."""
     check_systemd()
     try:
-        (DIRECTORY / UNIT).write_text(text)
+        if text == packaged_unit_text():
+            (DIRECTORY / UNIT).unlink(missing_ok=True)  # An earlier installation's unit would override the package's.
+        else:
+            (DIRECTORY / UNIT).write_text(text)
         write_extras(drop_in)
     except OSError as error:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}", hint="run it as root") from error

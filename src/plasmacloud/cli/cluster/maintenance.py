@@ -15,7 +15,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.local_endpoints import VARIABLE
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.vm.progress import safe
-from plasmacloud.cluster.machine_config import DEFAULT_FILE, MachineConfig, read_machine
+from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE, MachineConfig, read_machine
 
 if TYPE_CHECKING:
     from plasmacloud.operations.maintenance.machine import Site
@@ -37,24 +37,24 @@ def duration_option(flag: str, default: str, text: str) -> Callable[[Callable[..
 
 @click.command(
     epilog=examples(
-        "plasma upgrade --to plasmacloud-0.3.0-py3-none-any.whl --dry-run",
-        "plasma upgrade --to plasmacloud-0.3.0-py3-none-any.whl",
+        "plasma upgrade --dry-run                    # after installing the new Debian package with apt",
+        "plasma upgrade",
+        "plasma upgrade --to plasmacloud-0.3.0-cp311-cp311-linux_x86_64.whl",
     )
 )
 @click.option(
     "--to",
     "source",
     type=click.Path(exists=True, path_type=Path),
-    required=True,
-    metavar="WHEEL",
-    help="The new release: a wheel, or a virtual environment with it installed.",
+    metavar="RELEASE",
+    help="The new release: a Debian package, a wheel or a virtual environment.  [default: the installed package]",
 )
 @click.option("--dry-run", is_flag=True, help="Install and check the release, and print the plan without switching.")
 @duration_option("--within", "10m", "Roll back if the machine is unhealthy, and no resync advances, for this long.")
 @duration_option("--steady", "15s", "How long the machine must stay healthy.")
 @click.option("--again", is_flag=True, help="Retry a release that has failed on a machine.")
 @CONFIG
-def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bool, config: Path) -> None:
+def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, again: bool, config: Path) -> None:
     """Upgrade this machine: drain its VMs, start the new release on trial, and move the VMs back.
 
     Run it on every machine. You can start them all at once: they upgrade one at a time. If a machine does not become
@@ -63,14 +63,17 @@ def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bo
 
     Exit codes: 1, rolled back; 3, nothing was done; 9, the machine is unhealthy and stays drained.
     """
-    from plasmacloud.cluster.supervisor.releases import LINK
-    from plasmacloud.operations.maintenance.installation import check_release, install
+    from plasmacloud.cluster.supervisor.releases import LINK, PACKAGED, accepted_release
+    from plasmacloud.operations.maintenance.installation import check_release, install, remove_unused
     from plasmacloud.operations.maintenance.upgrade import Upgrade
     from plasmacloud.vmc.controller.drain import departures
 
     machine = own_machine(config)
-    errors.say(f"preparing {source.name}")
-    release = install(source, machine.directory / "releases")
+    if source is None and not PACKAGED.is_dir():
+        raise click.UsageError("the Debian package is not installed, so name the new release with --to")
+    errors.say(f"preparing {'the installed package' if source is None else source.name}")
+    previous, releases = accepted_release(machine.run_dir), machine.directory / "releases"
+    release = install(source or PACKAGED, releases)
     check_release(release, config)
 
     async def work(site: "Site") -> None:
@@ -78,7 +81,11 @@ def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bo
         if not dry_run:
             await job.run()
         if job.done:
-            click.echo(f"{site.name} runs {job.name}; its command is {site.run_dir / LINK}/bin/plasma")
+            if release != previous and (removed := remove_unused(releases, keep=(release, previous))):
+                site.say(f"removed the old releases {', '.join(removed)}")
+            follows = PACKAGED.is_dir() and machine.directory == Path(DEFAULT_DATA)
+            command = "" if follows else f"; its command is {site.run_dir / LINK}/bin/plasma"
+            click.echo(f"{site.name} runs {job.name}{command}")
             return
         await job.check()
         inventory = site.cloud.current().inventory

@@ -11,6 +11,8 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, read_hold
 
 LINK: Final = "release"
+PACKAGED: Final = Path("/usr/lib/plasmacloud")
+"""The virtual environment that the Debian package installs."""
 
 
 class Release(msgspec.Struct, frozen=True):
@@ -27,6 +29,11 @@ class Release(msgspec.Struct, frozen=True):
     def python(self) -> str:
         """The path of the release's Python interpreter."""
         return f"{self.environment}/bin/python" if self.environment else sys.executable
+
+
+def runs_from_package() -> bool:
+    """Return whether this process runs from the Debian package's own files."""
+    return Path(sys.prefix) == PACKAGED
 
 
 def accepted_release(directory: Path) -> Release:

@@ -1,0 +1,1 @@
+"""Builds the wheel and the Debian package that servers install. Run: ./dev package"""

@@ -1,0 +1,80 @@
+"""What the steps share: the three machines, and checks of the cluster and its database guest."""
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+from tools.package.acceptance.machines import Failed, Machine, wait_for
+
+from plasmacloud.guests.linux.console import Boot, Commit, parse_console
+
+T = TypeVar("T")
+
+
+def expect(condition: object, problem: str) -> None:
+    """Raise `Failed` unless the condition holds."""
+    if not condition:
+        raise Failed(problem)
+
+
+def on_each(machines: Iterable[Machine], action: Callable[[Machine], T]) -> list[T]:
+    """Run an action on several machines at once."""
+    with ThreadPoolExecutor() as threads:
+        return list(threads.map(action, machines))
+
+
+class Cluster:
+    """The three machines. All of them must be up when a method is called, unless it takes a machine."""
+
+    def __init__(self, machines: Sequence[Machine]) -> None:
+        self.machines = machines
+        self.first = machines[0]
+
+    def others(self, machine: Machine) -> list[Machine]:
+        """Return the other two machines."""
+        return [each for each in self.machines if each is not machine]
+
+    def wait_until_protected(self) -> None:
+        """Wait until any one machine may fail."""
+        self.first.retry("plasma status", "Any one host may die")
+
+    def host_of(self, vm: str) -> Machine:
+        """Return the machine that runs a VM."""
+
+        def find() -> re.Match[str] | None:
+            return re.search(rf"(?m)^{vm} +running +n(\d)", self.first.read("plasma vm list"))
+
+        return self.machines[int(wait_for(f"{vm} to run", find)[1]) - 1]
+
+
+def last_commit(machine: Machine, vm: str, after: int = 0) -> Commit:
+    """Wait until a database guest has acknowledged a transaction above ``after``, and return its newest."""
+
+    def find() -> Commit | None:
+        commits = [record for record in _console(machine, vm) if isinstance(record, Commit)]
+        return commits[-1] if commits and commits[-1].number > after else None
+
+    return wait_for(f"{vm} to commit a transaction above {after}", find)
+
+
+def expect_restart_without_loss(machine: Machine, vm: str, before: Commit) -> None:
+    """Check that a database guest boots again, and finds a transaction that it acknowledged earlier."""
+
+    def find() -> list[Boot]:
+        return [record for record in _console(machine, vm) if isinstance(record, Boot) and record.number > before.boot]
+
+    boot = wait_for(f"{vm} to boot again", find)[-1]
+    print(f"{vm} acknowledged transaction {before.number}; its boot {boot.number} found {boot.last_commit}\n")
+    expect(boot.last_commit >= before.number, f"{vm} has lost transactions")
+
+
+def expect_no_restart(machine: Machine, vm: str, before: Commit) -> None:
+    """Check that a database guest still commits, and has not been restarted."""
+    now = last_commit(machine, vm, after=last_commit(machine, vm, after=before.number).number)
+    expect(now.boot == before.boot, f"{vm} was restarted")
+    print(f"{vm} kept running, from transaction {before.number} to {now.number}\n")
+
+
+def _console(machine: Machine, vm: str) -> list[Boot | Commit]:
+    return parse_console(machine.read(f"plasma vm console {vm} --log").encode())

@@ -1,0 +1,172 @@
+"""The steps that follow the guides to installation, upgrade, repair, backup and restore."""
+
+import re
+
+from tools.package.acceptance.cluster import (
+    Cluster,
+    expect,
+    expect_no_restart,
+    expect_restart_without_loss,
+    last_commit,
+    on_each,
+)
+from tools.package.acceptance.machines import POOL, Machine
+
+_APT = "apt-get -y -qq -o Dpkg::Use-Pty=0"
+_BACKUPS = "/mnt/nas/plasma"
+_KEY = "--key-file /etc/plasma/backup.key"
+_ACCEPTED = "readlink /var/lib/plasma/server/release"
+
+
+def install(cluster: Cluster) -> None:
+    """Install the package, create the cluster, and run a VM."""
+    on_each(cluster.machines, lambda machine: _install_package(machine, "old.deb"))
+    first = cluster.first
+    first.run("plasma version")
+    _join_others(cluster, first.run(f"plasma cluster init --address {first.address} --systemd"))
+    first.run("plasma cluster members")
+    expect("/lib/systemd/system/" in first.run("systemctl show plasma -p FragmentPath"), "the package's unit is unused")
+    first.run("plasma image import /mnt/nas/database.img --as database")
+    first.run("plasma vm launch database db1 --memory 128MiB")
+    last_commit(first, "db1")
+    cluster.wait_until_protected()
+
+
+def reboot(cluster: Cluster) -> None:
+    """Reboot the machine that runs the VM."""
+    host = cluster.host_of("db1")
+    before = last_commit(host, "db1")
+    host.reboot()
+    expect_restart_without_loss(host, "db1", before)
+    cluster.wait_until_protected()
+
+
+def replace_disk(cluster: Cluster) -> None:
+    """Break the drive with the VM's primary replica, and replace it."""
+    before, first = last_commit(cluster.first, "db1"), cluster.first
+    first.run("plasma pool list")
+    primary = re.search(r"(?m)^ *(?:disk|storage|primary)\b.*?10\.0\.0\.(\d)", first.run("plasma vm show db1"), re.I)
+    assert primary is not None
+    broken = cluster.machines[int(primary[1]) - 1]
+    broken.break_drive("first")
+    expect_no_restart(first, "db1", before)
+    broken.run("plasma status", check=False)
+    broken.run("plasma doctor", check=False)
+    broken.run(f"plasma host drain {broken.name} --keep-disks")
+    broken.run("plasma pool list")
+    broken.run("systemctl stop plasma")
+    broken.run(f"umount {POOL}; sed -i s/first/spare/ /etc/fstab; systemctl daemon-reload; mount {POOL}")
+    broken.run(f"plasma disk replaced {POOL}")
+    broken.run("systemctl start plasma")
+    broken.retry(f"plasma host undrain {broken.name} --bring-back")
+    cluster.wait_until_protected()
+    broken.retry(f"ls {POOL}/images", "database")
+    broken.run("plasma image list")
+    broken.run("plasma pool rebalance --wait 5m")
+    broken.run("plasma pool list")
+    expect_no_restart(first, "db1", before)
+
+
+def restore_vm(cluster: Cluster) -> None:
+    """Schedule backups, delete the VM, and restore it."""
+    first = cluster.first
+    before = last_commit(first, "db1")
+    first.run("plasma backup key /etc/plasma/backup.key")
+    first.run("cp /etc/plasma/backup.key /mnt/nas/")
+    table = f'[backup]\\nto = "{_BACKUPS}"\\nkey-file = "/etc/plasma/backup.key"\\nevery = "6h"'
+    for machine in cluster.machines:
+        machine.read("install -m 600 /mnt/nas/backup.key /etc/plasma/")
+        machine.run(f"sed -i 's|^\\[backup\\]|{table}|' /etc/plasma/server.toml; plasma server --reload")
+    first.retry("plasma backup status | grep '^vms/db1 .* ok'")
+    first.retry("plasma backup status")
+    first.run("plasma vm delete db1 --yes")
+    first.run(f"plasma backup restore-vm {_BACKUPS} db1 {_KEY} --start")
+    expect_restart_without_loss(first, "db1", before)
+    cluster.wait_until_protected()
+
+
+def upgrade(cluster: Cluster) -> None:
+    """Upgrade all machines under the running VM, with apt and with --to."""
+    first, *others = cluster.machines
+    before, old = last_commit(first, "db1"), first.read(_ACCEPTED)
+    supervisor = first.read("systemctl show plasma -p MainPID")
+    first.run(f"{_APT} install /mnt/nas/new.deb")
+    expect(first.read("systemctl show plasma -p MainPID") == supervisor, "apt restarted the service")
+    expect(first.read(_ACCEPTED) == old, "apt changed the machine's release")
+    first.run("plasma upgrade --dry-run")
+    first.run("plasma upgrade")
+    on_each(others, lambda machine: machine.run("plasma upgrade --to /mnt/nas/new.deb", within_s=1200))
+    (new,) = {machine.read(_ACCEPTED) for machine in cluster.machines}
+    expect(new != old, "the release has not changed")
+    first.run("plasma cluster members")
+    expect_no_restart(first, "db1", before)
+    cluster.wait_until_protected()
+
+
+def replace_machine(cluster: Cluster) -> None:
+    """Cut the power of the VM's machine, and replace that machine."""
+    lost = cluster.host_of("db1")
+    other = cluster.others(lost)[0]
+    before = last_commit(other, "db1")
+    lost.cut_power()
+    expect_restart_without_loss(other, "db1", before)
+    other.run("plasma cluster members", check=False)
+    other.retry(f"plasma cluster leave {lost.name}")
+    lost.replace()
+    _install_package(lost, "new.deb")
+    token = re.findall(r"\S{40,}", other.run("plasma cluster token"))[0]
+    lost.run(f"plasma cluster join {token} --systemd")
+    lost.retry(f"ls {POOL}/images", "database")
+    lost.run("plasma cluster members")
+    lost.run("plasma doctor", check=False)
+
+
+def restore_cluster(cluster: Cluster) -> None:
+    """Lose all three machines, and restore the cluster from its backups."""
+    first = cluster.first
+    before = last_commit(first, "db1")
+    first.run(f"plasma backup run --to {_BACKUPS} {_KEY}")
+    on_each(cluster.machines, Machine.cut_power)
+    on_each(cluster.machines, Machine.replace)
+    on_each(cluster.machines, lambda machine: _install_package(machine, "new.deb"))
+    flags = f"--from-backup {_BACKUPS} --key-file /mnt/nas/backup.key"
+    _join_others(
+        cluster, first.run(f"plasma cluster init --address {first.address} --systemd {flags} --disks-lost"), flags
+    )
+    first.run(f"plasma backup restore-all {_BACKUPS} --key-file /mnt/nas/backup.key")
+    expect_restart_without_loss(first, "db1", before)
+    cluster.wait_until_protected()
+    first.run("plasma doctor", check=False)
+
+
+def remove(cluster: Cluster) -> None:
+    """Remove and purge the package, check that the data is untouched, and install it again."""
+    host = cluster.host_of("db1")
+    before = last_commit(host, "db1")
+    host.run(f"{_APT} remove plasmacloud")
+    left = host.read("grep -alE 'plasmaclou[d]|qem[u]|ovsdb-serve[r]' /proc/[0-9]*/cmdline", check=False)
+    expect("/cmdline\n" not in left, f"processes are left: {left}")
+    contents = f"find /etc/plasma {POOL} /var/lib/plasma/store -type f | sort | xargs cksum"
+    data = host.read(contents)
+    host.run(f"{_APT} purge plasmacloud")
+    expect(host.read(contents) == data and "/disks/db1" in data, "the purge changed data, or there was none")
+    host.run(
+        "test ! -e /usr/lib/plasmacloud; test ! -e /usr/bin/plasma; test ! -e /etc/systemd/system/plasma.service.d"
+    )
+    host.run(f"{_APT} install /mnt/nas/new.deb")
+    host.run("systemctl enable --now plasma")
+    expect_restart_without_loss(host, "db1", before)
+    cluster.wait_until_protected()
+
+
+def _install_package(machine: Machine, package: str) -> None:
+    machine.run(f"mkdir -p {POOL}; echo '/drives/first {POOL} none bind' >>/etc/fstab; systemctl daemon-reload")
+    machine.run(f"mount {POOL}")
+    machine.run(f"{_APT} --no-install-recommends install /mnt/nas/{package}")
+    machine.read("systemctl disable --now ovn-host ovn-central openvswitch-switch")
+
+
+def _join_others(cluster: Cluster, invitation: str, flags: str = "") -> None:
+    commands = re.findall(r"plasma cluster join \S+", invitation)
+    for machine, command in zip(cluster.others(cluster.first), commands, strict=True):
+        machine.run(f"{command} --systemd {flags}")
