@@ -10,6 +10,7 @@ Three mechanisms are applied, each as far as the machine allows:
 - With ``offline``, a seccomp filter denies sockets, and the changes to file metadata that Landlock does not cover.
 """
 
+import _socket
 import ctypes
 import errno
 import fcntl
@@ -43,6 +44,7 @@ _DENIED_X86_64 = (
     *(188, 189, 197, 198, 463, 466),  # setxattr and removexattr with a path
     *(165, 272, 308, 321, 248, 250),  # mount, unshare, setns, bpf, add_key, keyctl
 )
+_SO_ATTACH_FILTER, _SO_LOCK_FILTER = 26, 44
 _TUNSETIFF, _IFF_TAP_NO_PI, _IFF_VNET_HDR = 0x400454CA, 0x1002, 0x4000
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -57,16 +59,19 @@ def sandbox_command(
     owner_access: bool = False,
     offline: bool = False,
     taps: "tuple[tuple[int, str, bool], ...]" = (),
+    pairs: "tuple[tuple[int, bytes], ...]" = (),
 ) -> list[str]:
     """Return a command line that runs ``argv`` confined.
 
     ``read`` and ``write`` list files and directories; those that do not exist are ignored. A writable directory cannot
     be listed and cannot get symbolic links. ``user`` is a user ID followed by group IDs. With ``owner_access``, the new
     user can open the listed files although they are private to root. Each of ``taps`` is a descriptor number, the name
-    of the TAP interface to open under it, and whether frames have a virtio header.
+    of the TAP interface to open under it, and whether frames have a virtio header. Each of ``pairs`` is a
+    descriptor number and a filter; the ends of `open_filtered_pair` get that number and the next.
     """
     options = [f"read={path}" for path in read] + [f"write={path}" for path in write]
     options += [f"tap={number}:{int(header)}:{name}" for number, name, header in taps]
+    options += [f"pair={number}:{program.hex()}" for number, program in pairs]
     options += [f"user={':'.join(map(str, user))}"] if user else []
     options += ["owner-access="] * owner_access + ["offline="] * offline
     return [sys.executable, "-I", "-S", __file__, *options, "--", *argv]
@@ -102,6 +107,17 @@ def open_tap(name: str, *, vnet_header: bool) -> int:
         os.close(tap)
         raise OSError(error.errno, error.strerror, name) from None
     return tap
+
+
+def open_filtered_pair(program: bytes) -> "tuple[_socket.socket, _socket.socket]":
+    """Return connected datagram sockets. The second receives only what a BPF program passes. Raises `OSError`."""
+    first, second = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_DGRAM)
+    code = ctypes.create_string_buffer(program)
+    second.setsockopt(
+        _socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program) // 8, ctypes.addressof(code))
+    )
+    second.setsockopt(_socket.SOL_SOCKET, _SO_LOCK_FILTER, 1)
+    return first, second
 
 
 def _words(arguments: "tuple[object, ...]") -> list[object]:
@@ -187,6 +203,11 @@ def _launch(options: list[str], argv: list[str]) -> None:
     for tap in values("tap"):
         number, header, name = tap.split(":", 2)
         os.dup2(open_tap(name, vnet_header=header == "1"), int(number))
+    for pair in values("pair"):
+        number, program = pair.split(":")
+        for offset, end in enumerate(open_filtered_pair(bytes.fromhex(program))):
+            os.dup2(end.fileno(), int(number) + offset)
+            end.close()
     read, write = values("read"), values("write")
     ruleset = _ruleset([*SYSTEM_FILES, argv[0], *read], ["/dev/null", *write])
     private_files = [path for path in (*read, *write) if os.access(path, os.F_OK)] if values("owner-access") else []
