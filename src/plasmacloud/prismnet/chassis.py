@@ -40,6 +40,8 @@ class Chassis:
         if config.tunnel_interface:
             self._cables[TUNNEL_BRIDGE] = config.tunnel_interface
         self._plugged: dict[str, int] | None = None
+        self.setup_problem = ""
+        """Why the switch could not be configured, and so has not been started."""
         self.revision = 0
         self.unreachable: tuple[str, ...] = ()
 
@@ -56,7 +58,12 @@ class Chassis:
         if not self.conf.answers:
             return
         if not self.vswitchd.wanted:
-            await self._configure()
+            try:
+                await self._configure()
+            except (OvnError, OSError) as error:
+                self.setup_problem = str(error)
+                raise
+            self.setup_problem = ""
             self.vswitchd.want(("ovs-vswitchd", "unix:db.sock", "--unixctl=vswitchd.ctl"))
         there, address = interfaces(), self._config.tunnel_address
         if TUNNEL_BRIDGE in self._cables and TUNNEL_BRIDGE in there and self.vswitchd.answers:
@@ -105,7 +112,7 @@ class Chassis:
     async def _vsctl(self, commands: Sequence[Sequence[str]], *, wait: bool = False) -> str:
         """Run ovs-vsctl commands in one transaction."""
         words = [word for command in commands for word in ("--", *command)]
-        return await self._run("ovs-vsctl", "--timeout=5", *(() if wait else ("--no-wait",)), *words)
+        return await self._run("ovs-vsctl", "--timeout=5", "-vsyslog:off", *(() if wait else ("--no-wait",)), *words)
 
     async def _configure(self) -> None:
         config, datapath = self._config, "netdev" if self._config.userspace else "system"

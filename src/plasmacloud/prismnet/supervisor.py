@@ -130,4 +130,6 @@ class _Supervisor:
         if pieces["controller"].works and not self._steering.connected:
             pieces["controller"] = ProcessStatus("not connected", pieces["controller"].restarts)
         chassis = self._chassis
+        if chassis.setup_problem:
+            pieces["vswitchd"] = ProcessStatus(f"cannot start: {chassis.setup_problem}")
         return msgspec.json.encode(HostStatus(pieces, chassis.revision, chassis.unreachable, self._databases.gateways))
