@@ -9,7 +9,7 @@ import msgspec
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.units import format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
-from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, Copies, DiskServer
+from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, VMS, Copies, DiskServer, VmSpec, disk_name
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 
 if TYPE_CHECKING:
@@ -181,3 +181,12 @@ def _read(value: bytes, kind: Any) -> Any:
         return msgspec.json.decode(value, type=kind)
     except msgspec.MsgspecError:
         return None
+
+
+def find_disk(view: Mapping[str, KeyValue], vm: str, uuid: str) -> str:
+    """Return the name of a VM's disk, from a view that includes the VMs' specs."""
+    try:
+        spec = msgspec.json.decode(view[VMS + vm].value, type=VmSpec)
+    except (KeyError, msgspec.MsgspecError):
+        return disk_name(vm, uuid)
+    return spec.disk if spec.uuid == uuid else disk_name(vm, uuid)

@@ -35,7 +35,7 @@ _ENDING_S = 3.0
 
 
 class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
-    """The metadata of a disk that must survive a restart. ``vm`` and ``uuid`` identify its VM."""
+    """The metadata of a disk that must survive a restart. ``vm`` and ``uuid`` are those that its VM began with."""
 
     vm: str
     uuid: str

@@ -20,7 +20,8 @@ from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.grants import GrantReply, GrantRequest, Instance
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner, decode_record, disk_name
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner, decode_record
+from plasmacloud.vmc.model.replica_status import find_disk
 from plasmacloud.vmc.storage.grant_ledger import PROMISE_S, GrantLedger, Known
 
 _STORE_ANSWERS_S: Final = 0.6
@@ -142,7 +143,7 @@ def _marked_until_s(marker: Path | None) -> float:
 
 
 def _known(view: Mapping[str, KeyValue], instance: Instance) -> Known | None:
-    stored = view.get(COPIES + disk_name(instance.vm, instance.uuid))
+    stored = view.get(COPIES + find_disk(view, instance.vm, instance.uuid))
     owner, copies = _decode(view.get(OWNERS + instance.vm), Owner), _decode(stored, Copies)
     if stored is None or owner is None or copies is None or copies.deleted:
         return None

@@ -22,7 +22,6 @@ from plasmacloud.vmc.model.records import (
     Phase,
     RunState,
     VmSpec,
-    disk_name,
 )
 from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image
@@ -181,7 +180,7 @@ class Placement:
     def copies_of(self, vm_name: str) -> Copies | None:
         """Return the replicas of a VM's disk, or None if the disk has not been created."""
         vm = self.inventory.vms.get(vm_name)
-        return self.places.copies.get(disk_name(vm_name, vm.spec.uuid)) if vm and vm.spec else None
+        return self.places.copies.get(vm.spec.disk) if vm and vm.spec else None
 
     def loads(self, pool: str) -> Loads:
         """Return the load of the pool's servers once all missing replicas have been created."""
@@ -205,7 +204,7 @@ class Placement:
 
     def _move_of(self, copies: Copies) -> ReplicaMove | None:
         plan, vm = self.places.rebalances.get(copies.pool), self.inventory.vms.get(copies.vm)
-        move = plan.moves.get(disk_name(copies.vm, copies.uuid)) if plan else None
+        move = plan.moves.get(copies.disk) if plan else None
         if move is None or vm is None or vm.spec is None or move.source not in copies.complete:
             return None
         target, local = self.places.servers.get(move.target), vm.owner.host if vm.owner and vm.spec.local_disk else None

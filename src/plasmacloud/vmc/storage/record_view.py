@@ -44,14 +44,21 @@ class RecordView:
         self._client = client
         self._written: dict[str, tuple[int, Export | Copies | None]] = {}  # by key: the revision and the record
         self._deleted: dict[str, list[str]] = {}  # by VM: keys of deleted disks that still have replicas
+        self._renamed: dict[str, list[str]] = {}  # by original name: the present names
 
     def index(self, view: Mapping[str, KeyValue]) -> None:
-        """Find the deleted disks in a new view."""
-        self._deleted = {}
+        """Find the deleted disks and the renamed VMs in a new view."""
+        self._deleted, self._renamed = {}, {}
         for key, kv in view.items():
             copies = _decode(kv.value, Copies) if key.startswith(COPIES) else None
             if isinstance(copies, Copies) and copies.deleted:
                 self._deleted.setdefault(copies.vm, []).append(key)
+            if isinstance(copies, Copies) and copies.original_name:
+                self._renamed.setdefault(copies.original_name, []).append(copies.vm)
+
+    def with_new_names(self, names: set[str]) -> set[str]:
+        """Add the VMs that once had these names. A disk, and the key of its record, tell only the original name."""
+        return names.union(*(self._renamed.get(name, ()) for name in names))
 
     def vms(self, name: str) -> list[Vm]:
         """Return the VM, and deleted VMs of the same name that still have replicas."""
@@ -59,7 +66,8 @@ class RecordView:
         vms = []
         if owner is not None:
             spec, export = self._read(VMS + name, VmSpec), self._read(EXPORTS + name, Export)
-            copies = self._read(COPIES + disk_name(name, owner.uuid), Copies)
+            disk = spec.disk if spec is not None and spec.uuid == owner.uuid else disk_name(name, owner.uuid)
+            copies = self._read(COPIES + disk, Copies)
             vms.append(Vm(name=name, spec=spec, owner=owner, export=export, copies=copies))
         for key in self._deleted.get(name, ()):
             copies = self._read(key, Copies)
@@ -107,7 +115,7 @@ class RecordView:
 
 
 def vm_of(key: str) -> str:
-    """Return the name of the VM that a key belongs to."""
+    """Return the name of the VM that a key belongs to. For a disk, that is the original name."""
     name = key.rpartition("/")[2]
     return name.rpartition("-")[0] if key.startswith(COPIES) else name
 

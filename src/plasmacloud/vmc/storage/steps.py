@@ -36,9 +36,18 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         return "" if named is None else named.uuid
 
     @property
+    def original_name(self) -> str:
+        """The name that the VM was created with, if it has been renamed since."""
+        named = (each for each in (self.spec, self.copies) if each is not None and each.uuid == self.uuid)
+        return next((each.original_name for each in named), "")
+
+    @property
     def disk(self) -> str | None:
         """The name of the VM's disk, or None if it has none."""
-        return disk_name(self.name, self.uuid) if self.uuid else None
+        return disk_name(self.original_name or self.name, self.uuid) if self.uuid else None
+
+    def export_name(self, generation: int) -> str:
+        return export_name(self.original_name or self.name, self.uuid, generation)
 
 
 class DiskState(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,7 +161,7 @@ def next_step(
         return Make(spec.image, spec.disk_bytes)
     if not disk.open:
         return Open(owner.generation)
-    name = export_name(vm.name, owner.uuid, owner.generation)
+    name = vm.export_name(owner.generation)
     export = _export(vm, owner, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns)
     return _write(vm, msgspec.structs.replace(export, moving=moving, volumes=sizes, volume_problem=volume_problem))
 
@@ -165,7 +174,7 @@ def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, sizes: dict[
     if not disk.open:
         lost = owner.generation == disk.lost_generation
         return _write(vm, msgspec.structs.replace(_export(vm, latest, disk), writes_lost=lost))
-    name = export_name(vm.name, owner.uuid, disk.generation)
+    name = vm.export_name(disk.generation)
     export = _export(vm, latest, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns)
     return _write(vm, msgspec.structs.replace(export, volumes=sizes))
 
@@ -200,13 +209,14 @@ def _export(
     opened_ns: int = 0,
     problem: str = "",
 ) -> Export:
-    closed = (export_name(vm.name, owner.uuid, disk.closed),) if disk.closed else ()
+    closed = (vm.export_name(disk.closed),) if disk.closed else ()
     return Export(
         uuid=owner.uuid,
         generation=owner.generation,
         name=name,
         address=address,
         tls=tls,
+        guest_certificates=tls,
         closed=tuple(other for other in closed if other != name),
         closed_ns=disk.closed_ns,
         opened_ns=opened_ns,
@@ -220,5 +230,5 @@ def _write(vm: Vm, export: Export) -> Write | None:
 
 
 def _substance(export: Export) -> tuple[object, ...]:
-    where = export.name, export.address, export.tls, export.moving, export.volumes, export.volume_problem
-    return (export.uuid, export.generation, *where, export.problem, export.disk_removed)
+    where = export.name, export.address, export.tls, export.guest_certificates, export.moving, export.volumes
+    return (export.uuid, export.generation, *where, export.volume_problem, export.problem, export.disk_removed)

@@ -20,6 +20,7 @@ from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, Copies, DiskServer, Owner, Phase
+from plasmacloud.vmc.model.replica_status import find_disk
 from plasmacloud.vmc.storage.tls import address_of
 
 _LOOK_EVERY_S: Final = 1.0
@@ -80,7 +81,7 @@ class LeaseSupport:
 
     def _servers(self, view: View, guest: GuestView) -> tuple[str, ...]:
         """Return the addresses of all servers whose grants the guest may need."""
-        copies = _record(view, COPIES + records.disk_name(guest.vm, guest.uuid), Copies)
+        copies = _record(view, COPIES + find_disk(view, guest.vm, guest.uuid), Copies)
         if copies is None:
             return ()
         keys = sorted(

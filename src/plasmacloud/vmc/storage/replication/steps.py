@@ -79,7 +79,9 @@ def _first(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Ste
         return None
     epoch, volumes = copy.epoch + 1, {name: size for name, size in copy.sizes.items() if name != ROOT}
     claim = Copies(vm=vm.name, uuid=owner.uuid, pool=server.pool, epoch=epoch, term=epoch, server=server.name)
-    return Commit(msgspec.structs.replace(claim, volumes=volumes, holders=(server.name,)))
+    return Commit(
+        msgspec.structs.replace(claim, volumes=volumes, holders=(server.name,), original_name=vm.original_name)
+    )
 
 
 # -- the primary ----------------------------------------------------------------------------------------------------

@@ -1,0 +1,43 @@
+"""The route that renames a VM."""
+
+from typing import Annotated
+
+from litestar import Response, post
+from litestar.params import QueryParameter
+from litestar.types import Scope
+
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import needs, require
+from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.common.http_api import problems
+from plasmacloud.vmc.api.bodies import VmAnswer
+from plasmacloud.vmc.api.vm_actions import VmActions
+from plasmacloud.vmc.service.rename import rename
+
+NewName = Annotated[str, QueryParameter(name="to", description="The new name, within the VM's project.")]
+
+
+@post(
+    "/v1/vms/{name:str}/rename",
+    status_code=200,
+    summary="Rename a stopped VM",
+    responses=problems.refusals(
+        problems.UNAUTHENTICATED,
+        problems.FORBIDDEN,
+        problems.NOT_FOUND,
+        problems.CONFLICT,
+        problems.OUTCOME_UNKNOWN,
+        problems.STORE,
+    ),
+    opt=needs("vm.put"),
+    tags=["vms"],
+)
+async def rename_vm(name: str, to: NewName, client: Client, orders: VmActions, scope: Scope) -> Response[VmAnswer]:
+    """Rename a VM, which keeps its disks, snapshots, addresses and security groups.
+
+    Policies select VMs by name, so this needs the permissions to delete the old name and to create the new one.
+    """
+    new_name = qualify(to, project_of(name))
+    require(scope, "vm.delete", name)
+    require(scope, "vm.put", new_name)
+    return await orders.carry_out(new_name, lambda: rename(client, name, new_name), "")

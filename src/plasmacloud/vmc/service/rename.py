@@ -1,0 +1,153 @@
+"""Renames a stopped VM in one transaction.
+
+All records move to the new name, and every reference follows: start dependencies, security groups, load balancers and
+floating addresses. The UUID stays, and with it the MAC addresses and the snapshots. The disk keeps its name, so no file
+changes on any storage server.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.client import KeyValue, OutcomeUnknown, RangeResult, Txn, delete, get, mod_revision, put, still_unknown
+from plasmacloud.client.ops import Op
+from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.common.network_model import records as network_records
+from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
+from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.common.network_model.topology import KINDS, Topology
+from plasmacloud.common.network_model.validation import members_named
+from plasmacloud.vmc.model import records, replica_status
+from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
+from plasmacloud.vmc.model.records import Phase, VmSpec
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.service import vms
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_MOVED: Final = (records.OWNERS, records.EXPORTS, records.REPORTS, records.SEEDS)
+_DROPPED: Final = (records.VMS, records.ARRIVALS, records.DEPARTURES)
+
+
+async def rename(client: "Client", name: str, new_name: str) -> VmSpec:
+    """Rename a stopped VM within its project, and return its new spec. Raises `VmError`."""
+    new_name = vms.check_name(qualify(new_name, project_of(vms.check_name(name))))
+    if project_of(new_name) != project_of(name):
+        raise vms.BadName(f"{new_name} is a name in another project", hint="a VM cannot change its project")
+    sent: VmSpec | None = None
+    unknown: OutcomeUnknown | None = None
+    for attempt in range(ATTEMPTS):
+        await back_off(attempt)
+        with still_unknown(unknown):
+            networks, view = await read_state(client), await _read(client, name)
+            there = InventoryReader().read(view).vms.get(new_name)
+            if sent is not None and there is not None and there.spec is not None and there.spec.uuid == sent.uuid:
+                return there.spec  # Only the response was lost.
+            sent, txn = plan_rename(view, networks, name, new_name)
+        try:
+            with still_unknown(unknown):
+                if (await client.txn(txn)).succeeded:
+                    return sent
+        except OutcomeUnknown as error:
+            unknown = error
+    raise unknown or vms.Busy(f"the rename of {name} kept conflicting with concurrent changes", hint="try again")
+
+
+async def _read(client: "Client", name: str) -> dict[str, KeyValue]:
+    prefixes = (*vms.PREFIXES, *replica_status.PREFIXES, f"{records.MOVES}{name}/")
+    answer = await client.txn(Txn().then(get(records.SEEDS + name), *(get(key, prefix=True) for key in prefixes)))
+    return {kv.key.decode(): kv for found in answer.responses if isinstance(found, RangeResult) for kv in found}
+
+
+def plan_rename(view: Mapping[str, KeyValue], networks: NetworkState, name: str, new_name: str) -> tuple[VmSpec, Txn]:
+    """Return the new spec, and a transaction that fails if the records have changed. Raises `VmError`."""
+    inventory, disks = InventoryReader().read(view), replica_status.replica_status_in(view)
+    spec = _check(inventory, disks, networks, name, new_name)
+    original = spec.original_name or name
+    renamed = replace(spec, name=new_name, original_name="" if original == new_name else original)
+    writes = {records.VMS + new_name: records.encode_record(renamed)}
+    writes |= {kind + new_name: view[kind + name].value for kind in _MOVED if kind + name in view}
+    moves = f"{records.MOVES}{name}/"
+    writes |= {
+        f"{records.MOVES}{new_name}/{key.removeprefix(moves)}": kv.value
+        for key, kv in view.items()
+        if key.startswith(moves)
+    }
+    if (copies := disks.copies.get(spec.disk)) is not None:
+        moved = replace(copies, vm=new_name, original_name=renamed.original_name)
+        writes[records.COPIES + spec.disk] = records.encode_record(moved)
+    for other in (vm.spec for vm in inventory.vms.values() if vm.spec is not None and name in vm.spec.after):
+        follower = replace(other, after=_with_name(other.after, name, new_name))
+        writes[records.VMS + other.name] = records.encode_record(follower)
+
+    removed = [kind + name for kind in (*_MOVED, *_DROPPED)]
+    read = {*writes, *removed, records.OWNERS + new_name, records.COPIES + spec.disk}
+    compares = (mod_revision(key) == (view[key].mod_revision if key in view else 0) for key in sorted(read))
+    ops = (*(put(key, value) for key, value in writes.items()), *map(delete, removed), delete(moves, prefix=True))
+    return renamed, unchanged(networks).when(*compares).then(*ops, *_network_changes(networks, name, new_name))
+
+
+def _check(inventory: Inventory, disks: ReplicaStatus, networks: NetworkState, name: str, new_name: str) -> VmSpec:
+    """Return the VM's spec if it can be renamed now."""
+    vm = inventory.vms.get(name)
+    if vm is None or vm.spec is None or vm.spec.deleted:
+        neighbours = (other for other in inventory.vms if project_of(other) == project_of(name) and other != name)
+        raise vms.no_such_vm(name, neighbours)
+    if new_name in inventory.vms:
+        raise vms.NameTaken(f"VM {new_name!r} already exists", hint="choose another name")
+    if not _is_stopped(vm):
+        raise vms.VmRuns(f"{name} is not stopped", hint=f"stop it first: `plasma vm stop {name}`")
+    copies = disks.copies.get(vm.spec.disk)
+    if copies is None and vm.owner is not None and vm.owner.generation:
+        raise vms.Busy(f"the disk of {name} has not been created yet", hint=f"see `plasma vm show {name}`")
+    # An older server would drop `Copies.original_name`, and the release of an offline server is not known.
+    able = {server.name for server in disks.servers.values() if server.renames}
+    needed = {server.name for server in disks.servers.values() if server.pool == vm.spec.pool}
+    if lacking := sorted(needed.union(copies.holders if copies else ()) - able):
+        problem = f"these storage servers are offline or run an older release: {', '.join(lacking)}"
+        raise vms.VmError(problem, hint="rename the VM once they are online and upgraded")
+    if outdated := [
+        host.name for host in inventory.hosts.values() if host.record and not host.record.failover_settings
+    ]:
+        raise vms.VmError(f"these hosts run an older release: {', '.join(outdated)}", hint="upgrade them first")
+    if networks.topology != networks.confirmed:
+        raise vms.Busy("a network change is unconfirmed", hint="run `plasma network confirm` or `revert`")
+    topology = networks.topology
+    if new_name in (*topology.port, *topology.balancer) or new_name in set(_members(topology)):
+        raise vms.NameTaken(f"the networks already use the name {new_name!r}", hint="see `plasma network export`")
+    return vm.spec
+
+
+def _is_stopped(vm: Vm) -> bool:
+    wanted = vm.spec is not None and not vm.spec.running
+    return wanted and not vm.illegible and (vm.owner is None or (vm.owner.phase is Phase.STOPPED and not vm.owner.host))
+
+
+def _members(topology: Topology) -> Iterator[str]:
+    return (member for kind in KINDS for it in topology.of(kind).values() for member in members_named(it))
+
+
+def _network_changes(networks: NetworkState, name: str, new_name: str) -> Iterator[Op]:
+    """Yield the writes that keep the VM in its groups and load balancers, and keep its floating addresses."""
+    yield put(network_records.ALLOCATION, b"")  # Network changes that were checked against the old name must fail.
+    topology = networks.topology
+    if name in set(_members(topology)):
+        renamed = replace(
+            topology,
+            group={
+                key: replace(it, members=_with_name(it.members, name, new_name)) for key, it in topology.group.items()
+            },
+            balancer={
+                key: replace(it, members=_with_name(it.members, name, new_name))
+                for key, it in topology.balancer.items()
+            },
+            floating={key: replace(it, to=new_name) if it.to == name else it for key, it in topology.floating.items()},
+        )
+        yield put(network_records.TOPOLOGY, msgspec.json.encode(renamed))
+
+
+def _with_name(names: tuple[str, ...], name: str, new_name: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(new_name if each == name else each for each in names))
