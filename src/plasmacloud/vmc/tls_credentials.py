@@ -1,6 +1,6 @@
-"""TLS credentials for QEMU's network traffic on hosts and storage servers, and the check of when TLS is required.
+"""TLS credentials for QEMU's tools on storage servers, and the check of when TLS is required.
 
-QEMU uses the same certificate with which the machine connects to the store. It expects fixed file names, and reads the
+The tools use the machine's own certificate; guests do not. QEMU expects fixed file names, and reads the
 files only once, when a credentials object is created. This module therefore creates symlinks with those names, and
 derives the object's ID from the state of the files, so that the first connection after a renewal creates a new object.
 """
@@ -17,7 +17,7 @@ from plasmacloud.base.tls import TlsFiles
 
 FLAGS: Final = "--cacert, --cert and --key"
 
-_FFDHE2048: Final = """\
+FFDHE2048: Final = """\
 -----BEGIN DH PARAMETERS-----
 MIIBCAKCAQEA//////////+t+FRYortKmq/cViAnPTzx2LnFg84tNpWp4TZBFGQz
 +8yTnc4kmz75fS/jY2MMddj2gbICrsRhetPfHtXV/WVhJDP1H18GbtCFY2VVPe0a
@@ -50,7 +50,7 @@ class TlsCredentials:
             for name, file in links.items():
                 (directory / name).unlink(missing_ok=True)
                 (directory / name).symlink_to(file.absolute())
-            (directory / "dh-params.pem").write_text(_FFDHE2048)
+            (directory / "dh-params.pem").write_text(FFDHE2048)
         except OSError as error:
             raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
 
@@ -63,14 +63,20 @@ class TlsCredentials:
         return self._object("server")
 
     def _object(self, endpoint: str) -> dict[str, object]:
-        return {
-            "qom-type": "tls-creds-x509",
-            "id": f"tls-{endpoint}-{zlib.crc32(repr(self.files.stamp()).encode()):08x}",
-            "endpoint": endpoint,
-            "dir": str(self._directory),
-            "verify-peer": True,
-            "sanity-check": False,  # before QEMU 10.2, this check rejects elliptic-curve keys (RFC 8813)
-        }
+        name = f"tls-{endpoint}-{zlib.crc32(repr(self.files.stamp()).encode()):08x}"
+        return credentials_object(name, endpoint, str(self._directory))
+
+
+def credentials_object(name: str, endpoint: str, directory: str) -> dict[str, object]:
+    """Return the `object-add` arguments for the credentials in a directory."""
+    return {
+        "qom-type": "tls-creds-x509",
+        "id": name,
+        "endpoint": endpoint,
+        "dir": directory,
+        "verify-peer": True,
+        "sanity-check": False,  # before QEMU 10.2, this check rejects elliptic-curve keys (RFC 8813)
+    }
 
 
 async def add_credentials(execute: Execute, credentials: Mapping[str, object]) -> str:

@@ -8,6 +8,7 @@ from typing import Any, cast
 import msgspec
 
 from plasmacloud.base.logging import kept_events
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.tls import HostTls
@@ -75,7 +76,7 @@ class Store:
         self.said.append(decode_record(value, Departure))
 
 
-PLAIN = HostTls("h1", None, required=False)
+PLAIN = HostTls("h1", TlsFiles(), Path(), required=False)
 
 
 def departures(store: Store, path: Path) -> OutgoingMigrations:

@@ -14,7 +14,10 @@ from test_host_drain import running
 
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.client import Client
 from plasmacloud.guests.ticker import find_flaws, read_disk
+from plasmacloud.vmc.service.rename import rename
 from plasmacloud.vmc.storage.nbd import PULSE, describe
 from plasmacloud.vmc.storage.tls import PoolTls
 
@@ -67,6 +70,10 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         assert exit_code in (None, done.returncode), done.stderr
         return done.stdout + done.stderr
 
+    async def rename_clock() -> None:
+        async with Client([store], tls=ClientTls(TlsFiles.of(pki, "operator"))) as client:
+            await rename(client, "clock", "watch")
+
     def counter(server: str) -> int:
         disks = list((tmp_path / server / "disks").glob("clock-*.raw"))
         state = read_disk(disks[0]).state if disks else None
@@ -88,10 +95,11 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         assert "T0000" in plasma("vm", "console", "clock", "--log")
 
         here = json.loads(plasma("vm", "show", "clock", "-o", "json"))["host"]
-        issue(pki, here, ["127.0.0.1"], replace=True)
-        eventually(
-            "it uses the new certificate", lambda: "reconnecting guest" in (tmp_path / f"{here}.log").read_text()
-        )
+        (credentials,) = (tmp_path / here / "guest-tls").iterdir()
+        assert (credentials / "client-key.pem").read_bytes() != (pki / f"{here}.key").read_bytes()
+        authority = (pki / "ca.crt").read_bytes()
+        (pki / "ca.crt").write_bytes(authority + b"\n")
+        eventually("it follows the CA file", lambda: "reconnecting guest" in (tmp_path / f"{here}.log").read_text())
         before = counter("a")
         eventually("it ticks on", lambda: counter("a") > before + 5)
 
@@ -111,6 +119,11 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         before = counter("a")
         eventually("it ticks elsewhere", lambda: counter("a") > before + 5)
 
+        host_keys = {(pki / f"{name}.key").read_bytes() for name in ("h1", "h2")}
+        guest_keys = {key.read_bytes() for key in tmp_path.glob("h?/guest-tls/*/*-key.pem")}
+        assert guest_keys
+        assert not guest_keys & host_keys, "no QEMU has got its host's key, for its disk or for the migration"
+
         plasma("vm", "snapshot", "create", "clock", "early")
         plasma("image", "create", "base", "--from-vm", "clock", "--snapshot", "early")
         plasma("vm", "launch", "ticker", "other")  # so that two resyncs begin together
@@ -119,9 +132,17 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
             assert "resync failed" not in (tmp_path / "a.log").read_text()
             eventually("the image follows", (tmp_path / "b" / "images" / "base.volume").exists)
             eventually("the snapshot follows", lambda: any((tmp_path / "b" / "snapshots").glob("*[!w]/root.raw")))
+            plasma("vm", "stop", "clock", "--force")
+            asyncio.run(rename_clock())
+            plasma("vm", "launch", "ticker", "clock", "--stopped")  # The old name is free again.
+            before = counter("a")
+            plasma("vm", "start", "watch")
+            eventually("it ticks under its new name", lambda: counter("a") > before + 5)
+            assert "early" in plasma("vm", "snapshot", "list", "watch")
+            eventually("it is protected again", lambda: "in sync on" in plasma("vm", "show", "watch"))
             before = counter("a")
             first.kill()
             eventually("it goes on from the second copy", lambda: counter("b") > before + 20)
             log = read_disk(next((tmp_path / "b" / "disks").glob("clock-*.raw")))
             assert find_flaws(log) == ()
-            assert {tick.boot for tick in log.ring} == {1}, "it was not started anew"
+            assert max(tick.boot for tick in log.ring) == 2, "only the rename has restarted it"

@@ -13,7 +13,7 @@
     gateway.log             output of the VM networks' gateways
     accelerator.json        the accelerator that was verified, and during which boot
     cpu-models.json         the CPU models that this host provides
-    guest-tls/              copies of the host's certificate and key that confined guests can read
+    guest-ca.pem            the certificate and key of the CA that certifies this host's guests
     vms/VM-UUID.console     the guest's serial console log
     vms/VM-UUID.tap         the name of the VM's TAP interface
     vms/VM-UUID.gN.log      QEMU's output

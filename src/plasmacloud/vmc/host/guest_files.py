@@ -5,6 +5,7 @@
     guests/VM-UUID.gN.devices    the devices that the guest has; see `agent.plugged_devices`
     guests/VM-UUID.gN.location   where its firmware's volumes are exported; see `firmware.launcher`
     guests/VM-UUID.gN.log        the output of the process that writes those volumes
+    guest-tls/VM-UUID.gN.tls-*/  its TLS credentials; see `agent.tls`
     vms/VM-UUID.gN.mon           the monitor of `agent.guest_watch`
     vms/VM-UUID.gN.qga           the channel to the guest agent
     vms/VM-UUID.gN.vars          the socket for its UEFI variables
@@ -20,6 +21,8 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.vmc.host.data_dir import DataDir
+
+CREDENTIALS: Final = "guest-tls"
 
 _PRIVATE: Final = re.compile(r"(.*\.g\d+)\..*")
 _IN_VMS: Final = re.compile(r"(.*\.g\d+)\.(mon|qga|vars|tpm|tpm-state|nic\d\..*\.nic)")
@@ -37,8 +40,15 @@ def remove_leftovers(data_dir: DataDir, here: Collection[str], starting: tuple[s
 
     Raises `OSError`.
     """
-    for directory, pattern in ((private_directory(data_dir), _PRIVATE), (data_dir.vms, _IN_VMS)):
-        for file in directory.iterdir():
+    credentials = data_dir.path / CREDENTIALS
+    for shared in credentials.glob("*.pem"):  # An earlier version gave all guests the host's certificate and key.
+        shared.unlink()
+    for directory, pattern in (
+        (private_directory(data_dir), _PRIVATE),
+        (credentials, _PRIVATE),
+        (data_dir.vms, _IN_VMS),
+    ):
+        for file in directory.glob("*"):
             found = pattern.fullmatch(file.name)
             if found and found[1] not in here and not file.name.startswith(starting):
                 if file.is_dir() and not file.is_symlink():

@@ -209,7 +209,9 @@ class Disk:
         await in_thread(self._prepare, None if shared else (_BOOT_ID, generation))
         if ROOT not in self._files.group.volumes:
             return
-        export = DiskExport(export_name(self._vm, self._uuid, generation), self._files.group, write_through=shared)
+        export = DiskExport(
+            export_name(self._vm, self._uuid, generation), self._files.group, write_through=shared, guest=self._uuid
+        )
         self._exports[generation] = self._pool.exports[export.name] = export
         self._opened_ns = time.time_ns()
         self._problem = ""

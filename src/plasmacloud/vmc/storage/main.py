@@ -23,6 +23,7 @@ from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.engine.listener import NbdListener
+from plasmacloud.vmc.storage.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.images.server import receiving_images
 from plasmacloud.vmc.storage.placement_rebalance import end_finished_rebalances
 from plasmacloud.vmc.storage.server import PoolServer, log
@@ -141,7 +142,8 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu) -> None:
         credentials = None if config.files is None else TlsCredentials(config.files, private / "tls")
         tls = PoolTls(credentials, required=config.tls)
         server_tls = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
-        listener = stack.enter_context(contextlib.closing(NbdListener(config.listen, server_tls)))
+        disk_tls = DiskTls(config.files) if config.tls and config.files else None
+        listener = stack.enter_context(contextlib.closing(NbdListener(config.listen, disk_tls)))
         server = PoolServer(
             client, config.name, str(config.advertise), files, qemu, listener, tls, config.host, config.settings
         )

@@ -21,7 +21,7 @@ from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, DiskServer, Export, decode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, HOSTS, OWNERS, Copies, DiskServer, Export, decode_record
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import PROTOCOL, REPLICA_HOLD, ResyncProgress
 from plasmacloud.vmc.qemu_programs import Qemu
@@ -87,7 +87,9 @@ class PoolServer:
         )
         self._server = files.server_name()
         self._health = DiskHealth(files)
-        own = DiskServer(name=self._server, pool=name, address=address, host=host, tls=tls.required, protocol=PROTOCOL)
+        own = DiskServer(
+            name=self._server, pool=name, address=address, host=host, tls=tls.required, protocol=PROTOCOL, renames=True
+        )
         self._registration = Registration(client, own, files, self._health, settings, self._resyncs)
         self._probes = PeerProbes(self._link_changed, tls)
         self._errors = ErrorThrottle("read the store")
@@ -179,7 +181,7 @@ class PoolServer:
         """Check the VMs whenever a record changes."""
         while True:
             try:
-                async with self._client.mirror([*placement.PREFIXES, EXPORTS, REPLICA_HOLD]) as mirror:
+                async with self._client.mirror([*placement.PREFIXES, EXPORTS, HOSTS, REPLICA_HOLD]) as mirror:
                     self._records.mirror = mirror
                     self._grants.follow(mirror)
                     self._errors.succeeded()
@@ -215,7 +217,7 @@ class PoolServer:
         if time.monotonic() >= self._all_at:
             self._all_at = time.monotonic() + _LOOK_S
             self._due = {vm_of(key) for key in self._looked_at if key.startswith((OWNERS, COPIES))}
-        due, self._due = self._due, set()
+        due, self._due = self._records.with_new_names(self._due), set()
         for name in due:
             if name in self._working:
                 self._overtake(name)
@@ -232,6 +234,8 @@ class PoolServer:
         self._looked_at = view
         self._records.index(view)
         self._placement = placement.Placement(self._reader.read(view), replica_status_in(view))
+        hosts = (host.record for host in self._placement.inventory.hosts.values())
+        self._listener.trust_guests_of(host.guest_ca for host in hosts if host is not None and host.guest_ca)
         if (turn := self._placement.turn(self._name)) != self._moving:
             self._due.update(vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
             self._moving, self._moves_at = turn, time.monotonic() + _PAUSE_WITHIN_S
@@ -303,7 +307,7 @@ class PoolServer:
             return None
         if vm.disk not in self.disks:
             try:
-                notes = DiskMetadata(vm=vm.name, uuid=vm.uuid)
+                notes = DiskMetadata(vm=vm.original_name or vm.name, uuid=vm.uuid)
                 self.disks[vm.disk] = Disk(self._pool, notes, self._unclaimed.pop(vm.disk, {}))
             except ConfigError:
                 return None

@@ -25,11 +25,11 @@ from plasmacloud.vmc.host.agent.networks import Networks
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
-from plasmacloud.vmc.host.agent.tls import host_tls
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
 _STORE_AGAIN_S = 0.3
 _FAILED_AGAIN_S = 3.0
@@ -56,7 +56,8 @@ async def run_agent(config: AgentConfig) -> None:
             config, qemu, client, keeper, data_dir, changed, listener.getsockname()[0], plugged, gateways.probe
         )
 
-        reach = DiskReach(client, PoolTls(host_tls(config.host, data_dir.path / "tls").credentials))
+        credentials = TlsCredentials(files, data_dir.path / "tls") if is_complete(files) else None
+        reach = DiskReach(client, PoolTls(credentials))
         registration = Registration(config, qemu, client, listener.getsockname()[0], reach)
         networks = Networks(config, client, keeper, gateways, plugged, data_dir, listener.getsockname()[0])
 

@@ -51,7 +51,7 @@ class DiskFollower:
         return self._known.get(guest.vm) != self._connection_key(export)
 
     def _connection_key(self, export: Export) -> object:
-        return export.name, export.address, export.opened_ns, export.volumes, self._tls.stamp(needed=export.tls)
+        return export.name, export.address, export.opened_ns, export.volumes, self._tls.stamp(export)
 
     async def disconnect_disk(self, guest: GuestView, export: Export) -> None:
         """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.request`."""
@@ -76,7 +76,7 @@ class DiskFollower:
         """Connect each drive, and tell the guest of new sizes. Raises `MonitorError` or `NoCertificate`."""
         plugged = self._plugged.of(guest)
         self._firmware.locate(stem_of(guest), plugged.devices, export)
-        credentials = await self._tls.for_connecting(monitor, needed=export.tls)
+        credentials = await self._tls.add_for_disk(monitor, guest, export)
         nodes = await nbd_connection.node_sizes(monitor)
         # A CD that has left the export is about to be ejected, and a disk without nodes has just been unplugged.
         wanted = {

@@ -45,7 +45,7 @@ from plasmacloud.vmc.host.agent.reconcile import (
     plan,
     startable_devices,
 )
-from plasmacloud.vmc.host.agent.tls import NoCertificate, host_tls
+from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.firmware.launcher import StateProcesses
@@ -123,7 +123,13 @@ class GuestLoop:
         self._data_dir = data_dir
         self._changed = changed
         self._listen_host = listen_host
-        self._tls = host_tls(config.host, data_dir.path / "tls")
+        self._tls = HostTls(
+            self._host,
+            config.host.store.tls_files,
+            data_dir.path,
+            required=config.host.tls,
+            own_users=self._sandbox.own_users,
+        )
         self._departures = OutgoingMigrations(
             client, self._host, self._monitor_path, changed, accelerator=config.accelerator, tls=self._tls
         )
@@ -359,7 +365,7 @@ class GuestLoop:
                 self._wait(vm, _VOLUME_RETRY_S)
                 return
             spec = msgspec.structs.replace(spec, devices=devices)
-            credentials = self._tls.as_client() if wanted.export.tls else None
+            credentials = self._tls.for_disk(Run(vm, spec.uuid, wanted.owner.generation), wanted.export)
             argv = qemu_command(self._program, spec, wanted.export, credentials=credentials)
             create_tap(self._data_dir.vms, spec)
             await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
@@ -375,7 +381,7 @@ class GuestLoop:
         """Return the devices to start with, or None while the pool is creating a volume. Raises `UnusableSpecError`."""
         created: dict[str, int] = {}
         if export.volume_problem:
-            found = (await self._client.get(COPIES + records.disk_name(spec.name, spec.uuid))).first
+            found = (await self._client.get(COPIES + spec.disk)).first
             created = records.decode_record(found.value, Copies).volumes if found is not None else {}
         devices = startable_devices(spec.devices, export, created)
         if devices is None and (export.volume_problem or not export.volumes):
@@ -434,13 +440,18 @@ class GuestLoop:
         """Make the migration target listen, and publish its address."""
         assert wanted.export is not None
         here = own_address(self._listen_host, parse_address(wanted.export.address))
-        address = await listen(self._monitor_path(guest), here, self._tls)
+        assert wanted.owner is not None
+        source = (await self._client.get(records.HOSTS + wanted.owner.host)).first
+        source_ca = "" if source is None else records.decode_record(source.value, records.HostRecord).guest_ca
+        credentials = functools.partial(self._tls.add_for_target, guest=guest, source_ca=source_ca)
+        address = await listen(self._monitor_path(guest), here, credentials)
         arrival = MigrationTarget(
             uuid=guest.uuid,
             generation=guest.generation,
             host=self._host,
             address=address,
             tls=self._tls.required,
+            guest_ca=self._tls.target_ca(source_ca),
             hardware=running_hardware(guest),
             plugged=self._plugged.of(guest),
         )

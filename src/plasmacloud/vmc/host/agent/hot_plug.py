@@ -83,7 +83,7 @@ class HotPlug:
         attempt = self._attempts[guest.vm]
         again_s = attempt.again_s = time.monotonic() + _AGAIN_S
         async with connect(self._monitor_path(guest)) as monitor:
-            credentials = await self._tls.for_connecting(monitor, needed=export.tls)
+            credentials = await self._tls.add_for_disk(monitor, guest, export)
             work = _Pass(monitor, guest, export, credentials, self._plugged, self._vms)
             await work.run(attempt.target)
         problems = work.problems

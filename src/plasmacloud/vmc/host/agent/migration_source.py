@@ -122,7 +122,7 @@ class OutgoingMigrations:
         log.info("starting live migration", vm=guest.vm, to=arrival.host, address=arrival.address)
         async with connect(self._monitor_path(guest)) as monitor:
             try:
-                credentials = await self._tls.for_connecting(monitor, needed=arrival.tls)
+                credentials = await self._tls.add_for_source(monitor, guest, arrival)
                 # QEMU may have been upgraded on this host since the guest started.
                 version = (await monitor.execute("query-version"))["qemu"]
                 pause = must_pause(self._accelerator, (version["major"], version["minor"]))
@@ -151,12 +151,12 @@ class OutgoingMigrations:
                 await asyncio.sleep(_AGAIN_S)
 
 
-async def _begin(monitor: GuestMonitor, address: str, credentials: str, *, pause: bool) -> int:
+async def _begin(monitor: GuestMonitor, address: str, credentials: dict[str, object], *, pause: bool) -> int:
     """Start the migration. Return the time at which the guest was paused, or 0 if it keeps running."""
     capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge", "return-path")]
     await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})
     limits: dict[str, object] = {"max-bandwidth": _UNLIMITED, "downtime-limit": allowed_pause_ms(0.0)}
-    limits |= {**_THROTTLING, "tls-creds": credentials}  # Empty credentials mean plain text.
+    limits |= {**_THROTTLING, **credentials}
     await monitor.execute("migrate-set-parameters", limits)
     stopped_ns = 0
     if pause:

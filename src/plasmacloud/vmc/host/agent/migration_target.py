@@ -15,7 +15,6 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.address import Address, is_loopback
-from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
 from plasmacloud.vmc.model.devices import Plugged
@@ -65,15 +64,15 @@ def own_address(listen: str, pool: Address) -> str:
         return str(towards.getsockname()[0])
 
 
-async def listen(path: str, host: str, tls: HostTls) -> str:
+async def listen(path: str, host: str, add_credentials: Callable[[GuestMonitor], Awaitable[dict[str, object]]]) -> str:
     """Make the guest listen for an incoming migration on ``host``, and return the address with its port.
 
-    ``path`` is the guest's monitor socket. Raises `MonitorError`.
+    ``path`` is the guest's monitor socket, and ``add_credentials`` returns the TLS parameters. Raises `MonitorError`.
     """
     async with connect(path) as monitor:
         status = await monitor.execute("query-migrate")
         if not status.get("socket-address"):  # otherwise a previous agent has done it
-            await monitor.execute("migrate-set-parameters", {"tls-creds": await tls.for_listening(monitor)})
+            await monitor.execute("migrate-set-parameters", await add_credentials(monitor))
             await monitor.execute("migrate-incoming", {"uri": f"tcp:{Address(host, 0)}"})
             status = await monitor.execute("query-migrate")
         port = int(status["socket-address"][0]["port"])

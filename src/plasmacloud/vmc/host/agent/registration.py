@@ -9,6 +9,7 @@ from plasmacloud.base.boot_id import boot_id
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
+from plasmacloud.vmc.host.agent.tls import open_authority
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.host.qemu.accelerator import cpu_model
@@ -35,6 +36,8 @@ class Registration:
         self._tunnels = False
         self._hardware = supported_hardware(qemu)
         self._cpu_models = usable_models(qemu, config.accelerator, Path(config.host.data_dir, "cpu-models.json"))
+        authority = open_authority(config.host.store.tls_files, Path(config.host.data_dir))
+        self._guest_ca = "" if authority is None else authority.certificate
         self._started_ns = time.time_ns()
         self.done = asyncio.Event()
 
@@ -66,6 +69,7 @@ class Registration:
             console=host.console,
             tls=host.tls,
             certificate=is_complete(host.store.tls_files),
+            guest_ca=self._guest_ca,
             tunnels=self._tunnels,
             bridges=usable_bridges(),
             reaches=self._reach.answers(),

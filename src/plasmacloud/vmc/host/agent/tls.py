@@ -1,64 +1,141 @@
 """TLS credentials for guests' disk connections and live migrations.
 
 The listening side decides whether TLS is required: the storage server for disks (`Export.tls`), the target host for
-migrations (`MigrationTarget.tls`).
+migrations (`MigrationTarget.tls`). QEMU gets a certificate that is valid for its own VM only (`guest_certificates`). It
+gets the host's certificate only for a peer of release 0.2.0, which accepts no other.
+
+QEMU reads a directory with fixed file names, once, when a credentials object is created. Each set of credentials
+therefore has its own directory and object ID, both named after a digest of what the set depends on.
 """
 
+import hashlib
+import os
+import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.host.config import HostConfig
-from plasmacloud.vmc.host.qemu.confinement import GuestCredentials
-from plasmacloud.vmc.tls_credentials import FLAGS, TlsCredentials, add_credentials, is_complete
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.vmc.guest_certificates import GuestAuthority, KeyPair, distinguished_name, host_name
+from plasmacloud.vmc.host.data_dir import run_stem
+from plasmacloud.vmc.host.guest_files import CREDENTIALS
+from plasmacloud.vmc.host.qemu.confinement import guest_user
+from plasmacloud.vmc.model.records import Export, MigrationTarget
+from plasmacloud.vmc.qemu_programs import GUEST_GROUP
+from plasmacloud.vmc.tls_credentials import FFDHE2048, FLAGS, add_credentials, credentials_object, is_complete
 
 if TYPE_CHECKING:
+    from plasmacloud.vmc.host.protocol import GuestView
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
+
+_SOURCE_CHECK: Final = "migration-source"
 
 
 class NoCertificate(ConfigError):
-    """The peer requires TLS, but this host has no certificate."""
+    """The peer requires TLS, but this host cannot provide a certificate."""
+
+
+class Run(NamedTuple):
+    """One QEMU process of a VM, which may not have started yet."""
+
+    vm: str
+    uuid: str
+    generation: int
 
 
 class HostTls:
-    """A host's TLS settings. ``required`` demands TLS for incoming migrations; ``credentials`` may be None."""
+    """A host's TLS settings. ``files`` is its certificate, if any, and ``required`` demands TLS for migrations.
 
-    def __init__(self, host: str, credentials: TlsCredentials | None, *, required: bool) -> None:
-        self._host = host
-        self.credentials = credentials
+    With ``own_users``, each VM runs under a user ID of its own. Raises `ConfigError`.
+    """
+
+    def __init__(self, host: str, files: TlsFiles, data_dir: Path, *, required: bool, own_users: bool = False) -> None:
         self.required = required
+        self._host = host
+        self._files = files
+        self._directory = data_dir / CREDENTIALS
+        self._own_users = own_users
+        self._authority = open_authority(files, data_dir)
 
-    def stamp(self, *, needed: bool) -> str:
-        """Return a value that changes when the certificate is renewed, or "" if TLS is not needed."""
-        if not needed:
-            return ""
-        return "missing" if self.credentials is None else str(self.credentials.as_client()["id"])
+    def stamp(self, export: Export) -> object:
+        """Return a value that changes when a guest needs new credentials for this export."""
+        return self._files.stamp()[2 if export.guest_certificates else 0 :] if export.tls else None
 
-    def as_client(self) -> dict[str, object]:
-        """Return the client credentials as a QEMU ``-object``. Raises `NoCertificate`."""
-        if self.credentials is None:
+    def for_disk(self, run: "Run | GuestView", export: Export) -> dict[str, object] | None:
+        """Return the QEMU ``-object`` for connecting to the export, or None for plain text. Raises `NoCertificate`."""
+        return self._object(run, "client", own=export.guest_certificates) if export.tls else None
+
+    async def add_for_disk(self, monitor: "GuestMonitor", guest: "GuestView", export: Export) -> str:
+        """Load `for_disk` into QEMU and return its ID, or "". Raises `NoCertificate` or `MonitorError`."""
+        credentials = self.for_disk(guest, export)
+        return "" if credentials is None else await add_credentials(monitor.execute, credentials)
+
+    async def add_for_source(
+        self, monitor: "GuestMonitor", guest: "GuestView", target: MigrationTarget
+    ) -> dict[str, object]:
+        """Load credentials into a migration's source, and return its parameters. Empty values mean plain text."""
+        if not target.tls:
+            return {"tls-creds": ""}
+        credentials = self._object(guest, "client", own=bool(target.guest_ca), trusted=target.guest_ca)
+        name = host_name(guest.uuid) if target.guest_ca else ""
+        return {"tls-creds": await add_credentials(monitor.execute, credentials), "tls-hostname": name}
+
+    async def add_for_target(self, monitor: "GuestMonitor", guest: "GuestView", source_ca: str) -> dict[str, object]:
+        """Do the same for a migration's target. ``source_ca`` is the source's `HostRecord.guest_ca`."""
+        if not self.required:
+            return {"tls-creds": ""}
+        credentials = self._object(guest, "server", own=bool(source_ca), trusted=source_ca)
+        parameters: dict[str, object] = {"tls-creds": await add_credentials(monitor.execute, credentials)}
+        if source_ca:
+            check = {"qom-type": "authz-simple", "id": _SOURCE_CHECK, "identity": distinguished_name(guest.uuid)}
+            parameters["tls-authz"] = await add_credentials(monitor.execute, check)
+        return parameters
+
+    def target_ca(self, source_ca: str) -> str:
+        """Return the `MigrationTarget.guest_ca` that belongs to `add_for_target`."""
+        return self._authority.certificate if self._authority is not None and self.required and source_ca else ""
+
+    def _object(
+        self, run: "Run | GuestView", endpoint: Literal["client", "server"], *, own: bool, trusted: str = ""
+    ) -> dict[str, object]:
+        """Provide the VM's ``own`` certificate or the host's, with the CA ``trusted`` or else the cluster's."""
+        if self._authority is None:
             raise NoCertificate(
                 f"{self._host} has no certificate, but the peer requires TLS: start its `plasma host run` with {FLAGS}"
             )
-        return self.credentials.as_client()
+        assert self._files.certificate is not None
+        assert self._files.key is not None
+        assert self._files.authority is not None
+        try:
+            ca = trusted.encode() or self._files.authority.read_bytes()
+            host = None if own else KeyPair(self._files.certificate.read_bytes(), self._files.key.read_bytes())
+            issued = self._authority.certificate.encode() if host is None else host.certificate
+            name = f"tls-{endpoint}-{hashlib.sha256(ca + issued).hexdigest()[:8]}"
+            directory = self._directory / f"{run_stem(run.vm, run.uuid, run.generation)}.{name}"
+            if not directory.exists():
+                pair = host or self._authority.issue(run.uuid)
+                files = {"ca-cert": ca, f"{endpoint}-cert": pair.certificate, f"{endpoint}-key": pair.key}
+                self._write(directory, files | {"dh-params": FFDHE2048.encode()}, run)
+        except OSError as error:
+            raise NoCertificate(f"cannot provide a certificate for {run.vm}: {error}") from error
+        return credentials_object(name, endpoint, f"{CREDENTIALS}/{directory.name}")
 
-    async def for_connecting(self, monitor: "GuestMonitor", *, needed: bool) -> str:
-        """Load client credentials into QEMU and return their ID, or "" for plain text.
+    def _write(self, directory: Path, files: dict[str, bytes], run: "Run | GuestView") -> None:
+        """Create a directory that no guest can change, with files that only this VM can read."""
+        draft = directory.with_name(f"{directory.name}.new")
+        shutil.rmtree(draft, ignore_errors=True)
+        for each in (self._directory, draft):
+            each.mkdir(exist_ok=True)
+            each.chmod(0o711 if self._own_users else 0o700)
+        for name, content in files.items():
+            file = draft / f"{name}.pem"
+            file.touch(0o600)
+            file.write_bytes(content)
+            if self._own_users:
+                os.chown(file, guest_user(run_stem(run.vm, run.uuid, run.generation)), GUEST_GROUP)
+        draft.rename(directory)
 
-        Raises `NoCertificate` or `MonitorError`.
-        """
-        return await add_credentials(monitor.execute, self.as_client()) if needed else ""
 
-    async def for_listening(self, monitor: "GuestMonitor") -> str:
-        """Load server credentials into QEMU and return their ID, or "" for plain text. Raises `MonitorError`."""
-        if not self.required:
-            return ""
-        assert self.credentials is not None
-        return await add_credentials(monitor.execute, self.credentials.as_server())
-
-
-def host_tls(config: HostConfig, directory: Path) -> HostTls:
-    """Build the host's TLS settings, with `TlsCredentials` kept in ``directory``. Raises `ConfigError`."""
-    files = config.store.tls_files
-    credentials = GuestCredentials(files, directory) if is_complete(files) else None
-    return HostTls(config.name, credentials, required=config.tls)
+def open_authority(files: TlsFiles, data_dir: Path) -> GuestAuthority | None:
+    """Return the host's CA for guests, or None if the host uses no TLS. Raises `ConfigError`."""
+    return GuestAuthority(data_dir / "guest-ca.pem") if is_complete(files) else None

@@ -22,10 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.tls import TlsFiles
+from plasmacloud.vmc.host.guest_files import CREDENTIALS
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP, Qemu
 from plasmacloud.vmc.sandbox import can_become, landlock_version, open_tap, sandbox_command
-from plasmacloud.vmc.tls_credentials import TlsCredentials
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
@@ -34,7 +33,6 @@ SECCOMP: Final = ("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=den
 
 _USERS: Final = range(GUEST_GROUP + 1, 0x7FFE_0000)
 _KVM: Final = Path("/dev/kvm")
-_TLS: Final = "guest-tls"
 _FIRST_TAP_FD: Final = 700
 _PROBE_S: Final = 20.0
 _STEM: Final = re.compile(r".*-[0-9a-f]{8}(?=\.|$)")
@@ -89,6 +87,11 @@ class GuestSandbox:
             return True  # QEMU's own error is then reported for the VM.
         return done.returncode == 0
 
+    @property
+    def own_users(self) -> bool:
+        """Whether each VM runs under a user ID of its own."""
+        return not self._shares_user
+
     def gaps(self) -> list[str]:
         """Describe each mechanism that this machine cannot provide."""
         gaps = [f"guests do not get their own user IDs, because {self._shares_user}"] if self._shares_user else []
@@ -111,7 +114,8 @@ class GuestSandbox:
 
     def _wrap(self, stem: str, argv: Sequence[str], taps: tuple[tuple[int, str, bool], ...]) -> tuple[str, ...]:
         vms = self._directory / "vms"
-        read = (*self._qemu.own_files, str(self._directory / _TLS), *_RESOLVER, *_RESOLVER_DIRECTORIES)
+        (self._directory / CREDENTIALS).mkdir(mode=0o700, exist_ok=True)  # Landlock needs it to exist at the start.
+        read = (*self._qemu.own_files, str(self._directory / CREDENTIALS), *_RESOLVER, *_RESOLVER_DIRECTORIES)
         user: tuple[int, ...] = ()
         if not self._shares_user:
             try:
@@ -139,42 +143,6 @@ class GuestSandbox:
         if self._kvm and not _open_to_users(_KVM):
             return f"only root may open {_KVM}; give it to a group such as kvm, with mode 0660"
         return ""
-
-
-class GuestCredentials(TlsCredentials):
-    """TLS credentials that confined guests can read: copies that are refreshed after a renewal.
-
-    ``directory`` is a subdirectory of the host's data directory.
-    """
-
-    def __init__(self, files: TlsFiles, directory: Path) -> None:
-        super().__init__(files, directory)
-        self._copies = directory.parent / _TLS
-        self._copied: object = None
-        self._refresh()
-
-    def _object(self, endpoint: str) -> dict[str, object]:
-        self._refresh()
-        return {**super()._object(endpoint), "dir": _TLS}
-
-    def _refresh(self) -> None:
-        stamp = self.files.stamp()
-        if stamp == self._copied:
-            return
-        group = GUEST_GROUP if can_become(GUEST_GROUP) else -1
-        try:
-            self._copies.mkdir(mode=0o700, exist_ok=True)
-            if group >= 0:
-                _share(self._copies, 0o710)
-            for source in self._directory.glob("*.pem"):
-                draft = self._copies / f"{source.name}.new"
-                draft.write_bytes(source.read_bytes())
-                os.chown(draft, -1, group)
-                draft.chmod(0o640 if group >= 0 else 0o600)
-                draft.replace(self._copies / source.name)
-        except OSError as error:
-            raise ConfigError(f"cannot copy the host's certificate to {self._copies}: {error.strerror}") from error
-        self._copied = stamp
 
 
 def _make_private(files: Iterable[Path]) -> None:

@@ -28,6 +28,11 @@ class Channel:
     def is_encrypted(self) -> bool:
         return self._tls is not None
 
+    @property
+    def peer_certificate(self) -> bytes | None:
+        """The peer's verified DER certificate, or None without TLS."""
+        return None if self._tls is None else self._tls.peer_certificate
+
     def start_tls(self, context: ssl.SSLContext, server_hostname: str | None = None) -> None:
         """Negotiate TLS, as the client if ``server_hostname`` is given. Buffered plaintext is discarded."""
         self._tls = _Tls(self._socket, context, server_hostname)
@@ -85,6 +90,7 @@ class _Tls(io.RawIOBase):
         while True:
             try:
                 self._session.do_handshake()
+                self.peer_certificate = self._session.getpeercert(binary_form=True)
                 return
             except ssl.SSLWantReadError:
                 pass

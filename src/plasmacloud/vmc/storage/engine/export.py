@@ -20,11 +20,21 @@ _IN_FLIGHT: Final = 64
 class DiskExport:
     """The export of one generation to a host. Its volumes are NBD exports whose names begin with ``name``.
 
-    With ``write_through``, every write is synced before it is acknowledged.
+    With ``write_through``, every write is synced before it is acknowledged. ``guest`` is the UUID of the VM whose QEMU
+    may open the export; otherwise only machines may.
     """
 
-    def __init__(self, name: str, group: VolumeGroup, *, write_through: bool = False, description: str = "") -> None:
+    def __init__(
+        self,
+        name: str,
+        group: VolumeGroup,
+        *,
+        write_through: bool = False,
+        description: str = "",
+        guest: str | None = None,
+    ) -> None:
         self.name = name
+        self.guest = guest
         self.group = group
         self.write_through = write_through
         self.description = description

@@ -5,16 +5,17 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tls import ServerTls
+from plasmacloud.vmc.guest_certificates import guest_of
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.channel import Channel
 from plasmacloud.vmc.storage.engine.export import Connection, DiskExport
+from plasmacloud.vmc.storage.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import spawn
 from plasmacloud.vmc.storage.nbd import PULSE
@@ -33,7 +34,7 @@ _Found = tuple[DiskExport, str, Volume]
 class NbdListener:
     """An NBD server. With ``tls``, clients must present a certificate. Raises `ConfigError` if it cannot listen."""
 
-    def __init__(self, address: Address, tls: ServerTls | None = None) -> None:
+    def __init__(self, address: Address, tls: DiskTls | None = None) -> None:
         self.exports: dict[str, DiskExport] = {}
         self.options: dict[int, Callable[[bytes], bytes]] = {}
         """Handlers of private NBD options. Their result is sent as one reply whose type is the option's number."""
@@ -47,6 +48,11 @@ class NbdListener:
         except OSError as error:
             raise ConfigError(f"cannot serve disks on {address}: {error.strerror or error}") from error
         spawn(self._accept)
+
+    def trust_guests_of(self, authorities: Iterable[str]) -> None:
+        """Accept the guest certificates of these CAs, in place of the previous ones."""
+        if self._tls is not None:
+            self._tls.trust_guests_of(authorities)
 
     def close(self) -> None:
         """Stop listening, and disconnect all clients."""
@@ -85,7 +91,7 @@ class NbdListener:
                 _serve_pulse(channel)
             else:
                 Connection(channel, *found).serve()
-        except OSError as error:
+        except (OSError, ConfigError) as error:
             log.debug("an NBD connection has ended", problem=str(error))
         finally:
             self._channels.discard(channel)
@@ -95,6 +101,7 @@ class NbdListener:
         """Return the volume that the client has chosen, or None for `PULSE`. Raises ``OSError``."""
         channel.send(wire.GREETING.pack(wire.SERVER_MAGIC, wire.OPTION_MAGIC, wire.FIXED_NEWSTYLE | wire.NO_ZEROES))
         flags = int.from_bytes(channel.read(4))
+        guest: str | None = None
         for _ in range(_MAX_OPTIONS):
             magic, option, length = wire.OPTION.unpack(channel.read(wire.OPTION.size))
             if magic != wire.OPTION_MAGIC or length > _MAX_OPTION_BYTES or option == wire.OPT_ABORT:
@@ -105,13 +112,15 @@ class NbdListener:
                 _answer(channel, option, wire.REP_ACK if usable else wire.ERR_POLICY)
                 if self._tls is not None and usable:
                     channel.start_tls(self._tls.latest())
+                    assert channel.peer_certificate is not None, "the context requires a certificate"
+                    guest = guest_of(channel.peer_certificate)
             elif self._tls is not None and not channel.is_encrypted:
                 if option == wire.OPT_EXPORT_NAME:
                     break
                 _answer(channel, option, wire.ERR_TLS_REQUIRED, b"this server requires TLS")
             elif option in (wire.OPT_EXPORT_NAME, wire.OPT_INFO, wire.OPT_GO):
                 name = data if option == wire.OPT_EXPORT_NAME else data[4 : 4 + int.from_bytes(data[:4])]
-                found = self._find(name.decode(errors="replace"))
+                found = self._find(name.decode(errors="replace"), guest)
                 if found is None and name != PULSE.encode():
                     if option == wire.OPT_EXPORT_NAME:
                         break
@@ -120,17 +129,20 @@ class NbdListener:
                 _describe(channel, option, flags, found)
                 if option != wire.OPT_INFO:
                     return found
-            elif option in self.options:
+            elif option in self.options and guest is None:
                 _answer(channel, option, option, self.options[option](data))
             else:
                 _answer(channel, option, wire.ERR_UNSUPPORTED)
         raise ConnectionAbortedError("the client chose no open export")
 
-    def _find(self, name: str) -> _Found | None:
+    def _find(self, name: str, guest: str | None) -> _Found | None:
+        """Look up a volume. To the QEMU of the VM ``guest``, the exports of other VMs and of replicas do not exist."""
         root, _, volume_name = (name, "", "") if name in self.exports else name.rpartition(".")
         export = self.exports.get(root)
-        volume = None if export is None or export.closed else export.find(volume_name)
-        return None if export is None or volume is None else (export, volume_name, volume)
+        if export is None or export.closed or guest not in (None, export.guest):
+            return None
+        volume = export.find(volume_name)
+        return None if volume is None else (export, volume_name, volume)
 
 
 def _describe(channel: Channel, option: int, client_flags: int, found: _Found | None) -> None:

@@ -1,0 +1,106 @@
+"""A guest's certificate opens its own disk, and nothing else."""
+
+import contextlib
+import os
+import stat
+
+import pytest
+from test_engine import opened
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.files.machine_roster import roster_file, write_roster
+from plasmacloud.base.pki import init_authority, issue
+from plasmacloud.base.process import free_ports
+from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.vmc.guest_certificates import GuestAuthority
+from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run, open_authority
+from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.guest_files import remove_leftovers
+from plasmacloud.vmc.host.qemu.confinement import guest_user
+from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.sandbox import can_become
+from plasmacloud.vmc.storage.engine.export import DiskExport
+from plasmacloud.vmc.storage.engine.link import dial
+from plasmacloud.vmc.storage.engine.listener import NbdListener
+from plasmacloud.vmc.storage.engine.server_tls import DiskTls
+
+WEB, DB = Run("web", "a" * 32, 1), Run("db", "b" * 32, 1)
+EXPORT = Export(uuid="", generation=1, name="x", tls=True, guest_certificates=True)
+OLD_EXPORT = Export(uuid="", generation=1, name="x", tls=True)
+
+
+@pytest.fixture
+def machine(tmp_path):
+    init_authority(tmp_path / "pki")
+    issue(tmp_path / "pki", "n1", ["127.0.0.1"])
+    return TlsFiles.of(tmp_path / "pki", "n1")
+
+
+def files_of(data_dir, credentials):
+    directory = data_dir / credentials["dir"]
+    return TlsFiles(directory / "client-cert.pem", directory / "client-key.pem", directory / "ca-cert.pem")
+
+
+@pytest.mark.parametrize("closed", [False, True])
+def test_a_guest_opens_only_its_own_export_and_only_while_its_host_is_known(tmp_path, machine, closed):
+    if closed:
+        write_roster(roster_file(machine.certificate), {"another key": "n2"})
+    address = Address("127.0.0.1", free_ports(1)[0])
+    web = files_of(tmp_path, HostTls("n1", machine, tmp_path, required=True).for_disk(WEB, EXPORT))
+
+    def opens(files, export):
+        try:
+            dial(address, export, ClientTls(files, protocols=()).context).close()
+        except OSError:
+            return False
+        return True
+
+    with contextlib.closing(NbdListener(address, DiskTls(machine))) as listener:
+        group, _ = opened(tmp_path)
+        for name, guest in (("web.g1", WEB.uuid), ("db.g1", DB.uuid), ("web.c1", None)):
+            listener.exports[name] = DiskExport(name, group, guest=guest)
+        assert not opens(web, "web.g1"), "the cluster's CA, which the store trusts, has not signed it"
+        other_host = GuestAuthority(tmp_path / "other.pem").certificate
+        listener.trust_guests_of([other_host, "damaged", open_authority(machine, tmp_path).certificate])
+        assert [name for name in listener.exports if opens(web, name)] == ["web.g1"]
+        assert [opens(machine, name) for name in listener.exports] == [not closed] * 3
+        listener.trust_guests_of([other_host])
+        assert not opens(web, "web.g1")
+
+
+def test_only_a_server_of_the_previous_release_makes_a_guest_get_the_hosts_key(tmp_path, machine):
+    tls = HostTls("n1", machine, tmp_path, required=True)
+    own = tls.for_disk(WEB, EXPORT)
+    assert files_of(tmp_path, own).key.read_bytes() != machine.key.read_bytes()
+    assert files_of(tmp_path, tls.for_disk(WEB, OLD_EXPORT)).key.read_bytes() == machine.key.read_bytes()
+    stamps = tls.stamp(EXPORT), tls.stamp(OLD_EXPORT)
+    issue(tmp_path / "pki", "n1", ["127.0.0.1"], replace=True)
+    assert (tls.stamp(EXPORT) == stamps[0], tls.stamp(OLD_EXPORT) == stamps[1]) == (True, False)
+    assert HostTls("n1", machine, tmp_path, required=True).for_disk(WEB, EXPORT) == own, "after an agent's restart"
+    with pytest.raises(NoCertificate):
+        HostTls("n1", TlsFiles(), tmp_path, required=False).for_disk(WEB, EXPORT)
+
+
+def test_credentials_end_with_their_guest(tmp_path, machine):
+    data_dir = DataDir(tmp_path / "host")
+    tls = HostTls("n1", machine, data_dir.path, required=True)
+    web, db = (files_of(data_dir.path, tls.for_disk(run, EXPORT)) for run in (WEB, DB))
+    shared = data_dir.path / "guest-tls" / "client-key.pem"
+    shared.write_text("left by an earlier version")
+    remove_leftovers(data_dir, {"web-aaaaaaaa.g1"}, ())
+    assert (web.key.exists(), db.key.exists(), shared.exists()) == (True, False, False)
+
+
+@pytest.mark.skipif(not can_become(guest_user("web-aaaaaaaa")), reason="only root can give files to other users")
+def test_a_key_belongs_to_the_user_of_its_vm(tmp_path, machine):
+    key = files_of(tmp_path, HostTls("n1", machine, tmp_path, required=True, own_users=True).for_disk(WEB, EXPORT)).key
+    assert (key.stat().st_uid, stat.S_IMODE(key.stat().st_mode)) == (guest_user("web-aaaaaaaa"), 0o600)
+    assert key.parent.stat().st_uid == os.getuid()
+    assert stat.S_IMODE((tmp_path / "guest-ca.pem").stat().st_mode) == 0o600
+
+
+def test_a_truncated_authority_is_replaced(tmp_path):
+    first = GuestAuthority(tmp_path / "ca.pem").certificate
+    assert GuestAuthority(tmp_path / "ca.pem").certificate == first
+    (tmp_path / "ca.pem").write_bytes(b"")
+    assert GuestAuthority(tmp_path / "ca.pem").certificate != first
