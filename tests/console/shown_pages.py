@@ -5,7 +5,7 @@ from pathlib import Path
 from stories import Story
 
 from plasmacloud.console.web.assets import ASSETS, asset_url
-from plasmacloud.console.web.layout import Viewer, document
+from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.operations.health.overview import build_overview
@@ -17,7 +17,7 @@ def page_file(directory: Path, story: Story, path: str = "/", *events: TimedEven
     scene = PageContext(snapshot=snapshot, overview=build_overview(snapshot), events=events)
     page = draw(path, scene)
     assert page is not None, path
-    text = document(page, Viewer(), scene.overview.verdict.level, snapshot.now_ns)
+    text = document(page, scene)
     for name, (_, content) in ASSETS.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(content)

@@ -79,10 +79,10 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
     browser.evaluate("document.querySelector('#incidents a').click()")
     wait(browser, f"({HEADLINE} || '').startsWith('✓ {host} died, 1 of 1 back in ')")
 
-    assert run(browser, "vm stop b") == "b is stopped: powered off"
+    assert run(browser, "vm stop b") == "b is stopped: powered off."
     assert json.loads(cloud.plasma("vm", "show", "b", "-o", "json"))["state"] == "stopped"
     assert run(browser, "vm stop nobody").startswith("there is no VM 'nobody'")
-    assert run(browser, "pool serve --data-dir x").endswith("is not available in the console: run it in a terminal.")
+    assert run(browser, "pool serve --data-dir x").endswith("is not available in the console. Run it in a terminal.")
     browser.events.clear()
     browser.open(url + "/vms/b")
     paths = {address.removeprefix(url).partition("?")[0] for address in browser.requests()}
@@ -126,7 +126,7 @@ def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser:
     browser.evaluate("{" + fill.format("a long password") + "document.getElementById('sign-in').submit() }")
     wait(browser, "location.pathname === '/vms/a' && !!document.getElementById('command')")
     assert browser.evaluate("document.cookie") == "", "no script can read who this is"
-    assert run(browser, "vm pause a") == "a is paused: paused by the user"
+    assert run(browser, "vm pause a") == "a is paused: paused by the user."
 
     cookies = {each["name"]: each for each in browser.call("Network.getCookies", urls=[url + "/session"])["cookies"]}
     assert {name: (each["httpOnly"], each["sameSite"]) for name, each in cookies.items()} == {

@@ -10,13 +10,13 @@ from shown_pages import page_file
 from stories import Story, store
 
 from plasmacloud.cluster.records import DRILLS, DrilledVm, DrillRecord
+from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.topology import Network, Topology
-from plasmacloud.console.web.layout import Viewer, document
+from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.operations.health.overview import build_overview
-from plasmacloud.operations.health.verdict import Level
 
 HOSTILE = "</script><img src=x onerror=\"document.title='owned'\">\x1b[2J"
 
@@ -54,13 +54,13 @@ def failed_over() -> Story:
 
 
 def test_every_link_of_every_page_leads_to_a_page() -> None:
-    now, seen, ahead = scene(failed_over()), {"/identity"}, {"/"}  # that one asks IAM: see the server's tests
+    now, seen, ahead = scene(failed_over()), set(), {"/"}
     while ahead:
         path = ahead.pop()
         page = draw(path, now)
         assert page is not None, path
         seen.add(path)
-        text = document(page, Viewer(), Level.PASS, now.overview.now_ns)
+        text = document(page, now)
         links = {link for link in Tags(text).links if link.startswith("/") and HOSTILE not in unquote(link)}
         ahead |= links - seen
     assert {"/", "/hosts", "/vms", "/incidents", "/hosts/h3", "/vms/db1"} <= seen
@@ -93,8 +93,11 @@ def test_names_logs_and_reasons_stay_text(tmp_path: Path) -> None:
         "/storage",
         "/store",
         "/activity",
+        "/images",
+        "/backups",
+        "/projects",
     ):
-        text = document(draw(path, scene(story)), Viewer(name=HOSTILE), Level.WARN, 0)  # type: ignore[arg-type]
+        text = document(draw(path, scene(story)), msgspec.structs.replace(scene(story), actor=Actor(HOSTILE)))  # type: ignore[arg-type]
         found = Tags(text)
         assert found.names.count("script") == text.count('<script src="/assets/'), path
         assert "img" not in found.names
@@ -107,8 +110,8 @@ def test_a_screen_on_the_wall_has_no_command_bar() -> None:
     now = scene(failed_over())
     page = draw("/", now)
     assert page is not None
-    assert 'id="command"' in document(page, Viewer(), Level.PASS, 0)
-    assert 'id="command"' not in document(page, Viewer(reads_only=True), Level.PASS, 0)
+    assert 'id="command"' in document(page, now)
+    assert 'id="command"' not in document(page, msgspec.structs.replace(now, reads_only=True))
 
 
 def test_the_overview_says_how_the_last_drill_went() -> None:
@@ -130,5 +133,5 @@ def test_networks_that_nobody_serves_are_shown_and_told_of() -> None:
     page = draw("/networks", scene(story))
     assert page is not None
     assert "no host runs" in page.said
-    assert "10.7.0.0/24" in document(page, Viewer(), Level.WARN, 0)
+    assert "10.7.0.0/24" in document(page, scene(story))
     assert "plasma network status" in [advice.command for advice in story.look().advice]

@@ -101,5 +101,7 @@ def test_a_button_types_its_command_and_a_slash_goes_to_the_bar(browser: Chromiu
     press(browser, "/", "/")
     assert browser.evaluate("document.activeElement.id") == "command"
     assert browser.evaluate("document.activeElement.value") == ""
-    browser.evaluate("document.querySelector('.acts .do').click()")
-    assert browser.evaluate("document.activeElement.value") == "vm stop db1"
+    browser.open(page_file(tmp_path, dying()))
+    typed = browser.evaluate("document.querySelector('.do').textContent")
+    browser.evaluate("document.querySelector('.do').click()")
+    assert "plasma " + browser.evaluate("document.activeElement.value") == typed

@@ -67,7 +67,7 @@ def test_without_a_majority_the_last_member_tells_and_who_watches_hears_of_it(st
             alone.stdout.splitlines()[0]
             == "✕ 1 of 3 votes left: no VM can start or fail over. Bring back one of m2 and m3"
         )
-        assert "0 of 2  VMs up" in alone.stdout
+        assert "VMs up: 0 of 2" in alone.stdout
         store.members[1].start()
         told(watching, "! No other host may die: the store has 2 of 3 votes, and needs them all")
     finally:

@@ -27,7 +27,7 @@ def test_any_one_host_may_die() -> None:
     now = story.look()
     assert story.sentence == "✓ Any one host may die"
     assert (now.verdict.may_die, now.verdict.up, now.verdict.wanted) == (True, 4, 4)
-    assert [figure.value for figure in now.verdict.figures] == ["no", "4 of 4", "4 of 4"]
+    assert [figure.value for figure in now.verdict.figures] == ["never", "4 of 4", "4 of 4"]
     assert [(line.status.name, line.may_die, line.role) for line in now.hosts] == [
         ("h1", True, "leader"),
         ("h2", True, "follower"),

@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.backup_options import backup_options, backup_target
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.server_options import max_stale_option
@@ -42,6 +43,7 @@ def console() -> None:
 @click.option("--iam-ca", "identity_ca", type=_FILE, help="CA certificate used to verify the identity servers.")
 @max_stale_option
 @click.option("--insecure", is_flag=True, help="With --iam: allow remote access without TLS.")
+@backup_options
 @log_options
 @cluster_command
 def serve(
@@ -55,6 +57,9 @@ def serve(
     identity_ca: Path | None,
     max_stale_s: float,
     insecure: bool,
+    backup_to: str | None,
+    backup_key_file: Path | None,
+    backup_s3_credentials: Path | None,
     log_level: str,
     log_format: str,
 ) -> None:
@@ -88,6 +93,7 @@ def serve(
             tls=settings.tls,
             max_stale_s=max_stale_s if iam else None,
             identity_servers=servers,
+            backups=backup_target(backup_to, backup_key_file, backup_s3_credentials),
             identity_tls=client_tls(ca=identity_ca) if any(server.secure for server in servers) else None,
         )
     )

@@ -1,7 +1,7 @@
 """The console's ASGI application: pages, live updates and sessions, with the unmodified VM API mounted alongside."""
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
@@ -16,39 +16,37 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.guard import OPEN, caller_of, log_request, needs, still_admitted
-from plasmacloud.common.authorization.records import EVERYWHERE
+from plasmacloud.common.authorization.guard import OPEN, lists, log_request, still_admitted
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application
 from plasmacloud.common.http_api.problems import (
-    FORBIDDEN,
     NOT_FOUND,
     Problem,
     answer_store_problem,
 )
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.console.server.audience import audience_of
 from plasmacloud.console.server.browser_sessions import (
-    ACCESS,
-    WALL,
     with_identity,
 )
-from plasmacloud.console.server.commands import Reply, parse_command
+from plasmacloud.console.server.form_routes import FORM_ROUTES
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.responses import AnyRequest, html
 from plasmacloud.console.server.session_routes import SESSION_ROUTES, answer_error
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.console.server.viewer_routes import VIEWER_ROUTES
 from plasmacloud.console.web.assets import ASSETS, VERSION
-from plasmacloud.console.web.identity_page import IDENTITY, identity_page
-from plasmacloud.console.web.layout import Page, Viewer, document, icon_of
+from plasmacloud.console.web.layout import Page, document, icon_of
 from plasmacloud.console.web.pages import ROUTES
-from plasmacloud.vmc.api.app import make_app as make_vm_api
+from plasmacloud.operations.api.app import make_app as make_api
+from plasmacloud.operations.api.backup_routes import BackupTarget
 from plasmacloud.vmc.api.auth import Callers
 from plasmacloud.vmc.api.waits import Waits
 
 _TICK_S: Final = 1.0
-_MAX_BODY_BYTES: Final = 64 * 1024
+_PROJECT_COOKIE: Final = "plasma-project"
+_MAX_BODY_BYTES: Final = 256 * 1024
 _OF_THE_API: Final = ("/v1/", "/schema", "/livez", "/readyz", "/metrics")
 
 log = get_logger("console")
@@ -57,72 +55,47 @@ log = get_logger("console")
 # -- pages --
 
 
-def _page(request: AnyRequest, path: str, live: LivePages, verifier: Verifier | None) -> Page | None:
-    """Render a page. The identity page requires ``iam.read`` in addition to ``vm.read``."""
-    if path != IDENTITY:
-        return live.page(path)
-    if verifier is None or (caller := caller_of(request.scope)) is None:
-        return identity_page(None)
-    if not (decision := verifier.decide(caller, "iam.read", EVERYWHERE)).allowed:
-        raise Problem(FORBIDDEN, decision.why)
-    return identity_page(verifier.directory)
-
-
-@get([*ROUTES, IDENTITY], opt=needs("vm.read"), sync_to_thread=False)
+@get(list(ROUTES), opt=lists("vm.read"), sync_to_thread=False)
 def show_page(request: AnyRequest, live: LivePages, verifier: Verifier | None) -> Response[str]:
     """Render a page in its current state. The browser then subscribes to `follow_page`."""
-    page = _page(request, request.url.path, live, verifier)
+    audience, path = audience_of(request, verifier, request.cookies.get(_PROJECT_COOKIE, "")), request.scope["path"]
+    page = live.page(audience, path, request.url.query)
     if page is None:
-        raise Problem(
-            NOT_FOUND, f"there is no page at {request.url.path}", hint="it may have been deleted, or never existed"
-        )
-    now, caller = live.scene.overview, caller_of(request.scope)
-    on_wall = WALL in request.cookies and ACCESS not in request.cookies
-    viewer = Viewer(name=caller.name if caller is not None and not on_wall else "", reads_only=on_wall)
-    return html(document(page, viewer, now.verdict.level, now.now_ns))
+        raise Problem(NOT_FOUND, f"there is no page at {path}", hint="it may have been deleted, or never existed")
+    return html(document(page, live.scene_for(audience)))
 
 
-@get("/live", opt=needs("vm.read"), sync_to_thread=False)
+@get("/live", opt=lists("vm.read"), sync_to_thread=False)
 def follow_page(
-    request: AnyRequest, page: str, live: LivePages, waits: Waits, verifier: Verifier | None
+    request: AnyRequest, page: str, live: LivePages, waits: Waits, verifier: Verifier | None, project: str = ""
 ) -> ServerSentEvent:
     """Stream the changed parts of a page, and a tick every second. The browser warns after three missed ticks."""
+    path, _, query = page.partition("?")
 
-    def draw() -> Page | None:
-        with contextlib.suppress(Problem):
-            return _page(request, page, live, verifier)
-        return None
-
-    return ServerSentEvent(
-        _page_updates(
-            draw,
-            lambda: (live.version, verifier and verifier.directory),
-            live,
-            lambda: not waits.over and still_admitted(request.scope),
-        )
-    )
-
-
-async def _page_updates(
-    draw: Callable[[], Page | None], state: Callable[[], object], live: LivePages, goes_on: Callable[[], bool]
-) -> AsyncIterator[ServerSentEventMessage]:
-    told: dict[str, str] = {}
-    shown: object = None
-    while goes_on():
-        if shown != state():
-            shown, page = state(), draw()
-            if page is None:  # the page's subject was deleted
-                yield ServerSentEventMessage(event="gone", data="{}")
+    async def updates() -> AsyncIterator[ServerSentEventMessage]:
+        told: dict[str, str] = {}
+        shown: Page | None = None
+        while not waits.over and still_admitted(request.scope):
+            audience, before, shown = audience_of(request, verifier, project), shown, None
+            with contextlib.suppress(Problem):
+                shown = live.page(audience, path, query)
+            if shown is None:  # the page's subject was deleted, or the user may no longer see it
+                yield _event("gone", {})
                 return
-            changed = {name: str(part) for name, part in page.parts.items() if told.get(name) != part}
-            told |= changed
-            if changed:
-                icon = icon_of(live.scene.overview.verdict.level)
-                news = {"title": f"{page.title} · PlasmaCloud", "icon": icon, "parts": changed}
-                yield ServerSentEventMessage(event="page", data=msgspec.json.encode(news).decode(), retry=1000)
-        tick = {"now": f"{datetime.now(UTC):%H:%M:%S} UTC", "age_ms": round(live.age_s * 1000), "version": VERSION}
-        yield ServerSentEventMessage(event="tick", data=msgspec.json.encode(tick).decode())
-        await live.changed(live.version, _TICK_S)
+            parts = shown.parts if shown is not before else {}
+            if changed := {name: str(part) for name, part in parts.items() if told.get(name) != part}:
+                told |= changed
+                icon = icon_of(live.scene_for(audience).overview.verdict.level)
+                yield _event("page", {"title": f"{shown.title} · PlasmaCloud", "icon": icon, "parts": changed})
+            version, now = live.version, f"{datetime.now(UTC):%H:%M:%S} UTC"
+            yield _event("tick", {"now": now, "age_ms": round(live.age_s * 1000), "version": VERSION})
+            await live.changed(version, _TICK_S)
+
+    return ServerSentEvent(updates())
+
+
+def _event(name: str, data: Mapping[str, object]) -> ServerSentEventMessage:
+    return ServerSentEventMessage(event=name, data=msgspec.json.encode(data).decode(), retry=1000)
 
 
 @get("/assets/{version:str}/{name:path}", opt=OPEN, sync_to_thread=False)
@@ -134,12 +107,6 @@ def send_asset(name: str) -> Response[bytes]:
     kind, content = ASSETS[name]
     headers = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
     return Response(content, media_type=kind, headers=headers)
-
-
-@get("/command", opt=needs("vm.read"), sync_to_thread=False)
-def read_command(line: str) -> Reply:
-    """Parse a line from the command bar, without executing it."""
-    return parse_command(line[:1000])
 
 
 # -- application --
@@ -173,6 +140,7 @@ def make_app(
     audit: Audit | None,
     viewers: Mapping[str, object],
     tls: TlsFiles | None = None,
+    backups: BackupTarget | None = None,
 ) -> ConsoleApp:
     """Build the console application.
 
@@ -183,7 +151,7 @@ def make_app(
     pages = make_application(
         title="PlasmaCloud console",
         description="The web console. Programs should use the VM API, which is served at the same address.",
-        routes=[show_page, follow_page, send_asset, read_command, *VIEWER_ROUTES, *SESSION_ROUTES],
+        routes=[show_page, follow_page, send_asset, *FORM_ROUTES, *VIEWER_ROUTES, *SESSION_ROUTES],
         values=values,
         max_body_bytes=_MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],
@@ -194,4 +162,6 @@ def make_app(
         log_request(log, method, scope, status, took_s)
 
     recorded = pages if audit is None else AuditedRequests(pages, audit)
-    return ConsoleApp(IdentifiedRequests(recorded, answered), make_vm_api(client, waits, access, verifier, audit, tls))
+    return ConsoleApp(
+        IdentifiedRequests(recorded, answered), make_api(client, waits, access, verifier, audit, tls, backups=backups)
+    )

@@ -7,17 +7,28 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
+from urllib.parse import parse_qsl
 
+import msgspec
+
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
+from plasmacloud.console.server.audience import Audience
 from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
+from plasmacloud.console.web.visible_context import visible_context
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.events import events_between
 
+PREFIXES: Final = (SNAPSHOTS,)
+"""The records that pages show in addition to those of the health assessment."""
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0
 _PAUSE_S: Final = 0.1
@@ -33,7 +44,9 @@ class LivePages:
         self._follower = follower
         self._events: deque[TimedEvent] = deque(maxlen=_KEPT)
         self._news = asyncio.Event()
-        self._pages: dict[str, Page | None] = {}
+        self._directory: Directory | None = None
+        self._scenes: dict[Audience, PageContext] = {}
+        self._pages: dict[tuple[Audience, str, str], Page | None] = {}
         snapshot = follower.current()
         self._before: Inventory = snapshot.inventory
         self._events.extendleft(_remembered(snapshot))
@@ -64,13 +77,27 @@ class LivePages:
         except TimeoutError:
             pass
 
-    def page(self, path: str) -> Page | None:
-        """Return a page, rendered once per refresh for all viewers."""
-        if path not in self._pages:
-            if len(self._pages) >= _PAGES:
-                self._pages.clear()
-            self._pages[path] = draw(path, self.scene)
-        return self._pages[path]
+    def scene_for(self, audience: Audience) -> PageContext:
+        """Return what an audience may see of the current state, computed once per refresh."""
+        if audience.directory is not self._directory or len(self._scenes) + len(self._pages) >= _PAGES:
+            self._directory, self._scenes, self._pages = audience.directory, {}, {}
+        if audience not in self._scenes:
+            self._scenes[audience] = msgspec.structs.replace(
+                visible_context(self.scene, audience.actor),
+                directory=audience.directory,
+                reads_only=audience.reads_only,
+                project=audience.project,
+            )
+        return self._scenes[audience]
+
+    def page(self, audience: Audience, path: str, query: str = "") -> Page | None:
+        """Return a page, rendered once per refresh for each audience. Raises `Problem` if they may not open it."""
+        scene, key = self.scene_for(audience), (audience, path, query)
+        if why := refusal(path, scene):
+            raise Problem(FORBIDDEN, why)
+        if key not in self._pages:
+            self._pages[key] = draw(path, msgspec.structs.replace(scene, query=dict(parse_qsl(query))))
+        return self._pages[key]
 
     def set_warnings(self, warnings: Iterable[Advice]) -> None:
         """Set the warnings from the doctor checks. They appear with the next refresh."""
@@ -81,14 +108,18 @@ class LivePages:
         for each in events_between(self._before, snapshot.inventory):
             self._events.appendleft(TimedEvent(at_ns=snapshot.now_ns, kind=each.kind, name=each.name, what=each.what))
         self._before = snapshot.inventory
-        self.scene, self._pages = self._scene(snapshot), {}
+        self.scene, self._scenes, self._pages = self._scene(snapshot), {}, {}
         self.version += 1
         told, self._news = self._news, asyncio.Event()
         told.set()
 
     def _scene(self, snapshot: Snapshot) -> PageContext:
         return PageContext(
-            snapshot=snapshot, overview=build_overview(snapshot), events=tuple(self._events), warnings=self._warnings
+            snapshot=snapshot,
+            overview=build_overview(snapshot),
+            events=tuple(self._events),
+            warnings=self._warnings,
+            view=self._follower.view,
         )
 
 

@@ -16,9 +16,10 @@ from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.console.server.app import make_app
-from plasmacloud.console.server.live import LivePages
+from plasmacloud.console.server.live import PREFIXES, LivePages
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.console.server.viewer_routes import open_viewers
+from plasmacloud.operations.api.backup_routes import BackupTarget
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.snapshot_watcher import follow
@@ -52,6 +53,7 @@ async def serve(
     max_stale_s: float | None = None,
     identity_servers: Sequence[Url] = (),
     identity_tls: ssl.SSLContext | None = None,
+    backups: BackupTarget | None = None,
 ) -> None:
     """Serve the console until a stop signal arrives.
 
@@ -65,11 +67,11 @@ async def serve(
         if max_stale_s is not None:
             verifier = await stack.enter_async_context(open_verifier(client, max_stale_s=max_stale_s))
             audit = await stack.enter_async_context(open_audit(client, "console"))
-        live = LivePages(await stack.enter_async_context(follow(client)))
+        live = LivePages(await stack.enter_async_context(follow(client, PREFIXES)))
         waits = Waits()
         identities = IdentityService(identity_servers, identity_tls)
         viewers = await stack.enter_async_context(open_viewers(client, live, tls))
-        app = make_app(client, live, waits, access, identities, verifier, audit, viewers, tls)
+        app = make_app(client, live, waits, access, identities, verifier, audit, viewers, tls, backups)
         http = HttpServer(app, access.tls)
 
         def stop() -> None:

@@ -1,28 +1,40 @@
 """The activity page: running tasks, events and drills."""
 
-from shlex import quote
-
-from plasmacloud.base.markup import Child, el
+from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web import components
+from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level, format_elapsed
-from plasmacloud.vmc.service.tasks import find_tasks
+from plasmacloud.vmc.service.tasks import Task, find_tasks
 
 _EVENTS = 100
 _DRILLS = 20
+_TASKS = 100
+_TO_CANCEL = {"drain": "host.drain", "rebalance": "cluster.change", "migrate": "vm.migrate"}
+_OF_CLUSTER = {"drain": "/hosts", "rebalance": "/storage"}
+"""The page of each kind of task whose subject is not a VM."""
 
 
 def activity_page(scene: PageContext) -> Page:
     """Render the activity page, newest entries first."""
     now = scene.snapshot
+    found = [
+        task
+        for task in find_tasks(now.inventory, now.disks)
+        if (scene.selects(task.subject) if task.kind not in _OF_CLUSTER else scene.sees_cluster)
+    ]
+    events = [each for each in scene.events if each.kind != "vm" or scene.selects(each.name)]
     tasks: list[list[Child]] = [
         [
-            components.link("hosts" if task.kind == "drain" else "vms", task.subject, task.id),
+            el("a", task.id, href=_OF_CLUSTER[task.kind])
+            if task.kind in _OF_CLUSTER
+            else components.link("vms", task.subject, task.id),
             task.says,
-            el("code", f"plasma task cancel {quote(task.id)}") if task.cancellable else "–",
+            _cancel(scene, task),
         ]
-        for task in find_tasks(now.inventory, now.disks)
+        for task in found[:_TASKS]
     ]
     drills: list[list[Child]] = [
         [
@@ -32,7 +44,7 @@ def activity_page(scene: PageContext) -> Page:
         ]
         for each in now.drills[:_DRILLS]
     ]
-    said = {0: "No tasks are running", 1: "1 task is running"}.get(len(tasks), f"{len(tasks)} tasks are running")
+    said = {0: "No tasks are running", 1: "1 task is running"}.get(len(found), f"{len(found)} tasks are running")
     no_drill = ["None yet. On a machine that the cluster can lose, run ", el("code", "plasma lab drill host-death")]
     no_task = "Starts, migrations, drains and replica syncs appear here while they run."
     return Page(
@@ -41,10 +53,20 @@ def activity_page(scene: PageContext) -> Page:
         said=said,
         top={
             "verdict": components.banner(Level.PASS, said, None),
-            "tasks": components.listing("Tasks", ["task", "progress", "to cancel"], tasks, no_task),
+            "tasks": components.listing("Tasks", ["task", "progress", components.ACTIONS], tasks, no_task),
         },
         columns=(
-            {"events": components.panel("Events", components.event_list(scene.events[:_EVENTS], now.now_ns))},
-            {"drills": components.listing("Drills", ["when", "machine", "result"], drills, no_drill)},
+            {"events": components.panel("Events", components.event_list(events[:_EVENTS], now.now_ns))},
+            {
+                "drills": components.listing("Drills", ["when", "machine", "result"], drills, no_drill)
+                if scene.sees_cluster
+                else join(None)
+            },
         ),
     )
+
+
+def _cancel(scene: PageContext, task: Task) -> Markup:
+    action = _TO_CANCEL.get(task.kind, "vm.stop")
+    allowed = scene.may_in(action, EVERYWHERE) if task.kind in _OF_CLUSTER else scene.may(action, task.subject)
+    return actions(button(scene, "task cancel", id=task.id) if task.cancellable and allowed else None)

@@ -5,25 +5,44 @@ from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote
 
-from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.console.web.page_context import TimedEvent
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.markup import Child, Markup, el, hidden, join
+from plasmacloud.console.web.forms.command_line import parse_command
+from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, steps
 from plasmacloud.operations.health.overview import Block, HostLine
-from plasmacloud.operations.health.verdict import Figure, Level, Verdict, format_elapsed
+from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed
 from plasmacloud.vmc.controller.placement import CPUS_SHARED
 
 _DAY_NS: Final = 86_400 * 10**9
+ACTIONS: Final = hidden("actions")
+"""The heading of a column of buttons."""
 
 
 def link(kind: str, name: str, *children: Child) -> Markup:
     """Render a link to the page of a host, VM or incident. ``kind`` is the first segment of the URL."""
-    return el("a", *(children or (name,)), href=f"/{kind}/{quote(name, safe='')}")
+    return el("a", *(children or (name,)), href=f"/{kind}/{quote(name, safe='@')}")
 
 
-def command(text: str) -> Markup:
-    """Render an action button, labelled with the command that it enters into the command bar."""
-    return el("button", el("code", text), type="button", class_="do")
+def command(scene: PageContext, text: str) -> Markup:
+    """Render a command. If the user can run it here, it is a button that enters it into the command bar."""
+    try:
+        found = parse_command(text, scene)
+        runs_here = not scene.reads_only and (isinstance(found, str) or found.form.is_offered(scene, found.values))
+    except PlasmaError:
+        runs_here = False
+    return el("button", el("code", text), type="button", class_="do") if runs_here else el("code", text, class_="shell")
+
+
+def counted(number: int, noun: str) -> str:
+    """Format a number with its noun, as in ``1 image`` or ``2,000 VMs``."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def host_link(scene: PageContext, name: str) -> Child:
+    """Render a host's name, as a link for users who may open its page."""
+    return link("hosts", name) if scene.sees_cluster else name
 
 
 def size(mib: int) -> str:
@@ -58,14 +77,20 @@ def banner(level: Level, headline: Child, count: Child, *below: Child) -> Markup
     return el("section", say, below, class_=f"verdict {level.value}")
 
 
-def verdict(found: Verdict, advice: tuple[Advice, ...], running: Incident | None, now_ns: int) -> Markup:
+def heading(title: str, summary: Child) -> Markup:
+    """Render the top of a page that has no status."""
+    return el("section", el("h1", title), el("p", summary, class_="soft"), class_="heading")
+
+
+def verdict(scene: PageContext, running: Incident | None) -> Markup:
     """Render the cluster's verdict with its reason and first remedy or, during a failover, its steps."""
+    found, advice, now_ns = scene.overview.verdict, scene.overview.advice, scene.overview.now_ns
     headline = [found.headline, [" ", running_clock(found.since_ns, now_ns), " ago"] if found.since_ns else None]
     count = [f"{found.up} of {found.wanted} ", el("small", "VMs up")]
     if running is not None:
         more = el("p", link("incidents", running.id, "Per-VM details"), class_="more") if running.detected_ns else None
         return banner(found.level, headline, count, step_list(running, now_ns), more, figures(found.figures))
-    cure = command(advice[0].command) if advice and advice[0].cures and found.level is not Level.PASS else None
+    cure = command(scene, advice[0].command) if advice and advice[0].cures and found.level is not Level.PASS else None
     why = el("p", el("span", f"{_sentence_case(found.why)}."), cure, class_="why") if found.why else None
     return banner(found.level, headline, count, why, figures(found.figures))
 
@@ -76,8 +101,8 @@ def _sentence_case(text: str) -> str:
 
 
 def figures(found: Iterable[Figure]) -> Markup:
-    """Render key figures in large type, each with its caption."""
-    return el("dl", (el("div", el("dt", each.value), el("dd", each.says)) for each in found), class_="figures")
+    """Render key figures in large type, each after its label."""
+    return el("dl", (el("div", el("dt", f"{each.says}:"), el("dd", each.value)) for each in found), class_="figures")
 
 
 def step_list(incident: Incident, now_ns: int) -> Markup:
@@ -140,17 +165,21 @@ def _block(block: Block, memory_mib: int) -> Markup:
     )
 
 
-def advice_list(found: tuple[Advice, ...], nothing: str) -> Markup:
+def advice_list(scene: PageContext, found: tuple[Advice, ...], nothing: str) -> Markup:
     """Render each piece of advice with its command, or ``nothing`` if there is none."""
     if not found:
         return el("p", nothing, class_="soft")
-    return el("ul", map(_advice, found), class_="list")
+    return el("ul", (_advice(scene, each) for each in found), class_="list")
 
 
-def _advice(advice: Advice) -> Markup:
+def _advice(scene: PageContext, advice: Advice) -> Markup:
     sign, level = ("✕", "fail") if advice.down else ("!", "warn")
     return el(
-        "li", el("b", f"{sign} {advice.subject}", class_=level), f" {advice.says}.", el("br"), command(advice.command)
+        "li",
+        el("b", f"{sign} {advice.subject}", class_=level),
+        f" {advice.says}.",
+        el("br"),
+        command(scene, advice.command),
     )
 
 
@@ -172,7 +201,7 @@ def table(head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str 
         body.append(el("tr", el("th", first, scope="row"), (el("td", cell) for cell in rest)))
     heads = [el("th", each, scope="col") for each in head]
     inner = join([el("thead", el("tr", heads)) if heads else None, el("tbody", body)])
-    return el("div", el("table", inner, aria_label=label or None), class_="wide")
+    return el("div", el("table", inner), class_="wide", tabindex="0", role="group", aria_label=label or None)
 
 
 def panel(title: str, *children: Child) -> Markup:

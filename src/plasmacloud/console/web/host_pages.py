@@ -4,6 +4,7 @@ from shlex import quote
 
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components, viewers
+from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
 from plasmacloud.console.web.page_context import PageContext
@@ -29,6 +30,7 @@ def hosts_page(scene: PageContext) -> Page:
             line.status.accelerator or "–",
             line.status.qemu or "–",
             line.status.drain.reason if line.status.drain else "",
+            _actions(scene, line),
         ]
         for line in lines
     ]
@@ -40,7 +42,9 @@ def hosts_page(scene: PageContext) -> Page:
         top={
             "verdict": components.banner(level, f"{safe} of {len(alive)} hosts may die", count),
             "hosts": components.host_map(lines),
-            "table": components.table(["host", "state", "acceleration", "QEMU", "drain reason"], rows, label="Hosts"),
+            "table": components.table(
+                ["host", "state", "acceleration", "QEMU", "drain reason", components.ACTIONS], rows, label="Hosts"
+            ),
         },
     )
 
@@ -68,7 +72,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
             "verdict": components.banner(
                 level, headline, count, el("p", el("span", line.says), class_="why"), _figures(line)
             ),
-            "actions": _actions(line),
+            "actions": _actions(scene, line),
             "hosts": components.host_map((line,)),
             **viewers.host_parts(scene, name),
             "what-if": components.panel(f"If {name} died now", _what_if(scene, name)),
@@ -85,21 +89,18 @@ def _figures(line: HostLine) -> Markup:
     found = []
     if status.memory_mib is not None and status.memory_taken_mib is not None:
         free = max(0, status.memory_mib - status.memory_taken_mib)
-        found.append(Figure(components.size(free), f"of its {components.size(status.memory_mib)} are free for VMs"))
+        found.append(Figure(components.of_size(free, status.memory_mib), "Memory free for VMs"))
     if status.cpus is not None:
-        found.append(Figure(f"{status.cpus}", f"CPUs, with {status.cpus_taken or 0} vCPUs allocated"))
+        found.append(Figure(f"{status.cpus_taken or 0} on {components.counted(status.cpus, 'CPU')}", "Allocated vCPUs"))
     if status.accelerator is not None:
-        found.append(Figure(status.accelerator, f"runs its guests, with QEMU {status.qemu}"))
+        found.append(Figure(status.accelerator, f"Accelerator of QEMU {status.qemu}"))
     return components.figures(found)
 
 
-def _actions(line: HostLine) -> Markup:
+def _actions(scene: PageContext, line: HostLine) -> Markup:
     """Render the actions that apply to the host's current state."""
-    name = quote(line.status.name)
-    commands = [f"plasma host undrain {name}" if line.status.drain else f"plasma host drain {name}"]
-    if line.may_die is None:
-        commands = [f"plasma host confirm-dead {name} --reason 'no power'", f"plasma host remove {name}"]
-    return el("div", map(components.command, commands), class_="acts", role="group", aria_label="Actions")
+    verbs = ("confirm-dead", "remove") if line.may_die is None else ("undrain",) if line.status.drain else ("drain",)
+    return actions(*(button(scene, f"host {verb}", name=line.status.name) for verb in verbs))
 
 
 def _what_if(scene: PageContext, name: str) -> Markup:
@@ -114,4 +115,4 @@ def _what_if(scene: PageContext, name: str) -> Markup:
         ]
         for vm, choice in choices.items()
     ]
-    return components.table(["VM", "goes to", "why"], rows, label=f"If {name} died now")
+    return components.table(["VM", "would restart on", "reason"], rows, label=f"If {name} died now")

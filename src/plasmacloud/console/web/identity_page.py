@@ -1,61 +1,113 @@
-"""The identity page: users, roles, API tokens and policies."""
+"""The identity pages: users, groups and policies for administrators, and each user's own API tokens."""
 
 import time
-from typing import Final
+from collections.abc import Iterable
 
-from plasmacloud.base.markup import Child, el
+from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.common.authorization.decisions import roles_of
 from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import EVERYWHERE, User
-from plasmacloud.console.web import components
+from plasmacloud.common.authorization.records import EVERYWHERE, ApiToken, User
+from plasmacloud.console.web import components, paging
+from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
 
-IDENTITY: Final = "/identity"
 
-
-def identity_page(directory: Directory | None) -> Page:
-    """Render the identity page. ``directory`` is None if the console runs without IAM."""
+def identity_page(scene: PageContext) -> Page:
+    """Render all users, groups, API tokens and policies."""
+    directory = scene.directory
     if directory is None:
         said = "This console does not require sign-in"
         how = ["To enable IAM, run ", el("code", "plasma iam init NAME"), " and restart with ", el("code", "--iam")]
-        return Page(
-            title="Identity",
-            at=IDENTITY,
-            said=said,
-            top={"verdict": components.banner(Level.WARN, said, None, el("p", how))},
-        )
-    administrators = directory.administrators()
-    said = f"{len(administrators)} of {len(directory.users)} users are administrators"
-    tokens = [
+        top = {"verdict": components.banner(Level.WARN, said, None, el("p", how))}
+        return Page(title="Users", at="/identity", said=said, top=top)
+    users, administrators = list(directory.users.values()), len(directory.administrators())
+    said = f"{components.counted(len(users), 'user')}, {components.counted(administrators, 'administrator')}"
+    groups: list[list[Child]] = [
         [
-            each.user,
-            each.description or each.id,
-            time.strftime("%F", time.gmtime(each.expires_s)) if each.expires_s else "never",
+            each.name,
+            ", ".join(each.members) or "–",
+            actions(
+                button(scene, "iam group put", "Edit", name=each.name, members="\n".join(each.members)),
+                button(scene, "iam group delete", name=each.name),
+            ),
         ]
-        for each in directory.api_tokens.values()
+        for each in directory.groups.values()
     ]
     policies: list[list[Child]] = [[each.name, el("code", each.text)] for each in directory.policies.values()]
-    users = [_user(directory, user) for user in directory.users.values()]
+    create = actions(button(scene, "iam user add"), button(scene, "iam group put", "Create group"))
     return Page(
-        title="Identity",
-        at=IDENTITY,
+        title="Users",
+        at="/identity",
         said=said,
         top={
-            "verdict": components.banner(Level.PASS if administrators else Level.WARN, said, None),
-            "users": components.listing("Users", ["user", "type", "roles", "groups"], users, "No users."),
+            "verdict": components.heading("Users", said),
+            "tools": el("div", paging.search_box(scene, "Search users"), create, class_="tools"),
+            "users": paging.paged_table(
+                scene,
+                "Users",
+                ["user", "type", "roles", "groups", components.ACTIONS],
+                users,
+                words=lambda user: _describe(directory, user),
+                row=lambda user: [*_describe(directory, user), _user_actions(scene, user)],
+                nothing="No users.",
+            ),
+            "tokens": components.panel("API tokens of all users", _tokens(scene, directory.api_tokens.values())),
         },
         columns=(
-            {"tokens": components.listing("API tokens", ["user", "purpose", "expires"], tokens, "No API tokens.")},
+            {"groups": components.listing("Groups", ["group", "members", components.ACTIONS], groups, "No groups.")},
             {"policies": components.listing("Policies", ["name", "text"], policies, "None: only roles apply.")},
         ),
     )
 
 
-def _user(directory: Directory, user: User) -> list[str]:
+def tokens_page(scene: PageContext) -> Page:
+    """Render the user's own API tokens."""
+    tokens = scene.directory.api_tokens.values() if scene.directory is not None else ()
+    own = [each for each in tokens if each.user == scene.actor.name]
+    return Page(
+        title="API tokens",
+        at="/tokens",
+        top={
+            "verdict": components.heading("Your API tokens", "Programs use a token instead of your password."),
+            "tools": actions(button(scene, "token create")),
+            "tokens": _tokens(scene, own),
+        },
+    )
+
+
+def _tokens(scene: PageContext, tokens: Iterable[ApiToken]) -> Markup:
+    manages = scene.may_in("iam.change", EVERYWHERE)
+    rows: list[list[Child]] = [
+        [
+            each.id,
+            each.user,
+            each.description or "–",
+            time.strftime("%F", time.gmtime(each.expires_s)) if each.expires_s else "never",
+            actions(button(scene, "token revoke", id=each.id) if manages or each.user == scene.actor.name else None),
+        ]
+        for each in tokens
+    ]
+    head = ["token", "user", "purpose", "expires", components.ACTIONS]
+    return components.table(head, rows, label="API tokens") if rows else el("p", "No API tokens.", class_="soft empty")
+
+
+def _describe(directory: Directory, user: User) -> list[str]:
     roles = (
         f"{role} of {'everything' if where == EVERYWHERE else where}"
         for where, role in roles_of(directory, user.name).items()
     )
-    kind = "disabled" if user.disabled else "machine" if user.machine else "person"
+    kind = "disabled" if user.disabled else "service account" if user.machine else "person"
     return [user.name, kind, ", ".join(roles) or "–", ", ".join(directory.groups_of(user.name)) or "–"]
+
+
+def _user_actions(scene: PageContext, user: User) -> Markup:
+    name = user.name
+    has_password = not user.machine and name != scene.actor.name  # Users change their own on the account page.
+    return actions(
+        button(scene, "iam bind", subject=name),
+        button(scene, "iam user passwd", name=name) if has_password else None,
+        button(scene, "iam user enable" if user.disabled else "iam user disable", name=name),
+        button(scene, "iam user delete", name=name),
+    )

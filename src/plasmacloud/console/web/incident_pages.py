@@ -70,7 +70,7 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
         columns=(
             {
                 "advice": components.panel(
-                    f"If {incident.host} stays down", components.advice_list(advice, "Nothing to do.")
+                    f"If {incident.host} stays down", components.advice_list(scene, advice, "Nothing to do.")
                 )
             },
         ),
@@ -93,13 +93,11 @@ def _figures(scene: PageContext, incident: Incident) -> list[Figure]:
         if each.took_ns and each is not incident and each.detected_ns < incident.detected_ns and not each.restarted
     ]
     waiting = [each.vm for each in incident.returns if each.way is RecoveryState.WAITS]
-    found = [Figure("No action", "is needed: VMs restart elsewhere once the old host is fenced from their disks")]
+    found = [Figure("none", "Action needed")]
     if waiting:
-        found = [
-            Figure(str(len(waiting)), f"{'waits' if len(waiting) == 1 else 'wait'} for capacity or for {incident.host}")
-        ]
+        found = [Figure(str(len(waiting)), f"VMs waiting for capacity or for {incident.host}")]
     if earlier:
-        found.append(Figure(format_elapsed(max(earlier[:3])), "was the longest recent failover"))
+        found.append(Figure(format_elapsed(max(earlier[:3])), "Slowest earlier failover"))
     return found
 
 
@@ -108,7 +106,7 @@ def _race(incident: Incident, now_ns: int) -> Markup:
     end_ns = now_ns if incident.under_way else incident.began_ns + incident.took_ns
     span_ns = max(end_ns - incident.began_ns, 1)
     rows: list[list[Child]] = [_lane(each, incident, end_ns, span_ns) for each in incident.returns]
-    return components.table(["VM", "", "back after", "now on"], rows, label="Recovery per VM")
+    return components.table(["VM", "timeline", "back after", "now on"], rows, label="Recovery per VM")
 
 
 def _lane(each: Recovery, incident: Incident, end_ns: int, span_ns: int) -> list[Child]:

@@ -2,7 +2,7 @@
 
 from plasmacloud.base.markup import Child, el
 from plasmacloud.base.units import format_size
-from plasmacloud.console.web import components, viewers
+from plasmacloud.console.web import components, paging, viewers
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.page_context import PageContext
@@ -11,15 +11,12 @@ from plasmacloud.vmc.storage.placement import Placement
 
 
 def storage_page(scene: PageContext) -> Page:
-    """Render disks, pools and images, unreplicated disks first."""
+    """Render pools, storage servers and disks, unreplicated disks first."""
     disks = scene.snapshot.disks
     found = sorted(disks.copies.values(), key=lambda copies: (disks.is_safe(copies), copies.vm))
     safe = sum(map(disks.is_safe, found))
     said = f"{safe} of {len(found)} disks have {'at least ' * any(each.others for each in found)}two copies"
     said += ", or two servers" * any(server.stands_in_for for server in disks.servers.values())
-    rows: list[list[Child]] = [
-        [components.link("vms", each.vm), each.pool, format_size(each.total_bytes), disks.say(each)] for each in found
-    ]
     placement = Placement(scene.snapshot.inventory, disks)
     full = [pool for pool in scene.snapshot.inventory.pools if disks.is_full(pool)]
     said += "".join(f"; the pool {pool} is full" for pool in full)
@@ -35,7 +32,6 @@ def storage_page(scene: PageContext) -> Page:
         ]
         for name, server in sorted(disks.servers.items())
     ]
-    images = [[image, pool.name] for pool in scene.snapshot.inventory.pools.values() for image in pool.images]
     return Page(
         title="Storage",
         at="/storage",
@@ -44,20 +40,26 @@ def storage_page(scene: PageContext) -> Page:
         top={
             "verdict": components.banner(Level.PASS if healthy else Level.WARN, said, None),
             **viewers.pool_parts(scene),
-            "disks": components.listing(
+            "pools": components.panel("Pools", pool_table(scene.snapshot)),
+            "servers": components.listing(
+                "Servers", ["server", "pool", "host", "free", "provisioned", "state"], servers, "No server is online."
+            ),
+            "tools": components.panel("Disks", paging.search_box(scene, "Search disks")),
+            "disks": paging.paged_table(
+                scene,
                 "Disks",
                 ["VM", "pool", "size", "replicas"],
-                rows,
-                "No disks yet. A VM's disk is created at its first start.",
-            ),
-            "servers": components.listing(
-                "Servers", ["server", "pool", "host", "free", "promised", "state"], servers, "No server is online."
+                [each for each in found if scene.selects(each.vm)],
+                words=lambda each: (each.vm, each.pool, disks.say(each)),
+                row=lambda each: [
+                    components.link("vms", each.vm),
+                    each.pool,
+                    format_size(each.total_bytes),
+                    disks.say(each),
+                ],
+                nothing="No disks yet. A VM's disk is created at its first start.",
             ),
         },
-        columns=(
-            {"pools": components.panel("Pools", pool_table(scene.snapshot))},
-            {"images": components.listing("Images", ["image", "pool"], images, "No pool is online.")},
-        ),
     )
 
 
@@ -68,7 +70,7 @@ def store_page(scene: PageContext) -> Page:
     members = []
     if store is not None:
         level = Level.PASS if store.spare > 0 else Level.WARN if store.spare == 0 else Level.FAIL
-        said = f"{len(store.members) - len(store.silent)} of {len(store.members)} members answer"
+        said = f"{len(store.members) - len(store.silent)} of {len(store.members)} members are online"
         for member in store.members:
             role = "leader" if member.name == store.leader else "follower"
             members.append([member.name, role if member.answers else "✕ unreachable"])

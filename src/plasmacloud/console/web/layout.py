@@ -8,6 +8,8 @@ import msgspec
 
 from plasmacloud.base.markup import Markup, el, join, trusted
 from plasmacloud.console.web.assets import VERSION, asset_url
+from plasmacloud.console.web.navigation import SECTIONS
+from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
 
 POLICY: Final = "; ".join(
@@ -23,19 +25,6 @@ POLICY: Final = "; ".join(
     )
 )
 """Content Security Policy: https://www.w3.org/TR/CSP3/"""
-_PAGES: Final = (
-    ("/", "Overview"),
-    ("/hosts", "Hosts"),
-    ("/vms", "VMs"),
-    ("/networks", "Networks"),
-    ("/storage", "Storage"),
-    ("/objects", "Objects"),
-    ("/series", "Metrics"),
-    ("/store", "Store"),
-    ("/identity", "Identity"),
-    ("/activity", "Activity"),
-    ("/incidents", "Incidents"),
-)
 
 Parts = Mapping[str, Markup]
 """HTML fragments by element ID. The browser replaces a fragment when it changes."""
@@ -65,23 +54,17 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
         return found
 
 
-class Viewer(msgspec.Struct, frozen=True, kw_only=True):
-    """The user viewing a page. ``name`` is empty without sign-in. ``reads_only`` marks a wall display."""
-
-    name: str = ""
-    reads_only: bool = False
-
-
-def document(page: Page, viewer: Viewer, level: Level, now_ns: int) -> str:
-    """Render a full HTML document. ``level`` is the status of the whole cluster, not of the page's subject."""
+def document(page: Page, scene: PageContext) -> str:
+    """Render a full HTML document. Its icon shows the overall status, not that of the page's subject."""
     body = [
         el("a", "Skip to the content", class_="skip", href="#main"),
-        _bar(page, viewer, now_ns),
+        _bar(page, scene),
         el("p", page.said, id="said", role="status", class_="vh"),
         _silence(),
         el("main", _main(page), id="main"),
+        el("dialog", id="dialog", aria_labelledby="dialog-title"),
     ]
-    return _html(page.title, body, level=level, assets=page.assets)
+    return _html(page.title, body, level=scene.overview.verdict.level, assets=page.assets, project=scene.project)
 
 
 def plain_document(title: str, *body: Markup) -> str:
@@ -89,7 +72,9 @@ def plain_document(title: str, *body: Markup) -> str:
     return _html(title, [el("main", body, id="main", class_="narrow")])
 
 
-def _html(title: str, body: list[Markup], *, level: Level | None = None, assets: tuple[str, ...] = ()) -> str:
+def _html(
+    title: str, body: list[Markup], *, level: Level | None = None, assets: tuple[str, ...] = (), project: str = ""
+) -> str:
     head = [
         el("meta", charset="utf-8"),
         el("meta", name="viewport", content="width=device-width, initial-scale=1"),
@@ -97,11 +82,16 @@ def _html(title: str, body: list[Markup], *, level: Level | None = None, assets:
         el("link", rel="icon", id="icon", href=icon_of(level or Level.PASS)),
         el("link", rel="stylesheet", href=asset_url("console.css")),
         *(el("link", rel="stylesheet", href=asset_url(name)) for name in assets if name.endswith(".css")),
-        *(el("script", src=asset_url(name), defer=True) for name in ("session.js", "console.js")),
+        *(el("script", src=asset_url(name), defer=True) for name in ("session.js", "console.js", "forms.js")),
         *(el("script", src=asset_url(name), type="module") for name in assets if name.endswith(".js")),
     ]
     live = "yes" if level is not None else None
-    page = el("html", el("head", head), el("body", body, data_live=live, data_version=VERSION), lang="en")
+    page = el(
+        "html",
+        el("head", head),
+        el("body", body, data_live=live, data_version=VERSION, data_project=project),
+        lang="en",
+    )
     return trusted("<!doctype html>\n") + page
 
 
@@ -121,8 +111,12 @@ def _main(page: Page) -> Iterator[Markup]:
         yield el("div", columns, class_="cols")
 
 
-def _bar(page: Page, viewer: Viewer, now_ns: int) -> Markup:
-    links = (el("a", name, href=path, aria_current="page" if page.at == path else None) for path, name in _PAGES)
+def _bar(page: Page, scene: PageContext) -> Markup:
+    links = (
+        el("a", each.name, href=each.path, aria_current="page" if page.at == each.path else None)
+        for each in SECTIONS
+        if each.is_open(scene)
+    )
     command = el(
         "form",
         el("label", el("code", "plasma"), for_="command"),
@@ -131,22 +125,29 @@ def _bar(page: Page, viewer: Viewer, now_ns: int) -> Markup:
         el("button", "Run", type="submit"),
         id="bar",
     )
-    now = f"{datetime.fromtimestamp(now_ns / 1e9, UTC):%H:%M:%S} UTC"
-    who = (
-        el("form", el("button", f"Sign {viewer.name} out"), id="sign-out", method="post", action="/session/end")
-        if viewer.name
-        else None
-    )
+    now = f"{datetime.fromtimestamp(scene.overview.now_ns / 1e9, UTC):%H:%M:%S} UTC"
+    name = "" if scene.reads_only else scene.actor.name
+    account = el("a", name, href="/account", title="Your account")
+    who = el("form", account, el("button", "Sign out"), id="sign-out", method="post", action="/session/end")
     return el(
         "header",
         el("strong", "PlasmaCloud"),
-        el("nav", links, aria_label="Pages"),
-        command if not viewer.reads_only else None,
+        _project_switcher(scene),
+        command if not scene.reads_only else None,
         el("p", now, id="live"),
-        who,
+        who if name else None,
+        el("nav", links, aria_label="Pages"),
         el("output", id="answer", for_="command"),
         class_="bar",
     )
+
+
+def _project_switcher(scene: PageContext) -> Markup | None:
+    projects = scene.projects("vm.read")
+    if len(projects) < 2:
+        return el("span", f"Project {projects[0]}", class_="soft") if projects and not scene.sees_cluster else None
+    options = (el("option", name or "all", value=name, selected=name == scene.project) for name in ("", *projects))
+    return el("div", el("label", "Project", for_="project"), el("select", options, id="project"), class_="switcher")
 
 
 def _silence() -> Markup:

@@ -2,52 +2,73 @@
 
 import contextlib
 
-from plasmacloud.base.markup import Child, el
+from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.health import HOST_COLUMNS, host_rows, judge_networks
-from plasmacloud.common.network_model.tables import topology_tables
-from plasmacloud.console.web import components
+from plasmacloud.common.network_model.tables import Table, topology_tables
+from plasmacloud.console.web import components, paging
+from plasmacloud.console.web.forms.catalog import FORMS, actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
-from plasmacloud.vmc.model.network_names import ip_address, mac_address, requested_network
-from plasmacloud.vmc.service.vm_state import state_of
+from plasmacloud.vmc.service.vm_devices import list_nics
+
+_KINDS = ("network", "group", "router", "floating", "balancer")
 
 
 def networks_page(scene: PageContext) -> Page:
     """Render the networks page, omitting empty tables."""
-    inventory, state = scene.snapshot.inventory, scene.snapshot.networks
-    nics = [(requested_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
-    nics = sorted((card for card in nics if card[0] != "none"), key=lambda card: (card[0], card[1].name))
-    rows: list[list[Child]] = [
-        [
-            network,
-            components.link("vms", vm.name),
-            ip_address(spec) or "–",
-            mac_address(spec.uuid),
-            state_of(vm, inventory),
-        ]
-        for network, vm, spec in nics
-    ]
-    health = judge_networks(state)
-    said = (
-        health.sentence
-        if state.hosts or not health.safe
-        else f"{len(rows)} of {len(inventory.vms)} VMs are on a network"
-    )
-    remarks = health.problems[1:] + ["The last change is unconfirmed: run `plasma network confirm`."] * state.on_trial
-    level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
-    panels = [components.listing("OVN on the hosts", HOST_COLUMNS, host_rows(state), "")] if state.hosts else []
-    with contextlib.suppress(NetworkError):  # the banner already shows this error
-        panels += [components.listing(*table, "") for table in topology_tables(state).values() if table.rows]
-    nothing = ["A network is created when a VM first uses it: ", el("code", "plasma vm set NAME --network lan")]
+    state = scene.snapshot.networks
+    vms = [vm for vm in scene.snapshot.inventory.vms.values() if vm.spec is not None and scene.selects(vm.name)]
+    nics = sorted((nic.network, vm.name, nic.address or "–", nic.mac, nic.state) for vm in vms for nic in list_nics(vm))
+    said = f"{len({nic[1] for nic in nics})} of {len(vms)} VMs are on a network"
+    level, remarks, panels = Level.PASS, [], []
+    with contextlib.suppress(NetworkError):  # the banner shows this error
+        panels += [_resources(scene, kind, table) for kind, table in topology_tables(state).items()]
+    if scene.sees_cluster:
+        health = judge_networks(state)
+        said = health.sentence if state.hosts or not health.safe else said
+        level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
+        remarks = [el("p", each, class_="why") for each in health.problems[1:]]
+        panels += [components.listing("OVN on the hosts", HOST_COLUMNS, host_rows(state), "")] if state.hosts else []
     return Page(
         title="Networks",
         at="/networks",
         said=said,
         top={
-            "verdict": components.banner(level, said, None, [el("p", each, class_="why") for each in remarks]),
-            "described": el("div", [el("div", panel) for panel in panels], class_="stack"),
-            "cards": components.listing("NICs", ["network", "VM", "address", "MAC", "state"], rows, nothing),
+            "verdict": components.banner(level, said, None, remarks, _trial(scene)),
+            "actions": actions(*(button(scene, f"{_words(kind)} create") for kind in _KINDS)),
+            "described": el("div", [el("div", panel) for panel in panels if panel], class_="stack"),
+            "tools": components.panel("NICs", paging.search_box(scene, "Search NICs")),
+            "cards": paging.paged_table(
+                scene,
+                "NICs",
+                ["network", "VM", "address", "MAC", "state"],
+                nics,
+                words=lambda nic: nic,
+                row=lambda nic: [nic[0], components.link("vms", nic[1]), *nic[2:]],
+                nothing="No VM is on a network yet.",
+            ),
         },
     )
+
+
+def _words(kind: str) -> str:
+    return "network" if kind == "network" else f"network {kind}"
+
+
+def _resources(scene: PageContext, kind: str, table: Table) -> Markup:
+    commands = [command for verb in ("set", "delete") if (command := f"{_words(kind)} {verb}") in FORMS]
+    rows: list[list[Child]] = [
+        [*row, actions(*(button(scene, command, name=row[0]) for command in commands))]
+        for row in table.rows
+        if scene.selects(row[0])
+    ]
+    return components.listing(table.title, [*table.columns, components.ACTIONS], rows, "") if rows else join(None)
+
+
+def _trial(scene: PageContext) -> Child:
+    if not scene.snapshot.networks.on_trial:
+        return None
+    text = el("span", "The last change blocks SSH. It is rolled back unless you confirm it.")
+    return el("p", text, button(scene, "network confirm"), button(scene, "network revert"), class_="why")

@@ -2,11 +2,12 @@
 
 from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.console.web import components
+from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
-from plasmacloud.operations.health.verdict import format_elapsed
+from plasmacloud.operations.health.verdict import format_elapsed, judge_vms
 from plasmacloud.vmc.storage.placement import Placement
 
 _SHOWN = 8
@@ -14,6 +15,9 @@ _EVENTS = 12
 
 
 def overview_page(scene: PageContext) -> Page:
+    """Render the state of the cluster or, for a user who has roles only in projects, that of their VMs."""
+    if not scene.sees_cluster:
+        return _project_overview(scene)
     now, snapshot = scene.overview, scene.snapshot
     verdict = now.verdict
     running = next((incident for incident in now.incidents if incident.under_way), None)
@@ -24,13 +28,13 @@ def overview_page(scene: PageContext) -> Page:
         said=f"{verdict.headline}. {verdict.up} of {verdict.wanted} VMs up",
         hint=f"host what-if {now.hosts[0].status.name}" if now.hosts else "vm launch ticker clock",
         top={
-            "verdict": components.verdict(verdict, now.advice, running, now.now_ns),
+            "verdict": components.verdict(scene, running),
             "hosts": components.host_map(now.hosts),
         },
         columns=(
             {
-                "advice": components.panel("Advice", components.advice_list(now.advice, "Nothing to do.")),
-                "troubles": components.panel("Warnings", components.advice_list(scene.warnings, ""))
+                "advice": components.panel("Advice", components.advice_list(scene, now.advice, "Nothing to do.")),
+                "troubles": components.panel("Warnings", components.advice_list(scene, scene.warnings, ""))
                 if scene.warnings
                 else join(None),
                 "incidents": components.panel("Recent failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
@@ -41,6 +45,28 @@ def overview_page(scene: PageContext) -> Page:
                 "tried": components.panel("Recovery tests", components.table([], tried, label="Recovery tests")),
             },
             {"events": components.panel("Events", components.event_list(scene.events[:_EVENTS], now.now_ns))},
+        ),
+    )
+
+
+def _project_overview(scene: PageContext) -> Page:
+    now, vms = scene.overview, [vm for vm in scene.snapshot.inventory.vms.values() if scene.selects(vm.name)]
+    verdict = judge_vms(scene.snapshot, vms, now.protections)
+    advice = tuple(each for each in now.advice if scene.selects(each.subject))
+    events = [each for each in scene.events if scene.selects(each.name)]
+    count = [f"{verdict.up} of {verdict.wanted} ", el("small", "VMs up")]
+    return Page(
+        title=f"{verdict.level.sign} {verdict.headline}",
+        at="/",
+        said=f"{verdict.headline}. {verdict.up} of {verdict.wanted} VMs up",
+        hint="vm list",
+        top={
+            "verdict": components.banner(verdict.level, verdict.headline, count),
+            "actions": actions(button(scene, "vm launch"), button(scene, "image import")),
+        },
+        columns=(
+            {"advice": components.panel("Advice", components.advice_list(scene, advice, "Nothing to do."))},
+            {"events": components.panel("Events", components.event_list(events[:_EVENTS], now.now_ns))},
         ),
     )
 
@@ -60,7 +86,7 @@ def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
                 "now" if each.under_way else format_elapsed(each.took_ns) if each.took_ns else "–",
             ]
         )
-    return components.table(["when", "incident", "VMs back", "took"], rows, label="Failovers")
+    return components.table(["when", "incident", "VMs back", "duration"], rows, label="Failovers")
 
 
 def store_table(store: StoreHealth | None) -> Markup:
@@ -70,7 +96,7 @@ def store_table(store: StoreHealth | None) -> Markup:
     answering = len(store.members) - len(store.silent)
     spare = {0: "none may be lost", 1: "one may be lost"}.get(store.spare, f"{store.spare} may be lost")
     rows: list[list[Child]] = [
-        ["votes", f"{answering} of {len(store.members)}; {spare if store.spare >= 0 else 'no quorum'}"],
+        ["members online", f"{answering} of {len(store.members)}; {spare if store.spare >= 0 else 'no quorum'}"],
         ["leader", f"{store.leader or 'none'}, term {store.term}"],
     ]
     if store.silent:

@@ -1,12 +1,17 @@
 """The data from which all pages are rendered."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.service.visibility import in_project, sees_cluster
 
 
 class TimedEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -18,10 +23,6 @@ class TimedEvent(msgspec.Struct, frozen=True, kw_only=True):
     what: str
 
 
-def _anything(_action: str, _name: str) -> bool:
-    return True
-
-
 class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     """The state shown by the pages. ``events`` are events, newest first; ``warnings`` are doctor warnings."""
 
@@ -29,9 +30,36 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     overview: Overview
     events: tuple[TimedEvent, ...] = ()
     warnings: tuple[Advice, ...] = ()
+    view: View = {}
+    """The store's records, for those that a `Snapshot` does not decode."""
+    actor: Actor = UNRESTRICTED
+    reads_only: bool = False
+    """Whether this is a wall display, which offers no actions."""
+    directory: Directory | None = None
+    """The IAM records, or None without IAM. They are not reduced to what the user may see."""
     project: str = ""
     """The project chosen in the switcher, or empty for all projects that the user can see."""
     query: Mapping[str, str] = {}
     """The query parameters of the page's URL."""
-    may: Callable[[str, str], bool] = _anything
-    """Whether the user may perform an action on the object with the given full name."""
+
+    def may(self, action: str, full_name: str) -> bool:
+        """Return whether the user may perform an action on an object."""
+        return (action.endswith(".read") or not self.reads_only) and self.actor.may(action, full_name)
+
+    def may_in(self, action: str, project: str) -> bool:
+        """Return whether the user may perform an action in a project, or with `EVERYWHERE` on the cluster."""
+        return (action.endswith(".read") or not self.reads_only) and self.actor.may_in(action, project)
+
+    def projects(self, action: str) -> list[str]:
+        """Return the projects in which the user may perform an action."""
+        known = {DEFAULT_PROJECT, *(self.directory.projects if self.directory is not None else ())}
+        return [project for project in sorted(known) if self.may_in(action, project)]
+
+    def selects(self, full_name: str) -> bool:
+        """Return whether an object belongs to the project that is chosen in the switcher."""
+        return in_project(full_name, self.project)
+
+    @property
+    def sees_cluster(self) -> bool:
+        """Whether the user may see the state of the cluster as a whole, and not only that of some projects."""
+        return sees_cluster(self.actor)

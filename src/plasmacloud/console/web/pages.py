@@ -5,20 +5,29 @@ from typing import Final
 from urllib.parse import unquote
 
 from plasmacloud.console.web.activity_page import activity_page
+from plasmacloud.console.web.backups_page import backups_page
 from plasmacloud.console.web.data_pages import objects_page, series_page
 from plasmacloud.console.web.host_pages import host_page, hosts_page
+from plasmacloud.console.web.identity_page import identity_page, tokens_page
+from plasmacloud.console.web.images_page import images_page
 from plasmacloud.console.web.incident_pages import incident_page, incidents_page
 from plasmacloud.console.web.infrastructure_pages import storage_page, store_page
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.networks_page import networks_page
 from plasmacloud.console.web.overview_page import overview_page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.projects_page import projects_page
 from plasmacloud.console.web.vm_pages import vm_page, vms_page
 
 _LISTS: Final[Mapping[str, Callable[[PageContext], Page]]] = {
     "/": overview_page,
     "/hosts": hosts_page,
     "/vms": vms_page,
+    "/images": images_page,
+    "/backups": backups_page,
+    "/projects": projects_page,
+    "/identity": identity_page,
+    "/tokens": tokens_page,
     "/networks": networks_page,
     "/storage": storage_page,
     "/objects": objects_page,

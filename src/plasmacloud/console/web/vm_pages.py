@@ -1,13 +1,15 @@
 """The VM list, and the page of one VM with its protection status and remedies."""
 
-from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.console.web import components, viewers
+from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.console.web import components, paging, viewers
+from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
+from plasmacloud.console.web.vm_devices import disks_panel, nics_panel, snapshots_panel
+from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down, judge_vms
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.network_names import requested_network
-from plasmacloud.vmc.model.records import Copies, Move, disk_name
+from plasmacloud.vmc.model.network_names import ip_address, requested_network
+from plasmacloud.vmc.model.records import Copies, Move
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
@@ -16,40 +18,50 @@ _SHOWN = 20
 
 def vms_page(scene: PageContext) -> Page:
     """Render the VM list, starting with the VMs that need attention."""
-    inventory, verdict = scene.snapshot.inventory, scene.overview.verdict
-    protections = scene.overview.protections
-    rows: list[tuple[int, str, list[Child]]] = []
-    for vm in inventory.vms.values():
-        state, protection, spec = state_of(vm, inventory), protections.get(vm.name), vm.spec
-        host = vm.owner.host if vm.owner is not None else ""
-        rank = 0 if is_down(vm, inventory) else 1 if protection is not None and not protection.protected else 2
-        why = reason_of(vm, inventory) or (protection.why if protection is not None else "")
-        cells: list[Child] = [
-            components.link("vms", vm.name),
-            el("b", f"✕ {state}", class_="fail") if rank == 0 else state,
-            components.link("hosts", host) if host else "–",
-            _protected(protection),
-            components.size(spec.memory_mib) if spec is not None else "–",
-            spec.image if spec is not None else "–",
-            why,
-        ]
-        rows.append((rank, vm.name, cells))
-    count = [f"{verdict.up} of {verdict.wanted} ", el("small", "VMs up")]
-    safe = sum(each.protected for each in protections.values())
-    level = (
-        Level.FAIL if any(rank == 0 for rank, *_ in rows) else Level.PASS if safe == len(protections) else Level.WARN
-    )
-    head = ["VM", "state", "host", "protected", "memory", "image", "why"]
+    inventory, protections = scene.snapshot.inventory, scene.overview.protections
+    vms = [vm for vm in inventory.vms.values() if scene.selects(vm.name)]
+    verdict = judge_vms(scene.snapshot, vms, protections)
+    unprotected = {name for name, each in protections.items() if not each.protected}
+    vms.sort(key=lambda vm: (not is_down(vm, inventory), vm.name not in unprotected, vm.name))
+
+    def words(vm: Vm) -> list[str]:
+        of_spec = [vm.spec.image, ip_address(vm.spec), *vm.spec.tags] if vm.spec is not None else []
+        return [vm.name, state_of(vm, inventory), vm.owner.host if vm.owner else "", *vm.guest.addresses, *of_spec]
+
+    count = [f"{verdict.up:,} of {verdict.wanted:,} ", el("small", "VMs up")]
+    search = paging.search_box(scene, "Search by name, state, host, image, address or tag")
     return Page(
         title="VMs",
         at="/vms",
         said=f"{verdict.up} of {verdict.wanted} VMs up",
-        hint="vm launch ticker clock",
+        hint="vm launch IMAGE NAME",
         top={
-            "verdict": components.banner(level, f"{safe} of {len(protections)} VMs are protected", count),
-            "vms": components.table(head, (cells for *_, cells in sorted(rows, key=lambda row: row[:2])), label="VMs"),
+            "verdict": components.banner(verdict.level, verdict.headline, count),
+            "tools": el("div", search, actions(button(scene, "vm launch")), class_="tools"),
+            "vms": paging.paged_table(
+                scene,
+                "VMs",
+                ["VM", "state", "host", "protected", "vCPUs", "memory", "image", "tags", "problem"],
+                vms,
+                words=words,
+                row=lambda vm: _row(scene, vm),
+                nothing="There are no VMs yet.",
+            ),
         },
     )
+
+
+def _row(scene: PageContext, vm: Vm) -> list[Child]:
+    inventory, protection, spec = scene.snapshot.inventory, scene.overview.protections.get(vm.name), vm.spec
+    state, host = state_of(vm, inventory), vm.owner.host if vm.owner is not None else ""
+    return [
+        components.link("vms", vm.name),
+        el("b", f"✕ {state}", class_="fail") if is_down(vm, inventory) else state,
+        components.host_link(scene, host) if host else "–",
+        _protected(protection),
+        *([spec.cpus, components.size(spec.memory_mib), spec.image, ", ".join(spec.tags)] if spec else ["–"] * 4),
+        reason_of(vm, inventory) or (protection.why if protection is not None else ""),
+    ]
 
 
 def _protected(protection: Protection | None) -> Child:
@@ -64,14 +76,16 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
     vm = inventory.vms.get(name)
     if vm is None:
         return None
-    now_ns = scene.overview.now_ns
+    now_ns, spec = scene.overview.now_ns, vm.spec
     protection, state = scene.overview.protections.get(name), state_of(vm, inventory)
     level, headline = _headline(vm, protection, state, down=is_down(vm, inventory))
     host = vm.owner.host if vm.owner is not None else ""
-    count: Child = [f"{state.capitalize()} ", el("small", "on ", components.link("hosts", host)) if host else ""]
+    count: Child = [f"{state.capitalize()} ", el("small", "on ", components.host_link(scene, host)) if host else ""]
     why = reason_of(vm, inventory) or (protection.why if protection is not None else "")
     advice = tuple(each for each in scene.overview.advice if each.subject in (name, host))
-    cure = components.command(advice[0].command) if advice and advice[0].cures and level is not Level.PASS else None
+    cure = (
+        components.command(scene, advice[0].command) if advice and advice[0].cures and level is not Level.PASS else None
+    )
     happened = [each for each in scene.events if each.kind == "vm" and each.name == name]
     return Page(
         title=f"{level.sign} {headline}",
@@ -88,13 +102,22 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
                 components.figures(_figures(scene, vm)),
             ),
             "facts": _facts(vm, scene.snapshot.inventory),
-            "actions": _actions(vm, state),
+            "actions": _actions(scene, vm, state),
             **viewers.vm_parts(scene, vm),
         },
         columns=(
-            {"needs": components.panel("Protection requirements", _needs(scene, vm, protection))},
-            {"events": components.panel("Events", components.event_list(happened[:_SHOWN], now_ns))},
-            {"moves": components.panel("Moves", _moves(scene.snapshot.moves.get(name, ()), now_ns))},
+            {
+                "disks": disks_panel(scene, spec) if spec else join(None),
+                "needs": components.panel("Protection requirements", _needs(scene, vm, protection)),
+            },
+            {
+                "nics": nics_panel(scene, vm) if spec else join(None),
+                "events": components.panel("Events", components.event_list(happened[:_SHOWN], now_ns)),
+            },
+            {
+                "snapshots": snapshots_panel(scene, name),
+                "moves": components.panel("Moves", _moves(scene.snapshot.moves.get(name, ()), now_ns)),
+            },
         ),
     )
 
@@ -113,28 +136,25 @@ def _figures(scene: PageContext, vm: Vm) -> list[Figure]:
     copies = _copies(scene, vm)
     found = []
     if copies is not None:
-        number = len(copies.complete)
-        found.append(
-            Figure(f"{number} cop{'y' if number == 1 else 'ies'}", f"of its disk: {scene.snapshot.disks.say(copies)}")
-        )
-    took = [move for move in scene.snapshot.moves.get(vm.name, ()) if move.running_ns and move.detected_ns]
-    if took:
-        last = took[-1]
-        found.append(Figure(format_elapsed(last.running_ns - last.detected_ns), f"for its last start ({last.cause})"))
+        found.append(Figure(str(len(copies.complete)), "Complete copies of its disk"))
+    moves = [move for move in scene.snapshot.moves.get(vm.name, ()) if move.running_ns and move.detected_ns]
+    if moves:
+        took = format_elapsed(moves[-1].running_ns - moves[-1].detected_ns)
+        found.append(Figure(took, f"Duration of its last start ({moves[-1].cause})"))
     if vm.owner is not None:
-        found.append(Figure(str(vm.owner.generation), "is its generation: older ones cannot write to its disk"))
+        found.append(Figure(str(vm.owner.generation), "Generation (older ones are fenced)"))
     return found
 
 
 def _copies(scene: PageContext, vm: Vm) -> Copies | None:
-    return scene.snapshot.disks.copies.get(disk_name(vm.name, vm.spec.uuid)) if vm.spec is not None else None
+    return scene.snapshot.disks.copies.get(vm.spec.disk) if vm.spec is not None else None
 
 
 def _facts(vm: Vm, inventory: Inventory) -> Markup:
     spec = vm.spec
     if spec is None:
         return el("p", "This VM is being deleted.", class_="soft")
-    facts = [f"{spec.cpus} CPU", components.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
+    facts = [components.counted(spec.cpus, "vCPU"), components.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
     facts += [f"network {requested_network(spec)}"] if requested_network(spec) != "none" else []
     facts += [f"priority {spec.priority}"] if spec.priority else []
     facts += [f"guest {health}"] if (health := health_of(vm, inventory)) else []
@@ -142,13 +162,21 @@ def _facts(vm: Vm, inventory: Inventory) -> Markup:
     return el("p", (el("span", fact) for fact in facts), class_="facts soft")
 
 
-def _actions(vm: Vm, state: str) -> Markup:
+def _actions(scene: PageContext, vm: Vm, state: str) -> Markup:
     """Render the actions that apply to the VM's current state."""
+    if vm.spec is None or vm.spec.deleted:
+        return actions()
     verbs = ["start"]
-    if vm.spec is not None and vm.spec.running and state != "failed":
+    if vm.spec.running and state not in ("failed", "stopped"):
         verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "pause", "migrate"]
-    commands = [components.command(f"plasma vm {verb} {vm.name}") for verb in verbs]
-    return el("div", commands, class_="acts", role="group", aria_label="Actions")
+    return actions(
+        *(button(scene, f"vm {verb}", name=vm.name) for verb in (*verbs, "set")),
+        button(scene, "vm rename", vm=vm.name) if state == "stopped" else None,
+        button(scene, "vm clone", vm=vm.name),
+        button(scene, "vm backup create", vm=vm.name),
+        button(scene, "vm backup restore", vm=vm.name),
+        button(scene, "vm delete", name=vm.name),
+    )
 
 
 def _needs(scene: PageContext, vm: Vm, protection: Protection | None) -> Markup:
@@ -186,4 +214,4 @@ def _moves(moves: tuple[Move, ...], now_ns: int) -> Markup:
         ]
         for move in moves[::-1][:_SHOWN]
     ]
-    return components.table(["when", "why", "where", "took"], rows, label="Moves")
+    return components.table(["when", "cause", "host", "duration"], rows, label="Moves")

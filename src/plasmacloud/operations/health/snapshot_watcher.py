@@ -18,6 +18,7 @@ from plasmacloud.operations.health.snapshot import (
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, Mirror
+    from plasmacloud.vmc.model.inventory import View
 
 _ASK_EVERY_S: Final = 1.0
 """The interval for polling the health of the store's members, which cannot be watched."""
@@ -43,6 +44,11 @@ class SnapshotWatcher:
         if self._store is not None and not self._store.leader:
             return min(self._mirror.age_s, asyncio.get_running_loop().time() - self._asked_s)
         return self._mirror.age_s
+
+    @property
+    def view(self) -> "View":
+        """The watched records."""
+        return self._mirror.view
 
     def current(self) -> Snapshot:
         now_ns = self._now_ns()
@@ -80,9 +86,12 @@ class SnapshotWatcher:
 
 
 @contextlib.asynccontextmanager
-async def follow(client: "Client") -> AsyncIterator[SnapshotWatcher]:
-    """Watch the store for the duration of the block. Raises `ClientError` if it is unreachable at the start."""
-    async with client.mirror(PREFIXES) as mirror:
+async def follow(client: "Client", also: tuple[str, ...] = ()) -> AsyncIterator[SnapshotWatcher]:
+    """Watch the store for the duration of the block. Raises `ClientError` if it is unreachable at the start.
+
+    ``also`` are further key prefixes for `SnapshotWatcher.view`.
+    """
+    async with client.mirror(tuple(dict.fromkeys((*PREFIXES, *also)))) as mirror:
         follower = await SnapshotWatcher(client, mirror).ask()
         asking = asyncio.create_task(follower.keep_asking())
         try:

@@ -1,6 +1,6 @@
 """The verdict: one sentence on whether the cluster can lose any one machine now, with its key figures."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Final
 
@@ -33,7 +33,7 @@ class Level(Enum):
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """A key figure and its caption."""
+    """A key figure. ``says`` is its label, which is shown before the value."""
 
     value: str
     says: str
@@ -82,6 +82,19 @@ def judge(
         wanted=len(wanted),
         figures=_figures(snapshot, incidents, wanted, protections),
     )
+
+
+def judge_vms(snapshot: Snapshot, vms: Iterable[Vm], protections: Mapping[str, Protection]) -> Verdict:
+    """Compute the verdict on some VMs, such as those of a project. It names no other VM and no host."""
+    wanted = [vm for vm in vms if _is_wanted(vm)]
+    known = {vm.name: protections[vm.name] for vm in wanted if vm.name in protections}
+    safe = sum(each.protected for each in known.values())
+    level, headline = Level.PASS if safe == len(known) else Level.WARN, f"{safe} of {len(known)} VMs are protected"
+    if down := [vm.name for vm in wanted if is_down(vm, snapshot.inventory)]:
+        level, headline = Level.FAIL, f"{join_names(down)} {'is' if len(down) == 1 else 'are'} down"
+    without_quorum = snapshot.store is not None and snapshot.store.spare < 0
+    up = 0 if without_quorum else sum(_is_up(vm, snapshot) for vm in wanted)
+    return Verdict(level=level, headline=headline if wanted else "No VMs are running", up=up, wanted=len(wanted))
 
 
 def _say(
@@ -194,12 +207,12 @@ def _figures(
 
 def _of_failovers(incidents: list[Incident]) -> Figure:
     if any(each.under_way for each in incidents):
-        return Figure("no action", "is needed: the lost host's VMs restart elsewhere automatically")
+        return Figure("none", "Action needed")
     done = [each.took_ns for each in incidents if each.took_ns and not each.restarted][:_RECENT]
     if not done:
-        return Figure("no", "failover on record; run a drill to measure the recovery time")
-    which = "the last failover" if len(done) == 1 else f"the slowest of the last {len(done)} failovers"
-    return Figure(format_elapsed(max(done)), f"to restart the VMs in {which}")
+        return Figure("never", "Last failover")
+    which = "Duration of the last failover" if len(done) == 1 else f"Slowest of the last {len(done)} failovers"
+    return Figure(format_elapsed(max(done)), which)
 
 
 def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
@@ -207,16 +220,16 @@ def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
     disks = [copies for copies in snapshot.disks.copies.values() if (copies.vm, copies.uuid) in names]
     safe = sum(map(snapshot.disks.is_safe, disks))
     if any(server.stands_in_for for server in snapshot.disks.servers.values()):
-        return Figure(f"{safe} of {len(disks)}", "disks have a second server")
-    return Figure(f"{safe} of {len(disks)}", "disks are replicated synchronously to a second server")
+        return Figure(f"{safe} of {len(disks)}", "Disks with a second server")
+    return Figure(f"{safe} of {len(disks)}", "Disks with a synchronous replica")
 
 
 def _of_protection(protections: Mapping[str, Protection]) -> Figure:
     without = [name for name, protection in protections.items() if not protection.protected]
-    but = f"; not {join_names(without)}" if without else ""
+    but = f" (not {join_names(without)})" if without else ""
     return Figure(
         f"{len(protections) - len(without)} of {len(protections)}",
-        f"VMs would restart elsewhere if their host died{but}",
+        f"VMs protected against host failure{but}",
     )
 
 

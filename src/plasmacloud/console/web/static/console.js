@@ -1,4 +1,4 @@
-// Live page updates, running clocks and the command bar. The server escapes all HTML that it sends.
+// Live page updates and running clocks. The server escapes all HTML that it sends.
 "use strict";
 
 const SILENCE_MS = 3000, HIDDEN_MS = 30000;
@@ -47,7 +47,8 @@ let source, again;
 function follow() { // browsers allow only six connections per server, so hidden tabs poll instead of streaming
   clearTimeout(again);
   source?.close();
-  source = new EventSource(`${BASE}/live?page=${encodeURIComponent(location.pathname.slice(BASE.length) || "/")}`);
+  const page = (location.pathname.slice(BASE.length) || "/") + location.search;
+  source = new EventSource(`${BASE}/live?${new URLSearchParams({ page, project: document.body.dataset.project })}`);
   source.addEventListener("page", (event) => {
     const news = JSON.parse(event.data);
     document.title = news.title;
@@ -65,8 +66,9 @@ function follow() { // browsers allow only six connections per server, so hidden
   source.onerror = async () => {
     if (source.readyState !== EventSource.CLOSED) return; // the browser reconnects by itself
     await renew();
-    const page = await fetch(location.pathname, { method: "HEAD", headers: { Accept: "text/html" } }).catch(() => null);
-    if (page?.redirected) location.replace(page.url); // the sign-in page
+    const reply = await fetch(location.href, { headers: { Accept: "text/html" } }).catch(() => null);
+    if (reply?.redirected) location.replace(reply.url); // the sign-in page
+    else if (reply?.status === 403) location.reload(); // the user has lost their role
     else again = setTimeout(follow, 1000);
   };
 }
@@ -75,45 +77,6 @@ document.addEventListener("visibilitychange", () => {
   if (document.hidden || !document.body.dataset.live) return;
   heard = performance.now();
   follow();
-});
-
-// -- commands
-
-const bar = $("command"), answer = $("answer");
-
-document.addEventListener("click", (event) => {
-  const button = event.target.closest(".do");
-  if (!button || !bar) return;
-  bar.value = button.textContent.trim().replace(/^plasma /, "");
-  bar.focus();
-});
-
-document.addEventListener("keydown", (event) => {
-  if (event.key !== "/" || !bar || event.target.closest("input, textarea, select, dialog, .serial, .screen")) return;
-  event.preventDefault();
-  bar.focus();
-});
-
-async function run(line) {
-  const found = await (await fetch(`/command?line=${encodeURIComponent(line)}`)).json();
-  if (found.page) return location.assign(found.page);
-  if (!found.method) return found.says || found.detail;
-  const headers = { "Content-Type": "application/json", "Idempotency-Key": `${Date.now()}-${Math.random()}` };
-  const reply = await fetch(found.path, { method: found.method, headers: { ...headers, ...found.headers }, body: found.body });
-  const body = reply.status === 204 ? {} : await reply.json();
-  if (!reply.ok) return [body.detail, body.hint].filter(Boolean).join(". ");
-  return body.status ? `${body.name} is ${body.status.state}${body.status.reason ? `: ${body.status.reason}` : ""}` : "done";
-}
-
-$("bar")?.addEventListener("submit", async (event) => {
-  event.preventDefault();
-  answer.textContent = "…";
-  try {
-    answer.textContent = (await run(bar.value)) || "";
-    bar.select();
-  } catch (problem) {
-    answer.textContent = `Request failed: ${problem.message}`;
-  }
 });
 
 if (document.body.dataset.live) {

@@ -1,0 +1,51 @@
+"""The backups page: the last scheduled backup of each VM, and the forms that take and restore backups."""
+
+from plasmacloud.base.markup import Child, el
+from plasmacloud.console.web import components, paging
+from plasmacloud.console.web.forms.catalog import actions, button
+from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.operations.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
+
+
+def backups_page(scene: PageContext) -> Page:
+    """Render the VMs that have data, starting with those that lack a recent backup."""
+    now = scene.snapshot
+    created = {name: at_ns for name, at_ns in vms_with_disks(now.inventory).items() if scene.selects(name)}
+    sources = {f"vms/{name}": at_ns for name, at_ns in created.items()}
+    uncovered = set(find_uncovered(sources, now.backups, now.coverage.excluded, now.now_ns))
+
+    def status(name: str) -> str:
+        source = f"vms/{name}"
+        return "excluded" if source in now.coverage.excluded else "overdue" if source in uncovered else "recent"
+
+    def row(name: str) -> list[Child]:
+        last_ns = last_verified_ns(f"vms/{name}", created[name], now.backups)
+        marks = {"overdue": el("b", "! overdue", class_="warn"), "recent": el("b", "✓ recent", class_="pass")}
+        return [
+            components.link("vms", name),
+            components.moment(last_ns, now.now_ns) if last_ns else "never",
+            marks.get(status(name), status(name)),
+            actions(button(scene, "vm backup create", vm=name), button(scene, "vm backup restore", vm=name)),
+        ]
+
+    said = f"VMs without a recent scheduled backup: {len(uncovered):,} of {len(created):,}"
+    restore = actions(button(scene, "vm backup restore", "Restore a deleted VM"))
+    return Page(
+        title="Backups",
+        at="/backups",
+        said=said,
+        top={
+            "verdict": components.heading("Backups", f"{said}. Restore lists all backups, including manual ones."),
+            "tools": el("div", paging.search_box(scene, "Search VMs"), restore, class_="tools"),
+            "backups": paging.paged_table(
+                scene,
+                "Backups",
+                ["VM", "last scheduled backup", "schedule", components.ACTIONS],
+                sorted(created, key=lambda name: (f"vms/{name}" not in uncovered, name)),
+                words=lambda name: (name, status(name)),
+                row=row,
+                nothing="No VM has data to back up yet.",
+            ),
+        },
+    )

@@ -1,0 +1,40 @@
+"""All forms, and the buttons that open them."""
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.markup import Markup, el
+from plasmacloud.console.web.forms.host_forms import HOST_FORMS
+from plasmacloud.console.web.forms.iam_forms import IAM_FORMS
+from plasmacloud.console.web.forms.model import Form
+from plasmacloud.console.web.forms.network_forms import NETWORK_FORMS
+from plasmacloud.console.web.forms.storage_forms import STORAGE_FORMS
+from plasmacloud.console.web.forms.vm_forms import VM_FORMS
+from plasmacloud.console.web.page_context import PageContext
+
+FORMS: Final[Mapping[str, Form]] = {
+    form.command: form for form in (*VM_FORMS, *STORAGE_FORMS, *NETWORK_FORMS, *HOST_FORMS, *IAM_FORMS)
+}
+
+
+def button(scene: PageContext, command: str, label: str = "", /, **values: str) -> Markup | None:
+    """Render the button that opens a form with these values, or nothing if the user's role does not allow it."""
+    form = FORMS[command]
+    if not form.is_offered(scene, values):
+        return None
+    return el(
+        "button",
+        label or form.button,
+        type="button",
+        class_="risky" if form.warning else None,
+        data_form=command,
+        data_values=msgspec.json.encode(values).decode(),
+    )
+
+
+def actions(*buttons: Markup | None) -> Markup:
+    """Render a row of buttons, or nothing if the user has none."""
+    shown = [each for each in buttons if each is not None]
+    return el("div", shown, class_="acts") if shown else Markup()

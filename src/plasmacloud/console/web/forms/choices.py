@@ -1,0 +1,74 @@
+"""The choices that forms offer, taken from what the user can see."""
+
+import contextlib
+
+from plasmacloud.common.authorization.projects import project_of, relative_name, short_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, GROUP
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.console.web.forms.model import PROJECT, Values
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+
+BLANK = "blank"
+
+
+def _project(scene: PageContext, values: Values) -> str:
+    """Return the project of the VM that a form creates or acts on."""
+    return values.get(PROJECT) or project_of(values.get("vm") or values.get("name", ""))
+
+
+def _images(scene: PageContext, values: Values, *, iso: bool) -> list[str]:
+    project = _project(scene, values)
+    found = {
+        name for pool in scene.snapshot.inventory.pools.values() for name in pool.images if (name in pool.isos) == iso
+    }
+    return sorted({short_name(name) for name in found if project_of(name) in (project, DEFAULT_PROJECT)})
+
+
+def disk_images(scene: PageContext, values: Values) -> list[str]:
+    return [*(name for name in _images(scene, values, iso=False) if name != BLANK), BLANK]
+
+
+def isos(scene: PageContext, values: Values) -> list[str]:
+    return _images(scene, values, iso=True)
+
+
+def pools(scene: PageContext, _values: Values) -> list[str]:
+    return list(scene.snapshot.inventory.pools)
+
+
+def networks(scene: PageContext, values: Values) -> list[str]:
+    project, found = _project(scene, values), []
+    with contextlib.suppress(NetworkError):
+        found = [name for name in scene.snapshot.networks.topology.network if project_of(name) == project]
+    return [*sorted(relative_name(name, project) for name in found), "user", "none"]
+
+
+def other_hosts(scene: PageContext, values: Values) -> list[str]:
+    """Return the hosts to which a VM could migrate."""
+    inventory = scene.snapshot.inventory
+    vm = inventory.vms.get(values.get("name", ""))
+    here = vm.owner.host if vm is not None and vm.owner is not None else ""
+    return [name for name, host in inventory.hosts.items() if host.lease and not host.drain and name != here]
+
+
+def snapshots_of(scene: PageContext, name: str) -> list[Snapshot]:
+    """Return a VM's snapshots, oldest first."""
+    vm = scene.snapshot.inventory.vms.get(name)
+    if vm is None or vm.spec is None:
+        return []
+    prefix = f"{SNAPSHOTS}{vm.spec.uuid}/"
+    return [
+        it for it in decode_snapshots(kv for key, kv in scene.view.items() if key.startswith(prefix)) if not it.deleted
+    ]
+
+
+def snapshots(scene: PageContext, values: Values) -> list[str]:
+    return [each.name for each in snapshots_of(scene, values.get("vm", ""))]
+
+
+def subjects(scene: PageContext, _values: Values) -> list[str]:
+    """Return the users and groups, for those who may list them."""
+    if scene.directory is None or not scene.may_in("iam.read", "*"):
+        return []
+    return [*scene.directory.users, *(GROUP + name for name in scene.directory.groups)]

@@ -1,0 +1,73 @@
+"""The forms for hosts and tasks."""
+
+from typing import Final
+
+from plasmacloud.console.web.forms.model import ARGUMENT, Field, Form, Kind, Target, subject
+
+_HOST: Final = subject(in_project=False)
+_NOBODY: Final = "anonymous console user"
+"""The operator name that is recorded without sign-in. With sign-in, the API records the user's name."""
+
+HOST_FORMS: Final = (
+    Form(
+        command="host drain",
+        button="Drain",
+        title="Drain {name}",
+        about="Its VMs are live-migrated to other hosts, and it gets no new ones until you undrain it.",
+        action="host.drain",
+        target=Target.CLUSTER,
+        route="POST /v1/hosts/{name}/drain",
+        fields=(
+            _HOST,
+            Field("reason", "Reason", option="--reason", body="reason"),
+            Field("keep_disks", "Leave its disk replicas in place", Kind.CHECKBOX, "--keep-disks", body="keep_disks"),
+        ),
+        done="Draining {name}",
+    ),
+    Form(
+        command="host undrain",
+        button="Undrain",
+        title="Undrain {name}",
+        about="The host accepts VMs again. Those that have left do not return automatically.",
+        action="host.drain",
+        target=Target.CLUSTER,
+        route="POST /v1/hosts/{name}/undrain",
+        fields=(_HOST,),
+        done="{name} accepts VMs again",
+    ),
+    Form(
+        command="host confirm-dead",
+        button="Confirm dead",
+        title="Confirm that {name} is dead",
+        warning="Its VMs restart on other hosts at once. Confirm this only if the machine is powered off.",
+        retype="name",
+        action="host.confirm-dead",
+        target=Target.CLUSTER,
+        route="POST /v1/hosts/{name}/confirm-dead",
+        fields=(_HOST, Field("reason", "How you know", option="--reason", body="reason", required=True)),
+        body=lambda body, _entry: body | {"operator": _NOBODY},
+        done="{name} is confirmed dead",
+    ),
+    Form(
+        command="host remove",
+        button="Remove",
+        title="Remove {name}",
+        warning="The cluster forgets this host.",
+        action="host.change",
+        target=Target.CLUSTER,
+        route="DELETE /v1/hosts/{name}",
+        fields=(_HOST,),
+        done="Removed {name}",
+        then="/hosts",
+    ),
+    Form(
+        command="task cancel",
+        button="Cancel task",
+        title="Cancel the task {id}",
+        action="vm.read",
+        target=Target.NEW_OBJECT,
+        route="POST /v1/tasks/{id}/cancel",
+        fields=(Field("id", kind=Kind.FIXED, option=ARGUMENT, segments=2),),
+        done="Cancelled {id}",
+    ),
+)

@@ -1,0 +1,191 @@
+"""The forms for users, groups, projects, roles, quotas and API tokens."""
+
+from typing import Final
+
+from plasmacloud.common.authorization.records import EVERYWHERE, Role
+from plasmacloud.console.web.forms import choices
+from plasmacloud.console.web.forms.model import ARGUMENT, PROJECT, Field, Form, Kind, Target, Values, subject
+from plasmacloud.console.web.page_context import PageContext
+
+_NAME: Final = subject(in_project=False)
+_NEW_NAME: Final = Field("name", "Name", option=ARGUMENT, required=True)
+
+
+def _grantable(scene: PageContext, _values: Values) -> list[str]:
+    return [*scene.projects("iam.bind"), *([EVERYWHERE] if scene.may_in("iam.bind", EVERYWHERE) else [])]
+
+
+def _user(verb: str, route: str, done: str, *, warning: str = "", retype: str = "") -> Form:
+    return Form(
+        command=f"iam user {verb}",
+        button=verb.capitalize(),
+        title=f"{verb.capitalize()} the user {{name}}",
+        warning=warning,
+        retype=retype,
+        action="iam.change",
+        target=Target.CLUSTER,
+        route=route,
+        fields=(_NAME,),
+        done=done,
+    )
+
+
+IAM_FORMS: Final = (
+    Form(
+        command="iam user add",
+        button="Create user",
+        title="Create a user",
+        about="A new user can do nothing until you grant them a role.",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="POST /iam/v1/users/{name}",
+        fields=(
+            _NEW_NAME,
+            Field("password", "Password", Kind.PASSWORD, body="password"),
+            Field(
+                "machine",
+                "Service account, with API tokens and no password",
+                Kind.CHECKBOX,
+                "--machine",
+                body="machine",
+            ),
+        ),
+        done="Created the user {name}",
+    ),
+    Form(
+        command="iam user passwd",
+        button="Set password",
+        title="Set the password of {name}",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="PUT /iam/v1/users/{name}/password",
+        fields=(_NAME, Field("password", "New password", Kind.PASSWORD, body="new", required=True)),
+        done="Changed the password of {name}",
+    ),
+    _user(
+        "disable", "POST /iam/v1/users/{name}/disable", "Disabled {name}", warning="The user is signed out everywhere."
+    ),
+    _user("enable", "POST /iam/v1/users/{name}/enable", "Enabled {name}"),
+    _user(
+        *("delete", "DELETE /iam/v1/users/{name}", "Deleted {name}"),
+        warning="This permanently deletes the user with their roles and API tokens.",
+        retype="name",
+    ),
+    Form(
+        command="iam group put",
+        button="Save group",
+        title="Set the members of a group",
+        about="The group is created if it does not exist.",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="PUT /iam/v1/groups/{name}",
+        fields=(
+            _NEW_NAME,
+            Field("members", "Members", Kind.LIST, ARGUMENT, body="members", help="One user on each line."),
+        ),
+        done="Saved the group {name}",
+    ),
+    Form(
+        command="iam group delete",
+        button="Delete",
+        title="Delete the group {name}",
+        warning="Its members lose the roles that they have through it.",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="DELETE /iam/v1/groups/{name}",
+        fields=(_NAME,),
+        done="Deleted the group {name}",
+    ),
+    Form(
+        command="iam project put",
+        button="Create project",
+        title="Create a project",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="PUT /iam/v1/projects/{name}",
+        fields=(_NEW_NAME, Field("description", "Description", option="--description", body="description")),
+        done="Saved the project {name}",
+        then="/projects",
+    ),
+    Form(
+        command="iam project delete",
+        button="Delete",
+        title="Delete the project {name}",
+        warning="The project must be empty. All roles in it are revoked.",
+        retype="name",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="DELETE /iam/v1/projects/{name}",
+        fields=(_NAME,),
+        done="Deleted the project {name}",
+        then="/projects",
+    ),
+    Form(
+        command="iam bind",
+        button="Grant role",
+        title="Grant a role",
+        about="A viewer can read. An operator can also start, stop and migrate. An admin can also create and delete.",
+        action="iam.bind",
+        target=Target.NEW_OBJECT,
+        route="PUT /iam/v1/bindings/{scope}/{subject}",
+        fields=(
+            Field("subject", "User or group:NAME", option=ARGUMENT, required=True, choices=choices.subjects),
+            Field("role", "Role", Kind.CHOICE, ARGUMENT, body="role", required=True, choices=tuple(Role)),
+            Field(
+                "scope",
+                "Project",
+                Kind.CHOICE,
+                ARGUMENT,
+                required=True,
+                choices=_grantable,
+                help="* is the whole cluster.",
+            ),
+        ),
+        done="Granted the role {role} to {subject}",
+    ),
+    Form(
+        command="iam unbind",
+        button="Revoke",
+        title="Revoke the role of {subject} in {project}",
+        warning="The role ends at once, also in open sessions.",
+        action="iam.bind",
+        target=Target.PROJECT,
+        route="DELETE /iam/v1/bindings/{project}/{subject}",
+        fields=(subject("subject", in_project=False), subject(PROJECT, in_project=False)),
+        done="Revoked the role of {subject}",
+    ),
+    Form(
+        command="token create",
+        button="Create token",
+        title="Create an API token",
+        about="A program that has the token can do whatever you can.",
+        action="",
+        target=Target.ACCOUNT,
+        route="POST /iam/v1/api-tokens",
+        fields=(
+            Field("description", "Purpose", option="--description", body="description"),
+            Field(
+                "lifetime",
+                "Lifetime",
+                Kind.SECONDS,
+                "--lifetime",
+                body="lifetime_s",
+                default="90d",
+                help="For example 12h or 90d.",
+            ),
+        ),
+        done="Created a token",
+        secret="token",
+    ),
+    Form(
+        command="token revoke",
+        button="Revoke",
+        title="Revoke the API token {id}",
+        warning="Programs that use this token lose their access at once.",
+        action="",
+        target=Target.ACCOUNT,
+        route="DELETE /iam/v1/api-tokens/{id}",
+        fields=(subject("id", in_project=False),),
+        done="Revoked the token",
+    ),
+)

@@ -1,0 +1,144 @@
+"""The forms for networks, routers, security groups, floating addresses and load balancers."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.console.web.forms.model import (
+    ARGUMENT,
+    Entry,
+    Field,
+    Form,
+    Kind,
+    Target,
+    Values,
+    project_field,
+    subject,
+)
+from plasmacloud.console.web.page_context import PageContext
+
+_ACTION: Final = "network.change"
+_RULES: Final = "One on each line: tcp/443, udp/10-20, icmp or any, optionally with '{}' and a CIDR, group or network."
+
+
+def _list(name: str, label: str, option: str, hint: str = "One on each line.", **more: Any) -> Field:
+    return Field(name, label, Kind.LIST, f"--{option}", f"--remove-{option}", body=name, help=hint, **more)
+
+
+def _text(name: str, label: str, kind: Kind = Kind.TEXT, **more: Any) -> Field:
+    return Field(name, label, kind, f"--{name}", body=name, **more)
+
+
+def _forms(kind: str, words: str, noun: str, path: str, *fields: Field) -> Iterator[Form]:
+    """Yield the forms that create, edit and delete one kind of resource."""
+
+    def stored(scene: PageContext, name: str) -> dict[str, Any]:
+        found: dict[str, Any] = msgspec.to_builtins(scene.snapshot.networks.topology.find(kind, name))
+        return found
+
+    def current(scene: PageContext, values: Values) -> Values:
+        name = values.get("name", "")
+        found, own = scene.snapshot.networks.topology.find(kind, name), f"@{project_of(name)}"
+        texts = {}
+        for each in fields:
+            value = getattr(found, each.name.replace("-", "_"))
+            items = value if isinstance(value, tuple) else ["" if value is None else str(value)]
+            texts[each.name] = "\n".join(item.removesuffix(own) for item in items)
+        return texts
+
+    def edited(body: dict[str, Any], entry: Entry) -> object:
+        return stored(entry.scene, entry.values["name"]) | body
+
+    route = f"/v1/{path}/{{name}}"
+    yield Form(
+        command=f"{words} create",
+        button=f"Create {noun}",
+        title=f"Create a {noun}",
+        action=_ACTION,
+        target=Target.NEW_OBJECT,
+        route=f"PUT {route}",
+        headers={"If-None-Match": "*"},
+        fields=(
+            project_field(_ACTION),
+            Field("name", "Name", option=ARGUMENT, required=True, in_project=True),
+            *fields,
+        ),
+        done=f"Created the {noun} {{name}}",
+    )
+    yield Form(
+        command=f"{words} set",
+        button="Edit",
+        title=f"Edit the {noun} {{name}}",
+        action=_ACTION,
+        route=f"PUT {route}",
+        fields=(subject(), *(replace(each, empty="") for each in fields)),
+        current=current,
+        body=edited,
+        done=f"Saved the {noun} {{name}}",
+    )
+    yield Form(
+        command=f"{words} delete",
+        button="Delete",
+        title=f"Delete the {noun} {{name}}",
+        warning="This changes which traffic reaches the VMs that use it.",
+        action=_ACTION,
+        route=f"DELETE {route}",
+        fields=(subject(),),
+        done=f"Deleted the {noun} {{name}}",
+    )
+
+
+def _trial(verb: str, button: str, about: str, done: str) -> Form:
+    return Form(
+        command=f"network {verb}",
+        button=button,
+        title=f"{button} the pending network change",
+        about=about,
+        action=_ACTION,
+        target=Target.NEW_OBJECT,
+        route=f"POST /v1/topology/{verb}",
+        fields=(replace(project_field(_ACTION), option="--project", query="project"),),
+        done=done,
+    )
+
+
+NETWORK_FORMS: Final = (
+    *_forms(
+        *("network", "network", "network", "networks"),
+        _text("subnet", "Subnet", required=True, help="For example 10.7.0.0/24."),
+        _text("backend", "Backend", Kind.CHOICE, choices=("auto", "ovn", "socket"), advanced=True),
+        _text("mtu", "MTU", Kind.NUMBER, empty="1442", advanced=True),
+        _list("dns", "DNS servers", "dns", advanced=True),
+    ),
+    *_forms(
+        *("group", "network group", "security group", "security-groups"),
+        _list("members", "Member VMs", "member"),
+        _list("allow", "Inbound rules", "allow", _RULES.format("from")),
+        _list("allow-out", "Outbound rules", "allow-out", _RULES.format("to"), empty="any"),
+    ),
+    *_forms(
+        *("router", "network router", "router", "routers"),
+        _list("networks", "Networks", "network", required=True),
+        _text("address", "External address", help="For NAT, in CIDR form."),
+        _text("via", "External gateway"),
+        _text("uplink", "Uplink", empty="public", advanced=True),
+    ),
+    *_forms(
+        *("floating", "network floating", "floating address", "floating-addresses"),
+        _text("address", "External address", required=True),
+        _text("to", "VM", required=True),
+    ),
+    *_forms(
+        *("balancer", "network balancer", "load balancer", "load-balancers"),
+        _text("address", "Address", required=True),
+        _text("port", "Port", Kind.NUMBER, required=True),
+        _text("protocol", "Protocol", Kind.CHOICE, choices=("tcp", "udp")),
+        _text("member-port", "Port on the members", Kind.NUMBER, empty="the same"),
+        _list("members", "Member VMs", "member"),
+    ),
+    _trial("confirm", "Confirm", "Check first that you can still reach your VMs.", "Confirmed the change"),
+    _trial("revert", "Revert", "The previous configuration is restored at once.", "Reverted the change"),
+)

@@ -1,0 +1,243 @@
+"""The forms for a VM's devices and snapshots, and for images and backups."""
+
+from typing import Final
+
+from plasmacloud.console.web.forms import choices
+from plasmacloud.console.web.forms.model import ARGUMENT, Field, Form, Kind, Target, project_field, subject
+from plasmacloud.console.web.forms.vm_forms import WAIT
+
+_VM: Final = subject("vm")
+_PART: Final = subject(in_project=False)
+_DISK: Final = "/v1/vms/{vm}/disks/{name}"
+_SIZE: Final = Field("size", "Size", Kind.BYTES, ARGUMENT, body="size_bytes", required=True, help="For example 100GiB.")
+
+_DEVICES: Final = (
+    Form(
+        command="vm disk add",
+        button="Add disk",
+        title="Add a disk to {vm}",
+        action="vm.put",
+        route="POST /v1/vms/{vm}/disks",
+        fields=(
+            _VM,
+            _SIZE,
+            Field("name", "Name", option="--name", body="name", empty="automatic"),
+            Field("bus", "Bus", Kind.CHOICE, "--bus", body="bus", choices=("sata",), empty="virtio"),
+        ),
+        done="Added a disk",
+    ),
+    Form(
+        command="vm disk grow",
+        button="Grow",
+        title="Grow the disk {name} of {vm}",
+        about="A disk cannot shrink again.",
+        action="vm.put",
+        route=f"PATCH {_DISK}",
+        fields=(_VM, _PART, _SIZE),
+        done="Grew {name} to {size}",
+    ),
+    Form(
+        command="vm disk detach",
+        button="Detach",
+        title="Detach the disk {name} from {vm}",
+        warning="Unmount the disk in the guest first, or unwritten data is lost. The disk itself is kept.",
+        action="vm.put",
+        route=f"PATCH {_DISK}",
+        fields=(_VM, _PART),
+        body=lambda _body, _entry: {"attached": False},
+        done="Detached {name}",
+    ),
+    Form(
+        command="vm disk attach",
+        button="Attach",
+        title="Attach the disk {name} to {vm}",
+        action="vm.put",
+        route=f"PATCH {_DISK}",
+        fields=(_VM, _PART),
+        body=lambda _body, _entry: {"attached": True},
+        done="Attached {name}",
+    ),
+    Form(
+        command="vm disk delete",
+        button="Delete",
+        title="Delete the disk {name} of {vm}",
+        warning="This permanently deletes all data on the disk.",
+        retype="name",
+        action="vm.delete",
+        route="DELETE /v1/vms/{vm}/disks/{name}",
+        fields=(_VM, _PART),
+        done="Deleted {name}",
+    ),
+    Form(
+        command="vm nic add",
+        button="Add NIC",
+        title="Add a NIC to {vm}",
+        action="vm.put",
+        route="POST /v1/vms/{vm}/nics",
+        fields=(
+            _VM,
+            Field("network", "Network", option=ARGUMENT, body="network", required=True, choices=choices.networks),
+            Field("vlan", "VLAN tag", Kind.NUMBER, "--vlan", body="vlan", empty="untagged"),
+            Field("mac", "MAC address", option="--mac", body="mac", empty="automatic"),
+            Field("model", "Model", Kind.CHOICE, "--model", body="model", choices=("e1000",), empty="virtio"),
+        ),
+        done="Added a NIC",
+    ),
+    Form(
+        command="vm nic remove",
+        button="Remove",
+        title="Remove {name} from {vm}",
+        warning="The guest loses its connections on this NIC.",
+        action="vm.put",
+        route=f"DELETE /v1/vms/{{vm}}/nics/{{name}}?{WAIT}",
+        fields=(_VM, _PART),
+        done="Removed {name}",
+    ),
+    Form(
+        command="vm cdrom insert",
+        button="Insert CD",
+        title="Insert a CD into {vm}",
+        action="vm.put",
+        route=f"PUT /v1/vms/{{vm}}/cdrom?{WAIT}",
+        fields=(
+            _VM,
+            Field("image", "ISO image", Kind.CHOICE, ARGUMENT, body="image", required=True, choices=choices.isos),
+        ),
+        done="Inserted {image}",
+    ),
+    Form(
+        command="vm cdrom eject",
+        button="Eject",
+        title="Eject the CD of {vm}",
+        action="vm.put",
+        route=f"DELETE /v1/vms/{{vm}}/cdrom?{WAIT}",
+        fields=(_VM,),
+        done="Ejected the CD",
+    ),
+)
+
+_SNAPSHOTS: Final = (
+    Form(
+        command="vm snapshot create",
+        button="Take snapshot",
+        title="Take a snapshot of {vm}",
+        about="A snapshot holds all disks of the VM, but not its memory.",
+        action="vm.snapshot",
+        route="POST /v1/vms/{vm}/snapshots",
+        fields=(
+            _VM,
+            Field("name", "Name", option=ARGUMENT, body="name", required=True),
+            Field("description", "Description", option="--description", body="description"),
+        ),
+        done="Took the snapshot {name}",
+    ),
+    Form(
+        command="vm snapshot rollback",
+        button="Roll back",
+        title="Roll {vm} back to {name}",
+        warning="Everything written to the disks of {vm} since this snapshot is permanently lost.",
+        retype="vm",
+        action="vm.rollback",
+        route=f"POST /v1/vms/{{vm}}/snapshots/{{name}}/rollback?{WAIT}",
+        fields=(
+            _VM,
+            _PART,
+            Field(
+                "force", "If it is running, power it off and start it again", Kind.CHECKBOX, "--force", query="force"
+            ),
+            Field("start", "Start it afterwards", Kind.CHECKBOX, "--start", query="start"),
+        ),
+        done="Rolled back to {name}",
+    ),
+    Form(
+        command="vm snapshot delete",
+        button="Delete",
+        title="Delete the snapshot {name} of {vm}",
+        warning="The snapshot is permanently deleted. The VM and its clones are not affected.",
+        action="vm.delete-snapshot",
+        route="DELETE /v1/vms/{vm}/snapshots/{name}",
+        fields=(_VM, _PART),
+        done="Deleted the snapshot {name}",
+    ),
+)
+
+_IMAGES: Final = (
+    Form(
+        command="image import",
+        button="Upload image",
+        title="Upload an image or ISO",
+        action="image.put",
+        target=Target.NEW_OBJECT,
+        route="PUT /v1/images/{name}",
+        fields=(
+            project_field("image.put"),
+            Field(
+                "file",
+                "File",
+                Kind.FILE,
+                ARGUMENT,
+                required=True,
+                help="qcow2, raw, vmdk, vhdx, vdi, OVA or ISO. It may be compressed.",
+            ),
+            Field("name", "Name", option="--as", required=True, in_project=True),
+            Field("pool", "Pool", Kind.CHOICE, "--pool", query="pool", choices=choices.pools, empty="default"),
+            Field("sha256", "Expected SHA-256", option="--sha256", query="sha256", advanced=True),
+            Field(
+                "data_disk",
+                "This is a data disk that need not boot",
+                Kind.CHECKBOX,
+                "--data-disk",
+                query="data_disk",
+                advanced=True,
+            ),
+            Field(
+                "replace", "Replace an image of this name", Kind.CHECKBOX, "--replace", query="replace", advanced=True
+            ),
+        ),
+        done="Uploaded {name}",
+    ),
+    Form(
+        command="image delete",
+        button="Delete",
+        title="Delete the image {name}",
+        warning="The image is permanently deleted. VMs that were created from it keep their disks.",
+        action="image.delete",
+        route="DELETE /v1/images/{name}",
+        fields=(
+            subject(),
+            Field("pool", "Pool", Kind.CHOICE, "--pool", query="pool", choices=choices.pools, empty="default"),
+        ),
+        done="Deleted {name}",
+    ),
+)
+
+_BACKUPS: Final = (
+    Form(
+        command="vm backup create",
+        button="Back up",
+        title="Back up {vm}",
+        about="The VM keeps running. The backup is verified by a test restore, so this can take a while.",
+        action="backup.create",
+        route="POST /v1/vms/{vm}/backups",
+        fields=(_VM,),
+        done="Backed up {vm}",
+    ),
+    Form(
+        command="vm backup restore",
+        button="Restore",
+        title="Restore a backup",
+        about="The backup becomes a new VM. An existing VM is never overwritten.",
+        action="backup.restore",
+        route="POST /v1/vms/{vm}/backups/{backup}/restore",
+        fields=(
+            Field("vm", "VM that was backed up", option=ARGUMENT, required=True, in_project=True),
+            Field("backup", "Backup", Kind.CHOICE, ARGUMENT, required=True, source="/v1/vms/{vm}/backups"),
+            Field("name", "Name of the new VM", option="--as", body="name", empty="the original name"),
+            Field("pool", "Pool", Kind.CHOICE, "--pool", body="pool", choices=choices.pools, empty="the original pool"),
+            Field("start", "Start it", Kind.CHECKBOX, "--start", body="start"),
+        ),
+        done="Restored the backup {backup} of {vm}",
+    ),
+)
+
+STORAGE_FORMS: Final = (*_DEVICES, *_SNAPSHOTS, *_IMAGES, *_BACKUPS)

@@ -1,0 +1,54 @@
+"""Search and paging for long lists. Both are query parameters, so that every result has a URL."""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeVar
+from urllib.parse import urlencode
+
+from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.console.web import components
+from plasmacloud.console.web.page_context import PageContext
+
+PAGE_ROWS: Final = 50
+Item = TypeVar("Item")
+
+
+def search_box(scene: PageContext, label: str) -> Markup:
+    """Render the search form. Give it a part of its own, so that a live update does not interrupt typing."""
+    box = el("input", type="search", name="q", value=scene.query.get("q", ""), placeholder=label, aria_label=label)
+    return el("form", box, el("button", "Search"), role="search", class_="search")
+
+
+def paged_table(
+    scene: PageContext,
+    label: str,
+    head: Iterable[Child],
+    items: Sequence[Item],
+    *,
+    words: Callable[[Item], Iterable[str]],
+    row: Callable[[Item], Iterable[Child]],
+    nothing: Child,
+) -> Markup:
+    """Render one page of the items whose ``words`` contain every search term."""
+    search = scene.query.get("q", "").strip()
+    terms = search.lower().split()
+    found = [it for it in items if _matches(terms, words(it))] if terms else items
+    if not found:
+        return el("p", f"Nothing matches “{search}”." if items else nothing, class_="soft empty")
+    pages, asked = -(-len(found) // PAGE_ROWS), scene.query.get("page", "")
+    page = min(max(int(asked[:9]), 1), pages) if asked.isdecimal() else 1
+    first = (page - 1) * PAGE_ROWS
+    shown = found[first : first + PAGE_ROWS]
+
+    def step(text: str, to: int) -> Markup | None:
+        query = urlencode({"q": search, "page": to} if search else {"page": to})
+        return el("a", text, href=f"?{query}") if to != page and 1 <= to <= pages else None
+
+    position = el("span", f"{first + 1:,} to {first + len(shown):,} of {len(found):,}", class_="soft")
+    steps = [position, step("First", 1), step("Previous", page - 1), step("Next", page + 1), step("Last", pages)]
+    pager = el("nav", steps, class_="pager", aria_label=f"Pages of {label}") if pages > 1 else None
+    return join([components.table(head, map(row, shown), label=label), pager])
+
+
+def _matches(terms: list[str], words: Iterable[str]) -> bool:
+    text = " ".join(words).lower()
+    return all(term in text for term in terms)

@@ -1,0 +1,201 @@
+// Dialogs and the command bar. The console's server turns values into a request, and this script sends it to the API.
+"use strict";
+
+const dialog = $("dialog"), bar = $("command"), notice = $("answer");
+const sentence = (text) => text && `${text}${/[.!?]$/.test(text) ? "" : "."}`;
+
+class Refusal extends Error {
+  constructor(status, problem) {
+    const hint = problem?.hint && problem.hint.replace(/^(?!plasma)./, (first) => first.toUpperCase());
+    super([problem?.detail ?? `The server answered with status ${status}`, hint].filter(Boolean).map(sentence).join(" "));
+  }
+}
+
+// XMLHttpRequest, because fetch does not report the progress of an upload.
+function transfer({ method, path, headers = {}, body }, { signal, progress } = {}) {
+  return new Promise((resolve, reject) => {
+    const request = new XMLHttpRequest();
+    request.open(method, BASE + path);
+    request.responseType = "json";
+    if (body) request.setRequestHeader("Content-Type", body instanceof Blob ? "application/octet-stream" : "application/json");
+    for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
+    if (progress) request.upload.onprogress = (event) => progress(event.loaded, event.total);
+    request.onload = () => resolve(request);
+    request.onerror = () => reject(new Error("The connection to the console failed. Check whether the request took effect before you repeat it."));
+    request.onabort = () => reject(new Error("The upload was cancelled."));
+    signal?.addEventListener("abort", () => request.abort());
+    request.send(body);
+  });
+}
+
+async function send(request, options) {
+  let reply = await transfer(request, options);
+  if (reply.status === 401 && await renew()) reply = await transfer(request, options);
+  if (reply.status >= 400) throw new Refusal(reply.status, reply.response);
+  return reply.response ?? {};
+}
+
+function ask(what, question) {
+  return send({ method: "POST", path: `/forms/${what}`, body: JSON.stringify({ project: document.body.dataset.project, ...question }) });
+}
+
+function say(text, failed = false) {
+  notice.textContent = text;
+  notice.classList.toggle("failed", failed);
+}
+
+async function execute(plan, file, options) {
+  const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"), ...plan.request.headers };
+  const result = await send({ ...plan.request, headers, body: file ?? plan.request.body }, options);
+  const vm = result, status = vm.status?.state ? vm.status : null, notes = [...result.warnings ?? [], ...result.remarks ?? []];
+  if (result.verified === false) throw new Error(sentence(`The backup ${result.name} failed its test restore: ${result.problem}`));
+  if (status?.needs_restart?.length) notes.push(`Restart the VM to apply: ${status.needs_restart.join(", ")}`);
+  if (status?.stayed && plan.request.path.includes("/migrate")) throw new Error(sentence(`${vm.name} was not migrated: ${status.stayed}`));
+  const state = status && `${vm.name} is ${status.state}${status.reason ? `: ${status.reason}` : ""}`;
+  const message = [plan.done, state, ...notes].filter(Boolean).map(sentence).join(" ");
+  if (plan.then) await visit(plan.then, message);
+  else say(message);
+  return result;
+}
+
+async function visit(path, message) { // the console learns of a new object a moment after the API has stored it
+  for (let tries = 0; tries < 25 && (await fetch(BASE + path)).status === 404; tries++) await new Promise((done) => setTimeout(done, 200));
+  sessionStorage.setItem("plasma-notice", message);
+  location.assign(BASE + path);
+}
+
+// -- dialogs
+
+function valuesOf(form, { secrets }) {
+  const controls = [...form.elements].filter((each) => each.name);
+  return Object.fromEntries(controls.map((each) => [each.name,
+    each.type === "checkbox" ? (each.checked ? each.value : "")
+      : each.type === "file" ? each.files[0]?.name ?? ""
+        : each.type === "password" && !secrets ? each.value && "hidden" : each.value]));
+}
+
+function planOf(form, secrets) {
+  return ask("plan", { command: form.dataset.command, values: valuesOf(form, { secrets }), before: JSON.parse(form.dataset.before) });
+}
+
+async function loadChoices(form) {
+  for (const select of form.querySelectorAll("select[data-source]")) {
+    const path = (await planOf(form, false)).sources[select.name];
+    if (path === select.loaded || path.includes("//")) continue;
+    select.loaded = path;
+    const problem = form.querySelector(".problem");
+    const found = await send({ method: "GET", path }).catch((error) => { problem.textContent = error.message; return null; });
+    if (path !== select.loaded) continue;
+    if (found) problem.textContent = found.length ? "" : "There is nothing to choose from.";
+    select.replaceChildren(...(found ?? []).map((each) => new Option(each.verified === false ? `${each.name} (not verified)` : each.name, each.name)));
+  }
+}
+
+function showDialog(html) {
+  dialog.innerHTML = html;
+  const form = dialog.firstElementChild, problem = form.querySelector(".problem"), retype = $("retype");
+  const submit = form.querySelector("[type=submit]"), cancel = form.querySelector(".cancel"), upload = new AbortController();
+  let timer, asked = 0;
+  const preview = async () => {
+    const mine = ++asked, plan = await planOf(form, false).catch(() => null);
+    if (plan && mine === asked) form.querySelector("#equivalent").textContent = plan.command;
+  };
+  form.addEventListener("input", (event) => {
+    const name = form.elements.name, file = event.target.files?.[0];
+    if (file && name && !name.value) name.value = file.name.toLowerCase().replace(/(\.(img|iso|qcow2|raw|vmdk|vhdx?|vdi|ova|xz|gz|zst|bz2))+$/, "").replace(/[^a-z0-9_.-]+/g, "-");
+    retype?.setCustomValidity(retype.value === retype.dataset.expected ? "" : `Type ${retype.dataset.expected} exactly.`);
+    clearTimeout(timer);
+    timer = setTimeout(preview, 150);
+  });
+  form.addEventListener("change", () => loadChoices(form).then(preview));
+  cancel.onclick = () => dialog.close();
+  dialog.onclose = () => { clearTimeout(timer); upload.abort(); };
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    const file = form.querySelector("[type=file]")?.files[0], meter = form.querySelector("progress"), status = form.querySelector(".progress");
+    const progress = (sent, total) => {
+      Object.assign(meter, { max: total, value: sent });
+      status.textContent = sent < total ? `Uploaded ${(sent / 2 ** 20).toFixed(0)} of ${(total / 2 ** 20).toFixed(0)} MiB` : "Checking and storing the image…";
+    };
+    [submit.disabled, meter.hidden, problem.textContent, status.textContent] = [true, !file, "", "Working…"];
+    if (file) window.onbeforeunload = (leaving) => leaving.preventDefault();
+    else cancel.textContent = "Close"; // the request continues, and its result appears on the page
+    try {
+      const plan = await planOf(form, true);
+      if (plan.problem) throw new Refusal(400, plan.problem);
+      if (file) await renew(); // so that the file is not sent with a token that has expired
+      const result = await execute(plan, file, file && { signal: upload.signal, progress });
+      if (plan.secret) return showSecret(form, result[plan.secret]);
+      if (form.isConnected) dialog.close();
+    } catch (error) {
+      if (form.isConnected && dialog.open) problem.textContent = error.message;
+      else say(error.message, true);
+    } finally {
+      [submit.disabled, meter.hidden, status.textContent, window.onbeforeunload] = [false, true, "", null];
+    }
+  });
+  dialog.showModal();
+  if (form.querySelector("select[data-source]")) loadChoices(form).then(preview);
+}
+
+function showSecret(form, secret) {
+  const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
+  const text = make("textarea", { id: "secret", value: secret, readOnly: true, rows: 3 });
+  const field = make("div", { className: "field" }), buttons = make("div", { className: "buttons" });
+  field.append(make("label", { htmlFor: "secret", textContent: "Copy the token now. It is not shown again." }), text);
+  buttons.append(make("button", { type: "button", className: "primary", textContent: "Done", onclick: () => dialog.close() }));
+  form.replaceChildren(form.querySelector("h2"), field, buttons);
+  dialog.replaceChildren(form);
+  dialog.onclose = () => dialog.replaceChildren();
+  if (!dialog.open) dialog.showModal();
+  text.select();
+}
+
+document.addEventListener("click", async (event) => {
+  const button = event.target.closest("button[data-form], .do");
+  if (!button || !bar) return;
+  if (!button.dataset.form) {
+    bar.value = button.textContent.trim().replace(/^plasma /, "");
+    return bar.focus();
+  }
+  try {
+    say("");
+    showDialog((await ask("dialog", { command: button.dataset.form, values: JSON.parse(button.dataset.values) })).dialog);
+  } catch (error) {
+    say(error.message, true);
+  }
+});
+
+// -- the command bar and the project switcher
+
+document.addEventListener("keydown", (event) => {
+  if (event.key !== "/" || !bar || event.target.closest("input, textarea, select, dialog, .serial, .screen")) return;
+  event.preventDefault();
+  bar.focus();
+});
+
+$("bar")?.addEventListener("submit", async (event) => {
+  event.preventDefault();
+  say("…");
+  try {
+    const plan = await ask("command", { line: bar.value });
+    if (plan.problem) throw new Refusal(400, plan.problem);
+    if (plan.page) return location.assign(BASE + plan.page);
+    if (plan.dialog) { say(""); return showDialog(plan.dialog); }
+    await execute(plan);
+    bar.select();
+  } catch (error) {
+    say(error.message, true);
+  }
+});
+
+$("project")?.addEventListener("change", (event) => {
+  document.cookie = `plasma-project=${encodeURIComponent(event.target.value)}; path=${BASE || "/"}; max-age=31536000; samesite=lax`;
+  location.assign(document.querySelector("nav [aria-current]")?.href ?? `${BASE}/`);
+});
+
+if (notice) {
+  say(sessionStorage.getItem("plasma-notice") ?? "");
+  sessionStorage.removeItem("plasma-notice");
+  notice.addEventListener("click", () => getSelection().isCollapsed && say(""));
+}

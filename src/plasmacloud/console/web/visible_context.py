@@ -1,0 +1,82 @@
+"""Reduces the state behind the pages to what one user may see, before any page is rendered from it."""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.operations.backup.coverage import Coverage
+from plasmacloud.operations.backup.records import Report
+from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.overview import Overview
+from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
+from plasmacloud.operations.health.verdict import judge_vms
+from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_inventory, visible_replicas, visible_view
+
+
+def visible_context(whole: PageContext, actor: Actor) -> PageContext:
+    """Return the context for one user. Protection is still judged on the whole cluster, which decides it."""
+    if actor.unrestricted:
+        return replace(whole, actor=actor)
+    hidden = {name for name in whole.snapshot.inventory.vms if not sees_vm(actor, name)}
+    events = tuple(
+        each for each in whole.events if (sees_vm(actor, each.name) if each.kind == "vm" else sees_cluster(actor))
+    )
+    if sees_cluster(actor) and not hidden:
+        return replace(whole, actor=actor, events=events)
+    now, view = whole.snapshot, visible_view(whole.view, actor)
+    snapshot = replace(
+        SnapshotReader().read(view, now.store, now.now_ns, now.lost_since_ns),
+        inventory=visible_inventory(now.inventory, actor),
+        disks=visible_replicas(now.disks, actor),
+        backups=now.backups if sees_cluster(actor) else tuple(_of_own_vms(each, actor) for each in now.backups),
+        coverage=Coverage(frozenset(it for it in now.coverage.excluded if _is_own_vm(it, actor))),
+        moves={name: moves for name, moves in now.moves.items() if sees_vm(actor, name)},
+    )
+    protections = {name: each for name, each in whole.overview.protections.items() if name not in hidden}
+    overview = replace(whole.overview, protections=protections, dangers=())
+    if sees_cluster(actor):
+        overview = _without_vms(overview, hidden)
+        return replace(whole, actor=actor, view=view, snapshot=snapshot, overview=overview, events=events)
+    return PageContext(actor=actor, view=view, snapshot=snapshot, overview=_of_vms(overview, snapshot), events=events)
+
+
+def _is_own_vm(source: str, actor: Actor) -> bool:
+    return source.startswith("vms/") and sees_vm(actor, source.removeprefix("vms/"))
+
+
+def _of_own_vms(report: Report, actor: Actor) -> Report:
+    own = {source: at_ns for source, at_ns in report.others.items() if _is_own_vm(source, actor)}
+    return Report(machine="", folder="", others=own, every_s=report.every_s)
+
+
+def _without_vms(overview: Overview, hidden: set[str]) -> Overview:
+    """Remove the VMs that a policy hides from a user who otherwise sees the whole cluster."""
+    return replace(
+        overview,
+        hosts=tuple(
+            replace(line, blocks=tuple(each for each in line.blocks if each.vm not in hidden))
+            for line in overview.hosts
+        ),
+        incidents=tuple(
+            replace(incident, returns=tuple(each for each in incident.returns if each.vm not in hidden))
+            for incident in overview.incidents
+        ),
+        advice=tuple(each for each in overview.advice if each.subject not in hidden),
+    )
+
+
+def _of_vms(overview: Overview, snapshot: Snapshot) -> Overview:
+    """Keep only the findings about the user's own VMs. Those about hosts and the cluster can name any VM."""
+    advice: Iterable[Advice] = (each for each in overview.advice if each.subject in snapshot.inventory.vms)
+    return Overview(
+        verdict=judge_vms(snapshot, snapshot.inventory.vms.values(), overview.protections),
+        hosts=(),
+        advice=tuple(advice),
+        dangers=(),
+        incidents=(),
+        store=None,
+        protections=overview.protections,
+        now_ns=overview.now_ns,
+    )
