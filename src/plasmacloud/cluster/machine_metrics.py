@@ -25,7 +25,9 @@ class _Once(Collector):
 
 async def collect(state: MachineState, tls: TlsFiles | None) -> bytes:
     """Scrape all roles concurrently. A role that does not answer is omitted; ``plasma_role_ready`` shows its state."""
-    pages = await asyncio.gather(*(_page(role.metrics, tls) for role in state.roles))
+    # Usage is left out: it names the VMs of all projects, and every API server would repeat it.
+    urls = [role.metrics + ("?usage=false" if role.name == "api" and role.metrics else "") for role in state.roles]
+    pages = await asyncio.gather(*(_page(url, tls) for url in urls))
     texts = {role.name: page for role, page in zip(state.roles, pages, strict=True) if page}
     return await asyncio.to_thread(merge, state, texts)
 

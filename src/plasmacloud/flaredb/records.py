@@ -31,6 +31,8 @@ RULE_STATES: Final = PRIVATE + "rule-states/"
 """Key prefix of the rule states that release 0.2.0 reads and writes."""
 
 DEFAULT_TENANT: Final = "default"
+USAGE_TENANT: Final = "plasma.usage"
+"""The tenant with the usage of VMs, hosts and pools; see `jobs.usage_history`."""
 ACTIVE_MS: Final = 3_600_000
 """How long a series counts towards the limit of its tenant after its last sample."""
 STORE_BITS: Final = 26

@@ -36,6 +36,7 @@ from plasmacloud.flaredb.jobs.forwarding import SampleForwarder
 from plasmacloud.flaredb.jobs.region_merge import merge_regions
 from plasmacloud.flaredb.jobs.retention import RetentionJob
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed, scrape
+from plasmacloud.flaredb.jobs.usage_history import record_usage
 from plasmacloud.flaredb.node.allocator import release_memory, reuse_memory
 from plasmacloud.flaredb.node.peers import StoreLinks
 from plasmacloud.flaredb.node.querier import Querier
@@ -59,12 +60,14 @@ log = get_logger("flaredb")
 class Monitoring(msgspec.Struct, frozen=True, kw_only=True):
     """Settings for monitoring the platform.
 
-    ``discover`` returns each machine's URL; ``rules`` is a rule file's text.
+    ``discover`` returns each machine's URL; ``rules`` is a rule file's text. ``usage`` returns the usage of VMs,
+    hosts and pools in Prometheus' text format.
     """
 
     discover: Callable[[Client], Awaitable[Mapping[str, str]]]
     rules: str
     tls: ClientTls | None
+    usage: Callable[[Client], Awaitable[bytes]] | None = None
 
 
 class FlareConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -248,6 +251,11 @@ class _RunningStore:
                 }
                 await scrape(feed, targets, None if own.tls is None else own.tls.context)
 
+        async def scrape_usage() -> None:
+            if own is not None and own.usage is not None and judge_metrics(self._links.map).serving:
+                page = await own.usage(client)
+                await record_usage(client, self._links.map, feed, page)
+
         self._rules = rules
         self._store.on_rules = lambda head: rules.answer(msgspec.msgpack.decode(head, type=RuleQuery))
         try:
@@ -262,6 +270,7 @@ class _RunningStore:
                 repeat("rollups and retention", RetentionJob(client, router, writer).step, 2.0),
                 rules.run(),
                 repeat("scraping", scrape_platform, 15.0),
+                repeat("recording usage", scrape_usage, 15.0),
             )
         finally:
             self._rules = self._store.on_rules = None

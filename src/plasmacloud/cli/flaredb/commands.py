@@ -143,8 +143,17 @@ def _monitoring(settings: Settings) -> "Monitoring":
     async def discover(client: "Client") -> dict[str, str]:
         return {each.name: "" if each.status is None else each.status.url for each in await list_machines(client)}
 
+    async def usage(client: "Client") -> bytes:
+        from plasmacloud.vmc.model.records import HOSTS, SERVERS
+
+        if not any([(await client.get(prefix, prefix=True, count_only=True)).count for prefix in (HOSTS, SERVERS)]):
+            return b""  # Without VMs, their modules are not even loaded.
+        from plasmacloud.vmc.api.usage import usage_metrics
+
+        return await usage_metrics(client, settings.tls)
+
     tls = None if settings.tls is None else ClientTls(settings.tls, protocols=("http/1.1",))
-    return Monitoring(discover=discover, rules=json.dumps(rules()), tls=tls)
+    return Monitoring(discover=discover, rules=json.dumps(rules()), tls=tls, usage=usage)
 
 
 @flaredb.command(epilog=examples("plasma flaredb status", "plasma flaredb status -o json"))

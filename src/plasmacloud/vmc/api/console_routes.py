@@ -155,7 +155,7 @@ class _Relay:
                 await self.there.send(data)
 
     async def _until_revoked(self) -> None:
-        while still_admitted(self._scope):  # noqa: ASYNC110 - a token also becomes invalid without any event
+        while still_admitted(self._scope, interactive=True):  # noqa: ASYNC110 - a token also becomes invalid without any event
             await asyncio.sleep(_CHECK_EVERY_S)
         self._closing = REVOKED, "the session has ended or the permission was withdrawn"
 

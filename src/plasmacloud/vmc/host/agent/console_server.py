@@ -10,6 +10,7 @@ viewer can resume. The connection closes when the guest exits. There is no authe
 any web page could make them connect.
 
 For ``/v1/vms/NAME/screen`` and ``…/screenshot`` see `screens`; for ``…/ports/22`` see `gateways`.
+``/v1/usage`` sends one `UsageReport` as JSON; ``?history=KEY`` asks for the last hour of one key.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from urllib.parse import parse_qs, unquote, urlsplit
 
+import msgspec
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosed
 from websockets.http11 import Request, Response
@@ -34,9 +36,11 @@ from plasmacloud.vmc.host.agent.gateways import Gateways
 from plasmacloud.vmc.host.agent.screens import Screens
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.host.usage.sampler import UsageSampler
 
 POSITION_HEADER = "console-position"
 _PATH = re.compile(r"/v1/vms/([a-z0-9.@-]+)/(console|screen|screenshot|ports/\d{1,5})")
+_USAGE = "/v1/usage"
 _QUERY = ("from", "last", "run", "once")
 _LOOK_EVERY_S = 0.03
 _TYPED_WITHIN_S = 2.0
@@ -102,7 +106,9 @@ class ConsoleServer:
         guests: Callable[[], Mapping[str, GuestView]],
         gateways: Gateways,
         tls: ServerTls | None = None,
+        usage: UsageSampler | None = None,
     ) -> None:
+        self._usage = usage
         self._gateways = gateways
         self._tls = tls
         self._data_dir = data_dir
@@ -128,6 +134,8 @@ class ConsoleServer:
 
     def _find(self, connection: ServerConnection, request: Request) -> Response | None:
         """Return an HTTP error if the request is invalid or its target is not on this host."""
+        if self._usage is not None and urlsplit(request.path).path == _USAGE:
+            return None
         path = _PATH.fullmatch(unquote(urlsplit(request.path).path))
         if path is None:
             return connection.respond(http.HTTPStatus.NOT_FOUND, "consoles are at /v1/vms/NAME/console\n")
@@ -166,6 +174,11 @@ class ConsoleServer:
         """Serve one viewer until it disconnects or the guest exits."""
         assert viewer.request is not None
         assert viewer.response is not None
+        if self._usage is not None and _kind(viewer.request.path) == _USAGE:
+            key = parse_qs(urlsplit(viewer.request.path).query).get("history", [""])[-1]
+            with contextlib.suppress(ConnectionClosed):
+                await viewer.send(msgspec.json.encode(await self._usage.report(key)))
+            return None
         vm = _name(viewer.request.path)
         match _kind(viewer.request.path):
             case "screen":
@@ -226,7 +239,7 @@ def _name(path: str) -> str:
 
 
 def _kind(path: str) -> str:
-    return _parts(path)[2]
+    return _USAGE if urlsplit(path).path == _USAGE else _parts(path)[2]
 
 
 def _parts(path: str) -> re.Match[str]:
