@@ -175,9 +175,10 @@ def _reload(machine: "MachineConfig") -> None:
 
 
 def prepare(machine: "MachineConfig") -> None:
-    """Create the run directory and, if missing, the store endpoints file. Raises `ConfigError`."""
+    """Create the run directory, the store endpoints file and the machine's release if missing. Raises `ConfigError`."""
     from plasmacloud.base.errors import ConfigError
     from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
+    from plasmacloud.operations.maintenance.installation import adopt_packaged_release
 
     file = machine.endpoints_file
     try:
@@ -188,6 +189,7 @@ def prepare(machine: "MachineConfig") -> None:
         raise ConfigError(
             f"cannot write to {error.filename}: {error.strerror}", hint="set data-dir to a writable directory"
         ) from error
+    adopt_packaged_release(machine.run_dir, machine.directory / "releases")
 
 
 def log_bytes(machine: "MachineConfig") -> int:

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import socket
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -12,7 +11,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.cluster.server import make_supervisor, prepare
-from plasmacloud.cluster.systemd import check_systemd, install_unit, unit_text
+from plasmacloud.cluster.systemd import check_systemd, install_unit, machine_unit_text
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -67,8 +66,8 @@ def start(config: Path, when_ready: "Callable[[MachineConfig], Awaitable[None]]"
     machine, roles = read_server(config)
     prepare(machine)
     if systemd:
-        command = [sys.executable, "-m", "plasmacloud", "server", "--config", str(config.absolute())]
-        text = unit_text(command, machine.data_dir, stops_within_s=sum(role.stops_within_s for role in roles))
+        stop_s = sum(role.stops_within_s for role in roles)
+        text = machine_unit_text(config.absolute(), machine.data_dir, stops_within_s=stop_s)
         install_unit(text, unit_drop_in(roles))
         asyncio.run(_ready_by_systemd(machine, when_ready))
         return
