@@ -19,6 +19,7 @@ from plasmacloud.iam.client.session import at
         "init": Lazy("plasmacloud.cli.iam.serve:init", "Create the first administrator."),
         "sign-in-link": Lazy("plasmacloud.cli.iam.serve:sign_in_link", "Print a single-use link to the console."),
         "user": Lazy("plasmacloud.cli.iam.user:user", "Add, delete and disable users."),
+        "totp": Lazy("plasmacloud.cli.iam.totp:totp", "Manage the second factor of password logins."),
         "group": Lazy("plasmacloud.cli.iam.group:group", "Manage groups of users."),
         "project": Lazy("plasmacloud.cli.iam.group:project", "Create and delete projects."),
         "policy": Lazy("plasmacloud.cli.iam.policy:policy", "Manage fine-grained access policies."),

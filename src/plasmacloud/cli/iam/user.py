@@ -109,13 +109,14 @@ def list_users(client: IamClient) -> None:
         emit(said, client.output)
         return
     table(
-        ["USER", "STATE", "GROUPS", "ROLES"],
+        ["USER", "STATE", "GROUPS", "ROLES", "TOTP"],
         [
             [
                 each["name"],
                 "disabled" if each["disabled"] else "machine" if each["machine"] else "active",
                 ", ".join(each["groups"]) or "-",
                 ", ".join(f"{role} of {project}" for project, role in each["roles"].items()) or "-",
+                "yes" if each.get("second_factor") else "-",
             ]
             for each in said
         ],

@@ -9,6 +9,8 @@ from litestar.connection import ASGIConnection
 from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
 
 Connection = ASGIConnection[Any, Any, Any, Any]
+PROXIED = "plasma.proxied"
+"""The scope key of a request from a trusted reverse proxy, which may use any host name. Set it only with IAM."""
 
 
 def refuse_web_pages(connection: Connection, *, only_here: bool) -> None:
@@ -20,7 +22,7 @@ def refuse_web_pages(connection: Connection, *, only_here: bool) -> None:
     host, origin = connection.headers.get("host", ""), connection.headers.get("origin", "")
     if origin and origin.partition("://")[2] != host:
         raise Problem(FORBIDDEN, "calls from web pages of another origin are refused")
-    if only_here and not _is_address(host):
+    if only_here and PROXIED not in connection.scope and not _is_address(host):
         hint = "use 127.0.0.1 or localhost in the URL"
         raise Problem(FORBIDDEN, f"this server listens on loopback only, and refuses the host {host!r}", hint=hint)
 

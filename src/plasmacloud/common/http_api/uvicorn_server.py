@@ -64,10 +64,11 @@ class HttpServer(uvicorn.Server):
     """Serves one application on one socket until `stop` is called.
 
     The TLS ``files`` are checked for renewal before each handshake. If they include a CA, clients are asked for a
-    certificate. Raises `ConfigError` if the files cannot be used.
+    certificate. Raises `ConfigError` if the files cannot be used. With ``proxy_headers``, the client address and
+    scheme that a proxy on 127.0.0.1 reports are believed.
     """
 
-    def __init__(self, app: ASGIApp, files: TlsFiles | None) -> None:
+    def __init__(self, app: ASGIApp, files: TlsFiles | None, *, proxy_headers: bool = True) -> None:
         tls = (
             None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
         )
@@ -85,6 +86,7 @@ class HttpServer(uvicorn.Server):
                 log_config=None,
                 access_log=False,
                 server_header=False,
+                proxy_headers=proxy_headers,
                 timeout_keep_alive=30,
                 timeout_graceful_shutdown=DRAIN_S,
                 limit_concurrency=_MAX_CONNECTIONS,

@@ -6,7 +6,6 @@ own pages. Authorization is therefore decided in one place, for browsers and pro
 """
 
 from collections.abc import Iterable
-from http.cookies import CookieError, SimpleCookie
 from typing import Any, Final
 
 import msgspec
@@ -18,6 +17,10 @@ ACCESS: Final = "plasma-access"
 REFRESH: Final = "plasma-refresh"
 WALL: Final = "plasma-wall"
 """The cookie of a wall display. It grants read-only access, whatever the user's role."""
+PROVIDER_LOGIN: Final = "plasma-provider-login"
+"""The cookie with the secrets of an OpenID login that is in progress."""
+CALLBACK: Final = "/session/callback"
+_PROVIDER_LOGIN_S: Final = 900
 _READING: Final = ("GET", "HEAD")
 _LOGIN_S: Final = 30 * 86_400
 _ACCESS_S: Final = 86_400
@@ -36,15 +39,18 @@ class Tokens(msgspec.Struct, frozen=True):
 
 
 def cookies_of(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
-    """Parse the request's cookies into a dict."""
-    found: SimpleCookie = SimpleCookie()
+    """Parse the request's cookies into a dict.
+
+    Other applications on the same host may set any value, so pairs are only split. Of two cookies with one name,
+    browsers send the one with the longer path first (RFC 6265, 5.4), and that one is kept.
+    """
+    found: dict[str, str] = {}
     for name, value in headers:
         if name == b"cookie":
-            try:
-                found.load(value.decode("latin-1"))
-            except CookieError:
-                continue
-    return {name: morsel.value for name, morsel in found.items()}
+            for pair in value.decode("latin-1").split(";"):
+                key, _, text = pair.partition("=")
+                found.setdefault(key.strip(), text.strip().strip('"'))
+    return found
 
 
 def with_identity(scope: Any) -> Any:
@@ -82,6 +88,11 @@ def wall_cookie(token: str, *, secure: bool) -> Cookie:
     return _cookie(WALL, token, _WALL_S, secure=secure)
 
 
+def provider_cookie(value: str, *, secure: bool) -> Cookie:
+    """Return the cookie that the browser presents when the provider redirects it back. An empty value clears it."""
+    return _cookie(PROVIDER_LOGIN, value, _PROVIDER_LOGIN_S if value else 0, secure=secure)
+
+
 def no_cookies(*, secure: bool) -> list[Cookie]:
     """Return cookies that clear the session."""
     return [_cookie(name, "", 0, secure=secure) for name in (ACCESS, REFRESH, WALL)]
@@ -94,7 +105,7 @@ def _cookie(name: str, value: str, lasts_s: int, *, secure: bool) -> Cookie:
         key=name,
         value=value,
         max_age=lasts_s,
-        path="/session" if refresh else "/",
+        path={REFRESH: "/session", PROVIDER_LOGIN: CALLBACK}.get(name, "/"),
         secure=secure,
         httponly=True,
         samesite="strict" if refresh else "lax",

@@ -1,30 +1,36 @@
-"""The routes that sign a browser in and out, and the error pages."""
+"""The routes that sign a browser in and out."""
 
-from typing import Any, Final
-from urllib.parse import parse_qs, quote
+from typing import Final
 
 from litestar import Response, get, post
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.markup import el
 from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.guard import OPEN
 from plasmacloud.common.authorization.verifier import Stale, Verifier
 from plasmacloud.common.http_api.problems import (
+    MEDIA_TYPE,
     UNAUTHENTICATED,
     Problem,
-    answer_problem,
 )
+from plasmacloud.console.server.account_routes import ACCOUNT_ROUTES, read_form
 from plasmacloud.console.server.browser_sessions import (
     REFRESH,
+    cookies_of,
     is_our_page,
     login_cookies,
     no_cookies,
     wall_cookie,
 )
+from plasmacloud.console.server.error_pages import answer_error, sentence_of
+from plasmacloud.console.server.provider_routes import PROVIDER_ROUTES, providers_of
 from plasmacloud.console.server.responses import AnyRequest, html
-from plasmacloud.console.server.sign_in import IdentityService, own_path, sign_in_page
-from plasmacloud.console.web.layout import plain_document
+from plasmacloud.console.server.sign_in import IdentityService, own_path
+from plasmacloud.console.web.session_pages import sign_in_page
+
+__all__ = ["SESSION_ROUTES", "answer_error"]
+
+_ABOUT_CODES: Final = ("code-required", "wrong-code", "too-many-codes")
 
 log = get_logger("console")
 
@@ -36,30 +42,42 @@ def _check_ours(request: AnyRequest) -> None:
 
 
 @get(["/login", "/wall"], opt=OPEN, sync_to_thread=False)
-def show_sign_in(to: str = "/") -> Response[str]:
-    """Show the sign-in form. Wall displays use `/wall#TOKEN`, because browsers never send the URL fragment."""
-    return html(sign_in_page(own_path(to)))
+def show_sign_in(verifier: Verifier | None, to: str = "/") -> Response[str]:
+    """Show the sign-in form. Sign-in links and wall displays add `#TOKEN`, which browsers never send."""
+    return html(sign_in_page(own_path(to), providers=providers_of(verifier)))
 
 
 @post("/session", status_code=303, opt=OPEN)
-async def sign_in(request: AnyRequest, identities: IdentityService) -> Response[str]:
-    """Handle the form from `show_sign_in`."""
+async def sign_in(request: AnyRequest, identities: IdentityService, verifier: Verifier | None) -> Response[str]:
+    """Handle the form from `show_sign_in`. The page's script submits it itself, to keep the password for a code."""
     _check_ours(request)
-    form = {name: values[-1] for name, values in parse_qs((await request.body()).decode(errors="replace")).items()}
-    to = own_path(form.get("to", "/"))
+    form = await read_form(request)
+    to, name = own_path(form.get("to", "/")), form.get("name", "")
     try:
-        tokens = await identities.log_in(form.get("name", ""), form.get("password", ""))
+        tokens = await identities.log_in(name, form.get("password", ""), form.get("code", ""))
     except Problem as problem:
-        return html(sign_in_page(to, str(problem)), problem.kind.status)
+        if request.headers.get("accept") == MEDIA_TYPE:
+            raise
+        ask_code = problem.kind.name in _ABOUT_CODES
+        page = sign_in_page(to, sentence_of(problem), providers=providers_of(verifier), name=name, ask_code=ask_code)
+        return html(page, problem.kind.status)
     cookies = login_cookies(tokens, secure=_is_secure(request))
     return Response("", status_code=303, headers={"Location": to}, cookies=cookies)
+
+
+@post("/session/link", status_code=204, opt=OPEN)
+async def sign_in_by_link(request: AnyRequest, identities: IdentityService) -> Response[None]:
+    """Begin a session with the fragment of a single-use sign-in link."""
+    _check_ours(request)
+    tokens = await identities.log_in_by_link((await request.body()).decode("latin-1").strip())
+    return Response(None, status_code=204, cookies=login_cookies(tokens, secure=_is_secure(request)))
 
 
 @post("/session/renew", status_code=204, opt=OPEN)
 async def renew_session(request: AnyRequest, identities: IdentityService) -> Response[None]:
     """Renew the short-lived access token. While no identity server is up, services accept it for longer."""
     _check_ours(request)
-    token = request.cookies.get(REFRESH)
+    token = cookies_of(request.scope["headers"]).get(REFRESH)
     if not token:
         raise Problem(UNAUTHENTICATED, "not signed in")
     tokens = await identities.refresh(token)
@@ -83,7 +101,7 @@ async def sign_wall_in(request: AnyRequest, verifier: Verifier | None) -> Respon
 async def sign_out(request: AnyRequest, identities: IdentityService) -> Response[str]:
     """End the session everywhere or, if no identity server answers, at least in this browser."""
     _check_ours(request)
-    if token := request.cookies.get(REFRESH):
+    if token := cookies_of(request.scope["headers"]).get(REFRESH):
         try:
             await identities.log_out(token)
         except Problem as problem:
@@ -92,20 +110,16 @@ async def sign_out(request: AnyRequest, identities: IdentityService) -> Response
 
 
 def _is_secure(request: AnyRequest) -> bool:
-    return request.url.scheme == "https"
+    return request.scope["scheme"] == "https"
 
 
-def answer_error(request: AnyRequest, problem: Problem) -> Response[Any]:
-    """Answer an error. Browsers get an HTML page, or a redirect to the sign-in form if they are not signed in."""
-    if request.method != "GET" or "text/html" not in request.headers.get("accept", ""):
-        return answer_problem(request, problem)
-    if problem.kind is UNAUTHENTICATED:
-        return Response("", status_code=303, headers={"Location": f"/login?to={quote(request.url.path)}"})
-    home = el("p", el("a", "Back to the overview", href="/"))
-    text = plain_document(
-        problem.kind.title, el("h1", problem.kind.title), el("p", f"{problem}. {problem.hint or ''}"), home
-    )
-    return html(text, problem.kind.status)
-
-
-SESSION_ROUTES: Final = (show_sign_in, sign_in, renew_session, sign_wall_in, sign_out)
+SESSION_ROUTES: Final = (
+    show_sign_in,
+    sign_in,
+    sign_in_by_link,
+    renew_session,
+    sign_wall_in,
+    sign_out,
+    *PROVIDER_ROUTES,
+    *ACCOUNT_ROUTES,
+)
