@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 from litestar import Request, get
-from litestar.params import Parameter
+from litestar.params import PathParameter, QueryParameter
 from litestar.types import ASGIApp, Scope
 from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed
@@ -36,7 +36,7 @@ HOST_HEADER: Final = "console-host"
 _CHECK_EVERY_S: Final = 1.0
 
 _Request = Request[Any, Any, Any]
-_Count = Annotated[int, Parameter(ge=0)]
+_Count = Annotated[int, QueryParameter(ge=0)]
 
 
 @get("/v1/vms/{name:str}/console", opt=needs("vm.console") | SECRET, include_in_schema=False)
@@ -48,7 +48,7 @@ async def open_console(
     last: _Count = 0,
     run: _Count = 0,
     once: _Count = 0,
-    position: Annotated[int | None, Parameter(query="from", ge=0)] = None,
+    position: Annotated[int | None, QueryParameter(name="from", ge=0)] = None,
     host: str = "",
     greeting: bool = False,
 ) -> ASGIApp:
@@ -87,7 +87,7 @@ async def open_screenshot(request: _Request, client: Client, pools: PoolAccess, 
 
 @get("/v1/vms/{name:str}/ports/{port:int}", opt=needs("vm.forward") | SECRET, include_in_schema=False)
 async def open_port(
-    request: _Request, client: Client, pools: PoolAccess, name: str, port: Annotated[int, Parameter(ge=1, le=65535)]
+    request: _Request, client: Client, pools: PoolAccess, name: str, port: Annotated[int, PathParameter(ge=1, le=65535)]
 ) -> ASGIApp:
     """Relay a TCP connection to a port of the guest."""
     place = await _locate(request.scope, client, name)
