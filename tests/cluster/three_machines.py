@@ -86,8 +86,8 @@ class Cloud:
 
 
 @contextmanager
-def machines(directory: Path) -> Iterator[Machines | None]:
-    if machines_problem() is not None:
+def machines(directory: Path, *, loopback: bool = False) -> Iterator[Machines | None]:
+    if loopback or machines_problem() is not None:
         yield None
         return
     (directory / "network").mkdir()
@@ -100,12 +100,12 @@ def machines(directory: Path) -> Iterator[Machines | None]:
 
 
 @contextmanager
-def empty_cloud(tmp_path: Path) -> Iterator[Cloud]:
+def empty_cloud(tmp_path: Path, *, loopback: bool = False) -> Iterator[Cloud]:
     try:
         find_qemu()
     except ConfigError as error:
         pytest.skip(str(error))
-    with machines(tmp_path) as network:
+    with machines(tmp_path, loopback=loopback) as network:
         made = Cloud(tmp_path, network)
         try:
             yield made

@@ -94,7 +94,8 @@ def issue(
     """Sign a certificate for ``name``, valid for ``hosts`` (names and IP addresses).
 
     With ``replace`` an existing certificate is renewed under a new key: each file is replaced atomically, the key
-    first, and servers that watch the files take over both once they fit. Raises `ConfigError`.
+    first, and servers that watch the files take over both once they fit. A machine of a closed cluster keeps its
+    key, which is how the others know it. Raises `ConfigError`.
     """
     _check_days(days)
     if not _NAME.fullmatch(name) or name == AUTHORITY:
@@ -110,7 +111,10 @@ def issue(
     certificate_file, key_file = _files(directory, name)
     if not replace and (certificate_file.exists() or key_file.exists()):
         raise ConfigError(f"{name} already has a certificate in {directory}", hint="pass --renew to replace it")
-    key = ec.generate_private_key(ec.SECP256R1())
+    is_machine = certificate_file.with_suffix(".machines").exists() and key_file.exists()  # see `machine_roster`
+    if is_machine and client_only:
+        raise ConfigError(f"{name} is the name of this machine", hint="choose another name for a client certificate")
+    key = _load_key(key_file) if is_machine else ec.generate_private_key(ec.SECP256R1())
     certificate = _sign(directory, name, key.public_key(), hosts, days=days, client_only=client_only)
     with _writing(directory):
         _write(key_file, _encode_key(key), secret=True)

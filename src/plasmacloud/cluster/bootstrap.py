@@ -13,8 +13,10 @@ import msgspec
 
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn, delete, missing, put
 from plasmacloud.cluster import records
+from plasmacloud.cluster.closing import save_roster, with_sign_in
 from plasmacloud.cluster.join.server import hosts_of
 from plasmacloud.cluster.machine_config import MachineConfig, Roles
 from plasmacloud.cluster.machine_file import render, write_machine
@@ -35,7 +37,8 @@ def bootstrap_machine(machine: MachineConfig, roles: Sequence[str], file: Path, 
     pki.issue(directory, machine.name, hosts_of(record), replace=True)
     store = {"join": list(machine.endpoints)} if is_being_restored(machine) else {"bootstrap": True}
     flags = {role: {**(tables or {}).get(role, {}), **(store if role == "store" else {})} for role in roles}
-    write_machine(file, render(machine, flags))
+    save_roster(TlsFiles.of(directory, machine.name), machine.name, {})
+    write_machine(file, render(machine, with_sign_in(flags)))
 
 
 def describe(machine: MachineConfig, roles: Sequence[str]) -> MachineRecord:
@@ -50,6 +53,8 @@ async def register(client: Client, machine: MachineConfig, roles: Sequence[str])
     """Register the first machine in the running store. The others are registered when they join."""
     record, key = describe(machine, roles), records.MACHINES + machine.name
     await client.txn(Txn().when(missing(key)).then(put(key, records.encode(record))))
+    if machine.closed:
+        await client.put(records.CLOSED, b"{}")
 
 
 def mark_restored(machine: MachineConfig) -> None:
@@ -65,10 +70,13 @@ def is_being_restored(machine: MachineConfig) -> bool:
 
 async def forget_other_machines(client: Client, machine: MachineConfig) -> None:
     """After a restore, delete the backed-up machine and token records, since machines rejoin with new keys."""
-    mark = machine.directory / _RESTORED
-    if mark.exists():
+    if is_being_restored(machine):
         await client.txn(Txn().then(delete(records.MACHINES, prefix=True), delete(records.TOKENS, prefix=True)))
-        mark.unlink()
+
+
+def finish_restore(machine: MachineConfig) -> None:
+    """Remove the mark of `mark_restored`, if there is one."""
+    (machine.directory / _RESTORED).unlink(missing_ok=True)
 
 
 def disable_bootstrap(machine: MachineConfig, file: Path) -> None:

@@ -3,6 +3,7 @@
 Every step is idempotent, so repeating the command completes an interrupted removal.
 """
 
+import asyncio
 import os
 import signal
 import time
@@ -14,6 +15,7 @@ from plasmacloud.client import Client, Txn
 from plasmacloud.client.ops import delete
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.systemd import UNIT, control, runs_here
 
@@ -36,8 +38,15 @@ async def leave_store(client: Client, name: str) -> bool:
 
 
 async def forget(client: Client, name: str) -> None:
-    """Delete a machine's records, after which its certificate is no longer renewed."""
+    """Delete a machine's records, after which its certificate is no longer renewed or, if closed, accepted."""
     await client.txn(Txn().then(delete(records.MACHINES + name), delete(records.ALIVE + name)))
+
+
+async def give_up_authority(client: Client, machine: MachineConfig) -> None:
+    """Delete this machine's copy of the CA's key, which can sign for any user, if another machine has the key."""
+    others = (each.status for each in await list_machines(client) if each.name != machine.name)
+    if machine.pki and any(status is not None and status.admits for status in others):
+        await asyncio.to_thread(Path(machine.pki, "ca.key").unlink, missing_ok=True)
 
 
 def stop_server(machine: MachineConfig) -> None:

@@ -1,7 +1,8 @@
 """The machine API: health, the merged metrics of all roles, joining, and the steps of a cluster shutdown.
 
-Reading needs no authentication. Joining needs a token. Renewing a certificate and halting roles need a certificate
-of the cluster.
+Health checks and the CA certificate are public, and joining needs a join token. Renewing a certificate and halting
+roles need a machine's certificate. In a closed cluster, so does everything else, except that IAM users with a global
+role may read it.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ import time
 from typing import Any, cast
 
 from litestar import Request, Response, get, post, put
+from litestar.handlers import BaseRouteHandler
 from litestar.types import Scope
 
 from plasmacloud.base.address import is_loopback
@@ -28,15 +30,21 @@ from plasmacloud.cluster.registration import (
     keep_endpoints,
     keep_registered,
     keep_releasing_replicas,
+    keep_roster,
 )
 from plasmacloud.cluster.supervisor.halt import Halt, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
+from plasmacloud.common.authorization.access_tokens import TokenRefused
+from plasmacloud.common.authorization.certificate_callers import NotAllowed, admit_monitor
+from plasmacloud.common.authorization.guard import STALE
+from plasmacloud.common.authorization.verifier import Stale, Verifier, open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
-from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, subject_of
-from plasmacloud.common.http_api.cross_origin import refuse_web_pages
+from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, client_certificate, subject_of
+from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
+    FORBIDDEN,
     NOT_FOUND,
     UNAUTHENTICATED,
     Problem,
@@ -47,17 +55,18 @@ from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 
 _MAX_BODY_BYTES = 64 * 1024
+_PUBLIC = {"public": True}
 
 log = get_logger("cluster")
 
 
-@get("/livez", summary="Liveness of the process", media_type="text/plain", sync_to_thread=False)
+@get("/livez", summary="Liveness of the process", media_type="text/plain", sync_to_thread=False, opt=_PUBLIC)
 def livez() -> str:
     """Return 200 as long as the server answers requests."""
     return "ok\n"
 
 
-@get("/readyz", summary="Readiness of all roles", media_type="text/plain", sync_to_thread=False)
+@get("/readyz", summary="Readiness of all roles", media_type="text/plain", sync_to_thread=False, opt=_PUBLIC)
 def readyz(machine: Machine) -> Response[str]:
     """Return 200, or 503 with the problem of each role that is not ready."""
     state = read_state(machine.run_dir)
@@ -71,7 +80,13 @@ async def get_metrics(machine: Machine) -> Response[bytes]:
     return Response(await collect(_state(machine), machine.tls), media_type=CONTENT_TYPE)
 
 
-@get("/v1/authority", summary="Get the CA certificate", media_type="application/x-pem-file", sync_to_thread=False)
+@get(
+    "/v1/authority",
+    summary="Get the CA certificate",
+    media_type="application/x-pem-file",
+    sync_to_thread=False,
+    opt=_PUBLIC,
+)
 def get_authority(machine: Machine) -> bytes:
     """Return the cluster's CA certificate. A joining machine verifies it against the fingerprint in its token."""
     if machine.pki is None:
@@ -79,7 +94,7 @@ def get_authority(machine: Machine) -> bytes:
     return (machine.pki / "ca.crt").read_bytes()
 
 
-@post("/v1/join", summary="Join the cluster", status_code=200)
+@post("/v1/join", summary="Join the cluster", status_code=200, opt=_PUBLIC)
 async def join(data: JoinRequest, gate: JoinService) -> JoinAnswer:
     """Admit a machine. The request is idempotent for the same machine."""
     return await gate.admit(data, time.time())
@@ -125,8 +140,32 @@ def _caller(request: Request[Any, Any, Any]) -> str:
     return name
 
 
-def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool) -> IdentifiedRequests:
+def _admit(connection: Connection, handler: BaseRouteHandler, machine: Machine, verifier: Verifier | None) -> None:
+    """Apply the rules of a closed cluster. Raises `Problem`."""
+    if machine.tls is None or _PUBLIC.items() <= handler.opt.items():
+        return
+    reads = connection.scope.get("method") in ("GET", "HEAD")
+    roster, certificate = machine.tls.roster, client_certificate(connection.scope)
+    if not reads and not roster.admits(certificate):
+        raise Problem(UNAUTHENTICATED, "the caller is not a machine of the cluster", hint="run the command on one")
+    try:
+        admit_monitor(roster, verifier, connection.headers.get("authorization", ""), certificate)
+    except TokenRefused as refused:
+        kind = FORBIDDEN if isinstance(refused, NotAllowed) else UNAUTHENTICATED
+        raise Problem(kind, str(refused), hint=refused.hint or "") from None
+    except Stale as stale:
+        raise Problem(STALE, str(stale)) from None
+
+
+def make_app(
+    client: Client, machine: Machine, access: Access, *, insecure: bool, verifier: Verifier | None = None
+) -> IdentifiedRequests:
     """Build the machine API application. See `JoinService` for ``insecure``."""
+
+    async def guard(connection: Connection, handler: BaseRouteHandler) -> None:  # async: it reads the store mirror
+        refuse_web_pages(connection, only_here=only_here)
+        _admit(connection, handler, machine, verifier)
+
     gate = () if machine.pki is None or not machine.admits else (join, renew)
     only_here = is_loopback(access.listen.host)
     app = make_application(
@@ -139,7 +178,7 @@ def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool
             **({"gate": JoinService(client, machine.pki, insecure=insecure)} if machine.pki else {}),
         },
         max_body_bytes=_MAX_BODY_BYTES,
-        guards=[lambda connection, _handler: refuse_web_pages(connection, only_here=only_here)],
+        guards=[guard],
         refusals={
             Refused: answer_refusals({Refused: CONFLICT}),
             ConfigError: answer_refusals({}),
@@ -157,13 +196,16 @@ def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool
 
 async def serve(client: Client, machine: Machine, access: Access, *, insecure: bool) -> None:
     """Serve the machine API and keep the machine registered until a stop signal. Raises `ConfigError`."""
-    with bind(access.listen) as listener:
-        http = HttpServer(make_app(client, machine, access, insecure=insecure), access.tls)
+    async with contextlib.AsyncExitStack() as stack:
+        listener = stack.enter_context(bind(access.listen))
+        verifier = await stack.enter_async_context(open_verifier_at_once(client)) if machine.pki else None
+        http = HttpServer(make_app(client, machine, access, insecure=insecure, verifier=verifier), access.tls)
         stop_on_signals(http.stop, log=log)
         log.info("serving", url=machine.url)
         beside = [
             asyncio.create_task(keep_registered(client, machine)),
             asyncio.create_task(keep_endpoints(client, machine.run_dir / "endpoints")),
+            asyncio.create_task(keep_roster(client, machine)),
             asyncio.create_task(keep_releasing_replicas(client, machine)),
             asyncio.create_task(keep_certificate(client, machine)),
         ]

@@ -23,6 +23,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.machine_roster import roster_file
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import parse_size
@@ -70,6 +71,11 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     def tls(self) -> TlsFiles | None:
         """This machine's certificate files, used both as a server and as a client."""
         return TlsFiles.of(Path(self.pki), self.name) if self.pki else None
+
+    @property
+    def closed(self) -> bool:
+        """Whether the machine belongs to a closed cluster, in which every port needs credentials."""
+        return bool(self.pki) and roster_file(Path(self.pki, f"{self.name}.crt")).exists()
 
     @property
     def scheme(self) -> str:

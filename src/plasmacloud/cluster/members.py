@@ -45,3 +45,9 @@ def _state(status: MachineStatus | None) -> str:
         return "silent"
     missing = [role.name for role in status.roles if role.state != RoleState.READY]
     return f"not ready: {', '.join(missing)}" if missing else "ready" if status.roles else "starting"
+
+
+async def identity_servers(client: Client) -> tuple[str, ...]:
+    """Return the URLs of the cluster's running identity servers. Raises `ClientError`."""
+    roles = (role for machine in await list_machines(client) if machine.status for role in machine.status.roles)
+    return tuple(role.metrics.removesuffix("/metrics") for role in roles if role.name == "identity" and role.pid)

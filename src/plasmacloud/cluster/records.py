@@ -25,6 +25,8 @@ DRILLS = PREFIX + "drills/"
 REJECTED = PREFIX + "rejected/"
 MAINTENANCE = PREFIX + "maintenance"
 """The lock held while a machine is deliberately taken down."""
+CLOSED = PREFIX + "closed"
+"""Exists if every port needs credentials; see `closing`. Clusters that 0.2.0 created lack it until they are closed."""
 SHUTDOWN = PREFIX + "shutdown"
 """Exists from `plasma cluster shutdown` until `start`, and holds the names of the VMs to start again, in order."""
 
@@ -55,6 +57,12 @@ class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
     certificate_until_ns: int = 0
     """The expiry time of the machine's certificate, or 0 if it has none."""
     roles: tuple[RoleReport, ...] = ()
+    key: str = ""
+    """The machine's `MachineRecord.key`. It is empty without a certificate, and in 0.2.0."""
+    closed: bool = False
+    """Whether the machine has a roster, so that its ports need credentials."""
+    without_iam: tuple[str, ...] = ()
+    """The roles that could check IAM roles, but run without doing so."""
 
 
 class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """Background tasks that keep a machine in the cluster.
 
-They publish the machine's status in the store, update the endpoints file that its roles follow, and renew its
-certificate.
+They publish the machine's status in the store, update the endpoints file and the roster that its roles follow, and
+renew its certificate.
 """
 
 import asyncio
@@ -20,6 +20,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import Lease
 from plasmacloud.cluster import records
+from plasmacloud.cluster.closing import SIGN_IN_ROLES, follow_roster
 from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
 from plasmacloud.cluster.join.server import JoinService, endpoints_of
 from plasmacloud.cluster.records import MachineStatus
@@ -55,13 +56,18 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
     def status(self) -> MachineStatus:
         state = read_state(self.run_dir)
+        roles = () if state is None else state.roles
+        until_ns, key = (0, "") if self.pki is None else _describe(self.pki / f"{self.name}.crt")
         return MachineStatus(
             name=self.name,
             program=__version__,
             url=self.url,
             admits=self.admits,
-            certificate_until_ns=0 if self.pki is None else _until_ns(self.pki / f"{self.name}.crt"),
-            roles=() if state is None else state.roles,
+            certificate_until_ns=until_ns,
+            roles=roles,
+            key=key,
+            closed=self.tls is not None and self.tls.roster.closed,
+            without_iam=tuple(role.name for role in roles if role.name in SIGN_IN_ROLES and _lacks_iam(role.pid)),
         )
 
 
@@ -70,11 +76,21 @@ def now() -> datetime:
     return datetime.now(UTC)
 
 
-def _until_ns(certificate: Path) -> int:
+def _describe(certificate: Path) -> tuple[int, str]:
+    """Return a certificate's expiry time in nanoseconds, and its key."""
     try:
-        return int(pki.read_certificate(certificate).not_after.timestamp()) * 10**9
+        return int(pki.read_certificate(certificate).not_after.timestamp()) * 10**9, pki.key_digest(certificate)
     except ConfigError:
-        return 0
+        return 0, ""
+
+
+def _lacks_iam(pid: int) -> bool:
+    """Return whether a role is running without ``--iam``. The process counts, since the file may not be in force."""
+    try:
+        words = Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
+    return bool(words) and b"--iam" not in words.split(b"\0")
 
 
 async def keep_registered(client: Client, machine: Machine) -> None:
@@ -111,6 +127,16 @@ async def keep_endpoints(client: Client, file: Path) -> None:
             log.info("store endpoints updated", endpoints=",".join(found))
 
     await _persist("cannot list the members of the store", once, _LOOK_S)
+
+
+async def keep_roster(client: Client, machine: Machine) -> None:
+    """Copy the list of the cluster's machines for the local servers, until cancelled."""
+    if (files := machine.tls) is not None:
+        await _persist(
+            "cannot update the machine roster",
+            lambda: follow_roster(client, files, machine.name, machine.run_dir),
+            _AGAIN_S,
+        )
 
 
 async def keep_releasing_replicas(client: Client, machine: Machine) -> None:

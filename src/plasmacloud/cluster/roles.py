@@ -63,6 +63,10 @@ def _asks_for_certificates(machine: MachineConfig) -> Flags:
     return {} if machine.tls is None else {"client-ca": machine.tls.authority}
 
 
+def _sign_in(machine: MachineConfig) -> Flags:
+    return {"iam": True} if machine.closed else {}
+
+
 def _store(machine: MachineConfig, _given: Flags) -> Flags:
     secure = {"tls": machine.pki, "client-auth": True} if machine.pki else {"insecure": machine.insecure}
     return {
@@ -112,7 +116,9 @@ def _host(machine: MachineConfig, _given: Flags) -> Flags:
 
 
 def _api(machine: MachineConfig, given: Flags) -> Flags:
-    proof = {} if "token-file" in given else _asks_for_certificates(machine)
+    proof = {} if "token-file" in given else {**_asks_for_certificates(machine), **_sign_in(machine)}
+    if machine.closed:  # Machines scrape /metrics with their certificates.
+        proof = {**proof, **_asks_for_certificates(machine)}
     return {"listen": address_of(machine, API_PORT), **_as_server(machine), **proof, **_as_client(machine)}
 
 
@@ -122,13 +128,19 @@ def _identity(machine: MachineConfig, _given: Flags) -> Flags:
 
 
 def _console(machine: MachineConfig, given: Flags) -> Flags:
-    """Return the console's flags. Without IAM sign-in, the console listens on loopback only."""
-    if not given.get("iam"):
-        here = machine.address if is_loopback(machine.address) else "127.0.0.1"
-        return {"listen": str(Address(here, CONSOLE_PORT)), **_as_client(machine)}
-    signs_in = {"iam-server": f"{machine.scheme}://{address_of(machine, IDENTITY_PORT)}"}
+    """Return the console's flags. Unless its table has ``iam = true``, the console listens on loopback only."""
+    hosts = [machine.address, *(parse_address(each).host for each in machine.endpoints if machine.closed)]
+    servers = (f"{machine.scheme}://{Address(host, IDENTITY_PORT)}" for host in dict.fromkeys(hosts))
+    signs_in: dict[str, Any] = {"iam-server": ",".join(servers), **_sign_in(machine)}
     if machine.tls is not None:
         signs_in["iam-ca"] = str(machine.tls.authority)
+    if not given.get("iam"):
+        here = machine.address if is_loopback(machine.address) else "127.0.0.1"
+        return {
+            "listen": str(Address(here, CONSOLE_PORT)),
+            **(signs_in if machine.closed else {}),
+            **_as_client(machine),
+        }
     return {"listen": address_of(machine, CONSOLE_PORT), **_as_server(machine), **signs_in, **_as_client(machine)}
 
 
@@ -146,6 +158,7 @@ def _metrics(machine: MachineConfig, _given: Flags) -> Flags:
         "data-dir": machine.directory / "metrics",
         **_data_service(machine, METRICS_PORT),
         **_asks_for_certificates(machine),
+        **_sign_in(machine),
     }
 
 

@@ -20,7 +20,7 @@ from plasmacloud.cli.cluster.server import prepare
 from plasmacloud.cli.cluster.startup import connect
 from plasmacloud.cli.common import errors
 from plasmacloud.client import ClientError
-from plasmacloud.cluster.bootstrap import mark_restored
+from plasmacloud.cluster.bootstrap import forget_other_machines, mark_restored
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.roles import PEER_PORT
 from plasmacloud.operations.backup.coverage import name_sources
@@ -110,6 +110,7 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
                 with contextlib.suppress(ClientError):
                     lost = await declare_disks_lost(client) if disks_lost else ()
                     await forget_directories(client)
+                    await forget_other_machines(client, machine)
                     return lost
                 await asyncio.sleep(0.2)
         raise PlasmaError("the restored store did not start", hint=f"see {store.log_path}")

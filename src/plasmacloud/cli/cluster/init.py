@@ -7,6 +7,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY
+from plasmacloud.cli.cluster.administrator import FirstAdministrator, administrator_options
 from plasmacloud.cli.cluster.startup import check_machine, connect, machine_options, own_name, parse_roles, start
 from plasmacloud.cli.common.lazy import examples
 
@@ -25,10 +26,11 @@ _LIFETIME_S = 86_400.0
     )
 )
 @machine_options
+@administrator_options
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Send disk, console and guest memory traffic between machines unencrypted. For trusted networks only.",
+    help="Leave disk, console and guest memory traffic unencrypted and unauthenticated. For trusted networks only.",
 )
 @click.option(
     "--from-backup",
@@ -51,6 +53,8 @@ def init(
     config: Path,
     data_dir: Path,
     systemd: bool,
+    admin: str,
+    admin_password_file: Path | None,
     insecure: bool,
     from_backup: str | None,
     backup_name: str | None,
@@ -60,8 +64,9 @@ def init(
 ) -> None:
     """Create a cluster with this machine as its first member, and start it.
 
-    Sets up a certificate authority, the store and the other roles, then prints two join commands, one for each further
-    machine. If init is interrupted, run the same command again to finish it.
+    Sets up a certificate authority, the store, the other roles and the first administrator, then prints two join
+    commands, one for each further machine. Every port needs credentials; root on a cluster machine needs no login. If
+    init is interrupted, run the same command again to finish it.
 
     From an encrypted backup, the CA and this machine's roles and settings are restored as well.
     """
@@ -69,6 +74,7 @@ def init(
     from plasmacloud.cluster.bootstrap import (
         bootstrap_machine,
         disable_bootstrap,
+        finish_restore,
         forget_other_machines,
         is_being_restored,
         own_address,
@@ -81,6 +87,7 @@ def init(
 
     if from_backup is None and (disks_lost or backup_name):
         raise click.UsageError("--disks-lost and --backup need --from-backup")
+    administrator = FirstAdministrator(admin, admin_password_file)
     if config.exists():
         machine, given = read_machine(config, lambda _roles: ())
         if (name or machine.name, address or machine.address) != (machine.name, machine.address):
@@ -127,11 +134,31 @@ def init(
     async def when_ready(machine: "MachineConfig") -> None:
         async with connect(machine) as client:
             await forget_other_machines(client, machine)
+            finish_restore(machine)
             await register(client, machine, chosen)
-        disable_bootstrap(machine, config)
+            disable_bootstrap(machine, config)
+            created = await administrator.create(client) if machine.closed else []
+        click.echo(f"The cloud runs on {machine.name} at {machine.address}.")
+        for line in (*created, *_ways_to_sign_in(machine, chosen, admin if created else "NAME")):
+            click.echo(line)
         await _invite(machine)
 
     start(config, when_ready, systemd=systemd)
+
+
+def _ways_to_sign_in(machine: "MachineConfig", roles: tuple[str, ...], user: str) -> list[str]:
+    from plasmacloud.cluster.roles import CONSOLE_PORT, IDENTITY_PORT, address_of
+
+    if not machine.closed:
+        return []
+    if "identity" not in roles:
+        return ["Root on this machine needs no login. Other users can sign in once a machine has the identity role."]
+    server, authority = f"https://{address_of(machine, IDENTITY_PORT)}", Path(machine.pki, "ca.crt")
+    return [
+        "Root on this machine needs no login. Everyone else signs in:",
+        *([f"  in a browser:  https://{address_of(machine, CONSOLE_PORT)}"] if "console" in roles else []),
+        f"  in a terminal: plasma login {user} --server {server} --ca ca.crt  (a copy of {authority})",
+    ]
 
 
 async def _invite(machine: "MachineConfig") -> None:
@@ -144,8 +171,8 @@ async def _invite(machine: "MachineConfig") -> None:
         missing = _ENOUGH - (await client.get(MACHINES, prefix=True, count_only=True)).count
         authority = pki.fingerprint((Path(machine.pki) / "ca.crt").read_bytes())
         tokens = [await make_token(client, authority, _LIFETIME_S) for _ in range(missing)]
-    click.echo(f"The cloud runs on {machine.name} at {machine.address}.")
     if tokens:
+        click.echo()
         click.echo(
             "Within 24 hours, run one of these commands on each of two other machines:\n"
             if missing > 1

@@ -46,6 +46,7 @@ def join(
     same command again to finish it. A rejected join leaves nothing behind.
     """
     from plasmacloud.base import pki
+    from plasmacloud.cluster.closing import with_sign_in
     from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
     from plasmacloud.cluster.join.token import decode_token
     from plasmacloud.cluster.machine_config import MachineConfig
@@ -84,9 +85,8 @@ def join(
         joins = {"store": {"join": answer.endpoints}}
         if files:
             write_files(config, files, authority=False)
-        write_machine(
-            config, render(machine, {role: tables.get(role, {}) | joins.get(role, {}) for role in answer.roles})
-        )
+        tables = {role: tables.get(role, {}) | joins.get(role, {}) for role in answer.roles}
+        write_machine(config, render(machine, with_sign_in(tables) if machine.closed else tables))
 
     async def when_ready(machine: "MachineConfig") -> None:
         click.echo(f"{machine.name} at {machine.address} has joined the cluster; see: plasma cluster members")

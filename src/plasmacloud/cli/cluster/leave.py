@@ -44,11 +44,9 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
 
     own = read_machine(config, lambda _roles: ())[0] if config.exists() else None
     if own is not None and name in (None, own.name):
-        settings.run(lambda client: _leave(client, own))
-        _stop(own)
-        settings.run(lambda client: _forget(client, own.name))
         from plasmacloud.cluster.leave import archive_config
 
+        _leave_and_stop(settings, own)
         archive_config(own, config)
         say(f"this machine's data remains in {own.data_dir}; remove it before joining again")
         _done(settings, own.name)
@@ -59,6 +57,29 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
         )
     settings.run(lambda client: _remove_lost(client, name))
     _done(settings, name)
+
+
+def _leave_and_stop(settings: Settings, own: "MachineConfig") -> None:
+    """Remove this machine. The last step ends its access, so its response can be lost and it cannot be repeated."""
+    from plasmacloud.client import ClientError
+    from plasmacloud.cluster.leave import forget, give_up_authority
+
+    last_step = own.run_dir / "leaving"
+    if not last_step.exists():
+        settings.run(lambda client: _leave(client, own))
+        _stop(own)
+        settings.run(lambda client: _forget_roles(client, own.name))
+        if own.closed:
+            settings.run(lambda client: give_up_authority(client, own))
+            last_step.touch()
+    try:
+        settings.run(lambda client: forget(client, own.name))
+    except ClientError:
+        if not own.closed:
+            raise
+        advice = f"if other machines still list it, run there: plasma cluster leave {own.name}"
+        say(f"the store no longer answers {own.name}; {advice}", color="yellow")
+    last_step.unlink(missing_ok=True)
 
 
 def _done(settings: Settings, name: str) -> None:
@@ -98,9 +119,8 @@ def _stop(machine: "MachineConfig") -> None:
     stop_server(machine)
 
 
-async def _forget(client: "Client", name: str) -> None:
-    """Delete the host, network and machine records of a stopped machine."""
-    from plasmacloud.cluster.leave import forget
+async def _forget_roles(client: "Client", name: str) -> None:
+    """Delete the host and network records of a stopped machine."""
     from plasmacloud.common.network_model.changes import remove_host
     from plasmacloud.common.network_model.errors import UnknownName
     from plasmacloud.vmc.service import hosts
@@ -111,12 +131,11 @@ async def _forget(client: "Client", name: str) -> None:
         pass  # never a host, or already removed
     with contextlib.suppress(UnknownName):
         await remove_host(client, name)
-    await forget(client, name)
 
 
 async def _remove_lost(client: "Client", name: str) -> None:
     """Remove a permanently lost machine from the cluster."""
-    from plasmacloud.cluster.leave import leave_store
+    from plasmacloud.cluster.leave import forget, leave_store
     from plasmacloud.cluster.members import list_machines
     from plasmacloud.vmc.model.replica_status import read_replica_status
 
@@ -125,8 +144,10 @@ async def _remove_lost(client: "Client", name: str) -> None:
         raise ConfigError(f"machine {name!r} does not exist", hint=f"known machines: {', '.join(found)}")
     if found[name].status is not None:
         raise PlasmaError(f"{name} is still running", hint="run `plasma cluster leave` on that machine")
-    await _forget(client, name)
-    await leave_store(client, name)
+    await _forget_roles(client, name)
+    await forget(client, name)
+    if await leave_store(client, name):
+        say(f"{name} has a copy of the CA's key, which can sign certificates for any user: wipe its disks")
     places = await read_replica_status(client)
     for disk, copies in sorted(places.copies.items()):
         if copies.server not in places.servers and not copies.in_sync:

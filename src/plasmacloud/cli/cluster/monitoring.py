@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import write_page
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -26,6 +27,13 @@ def monitoring(settings: Settings, directory: Path) -> None:
     plasma-alerts.yml      alerting rules; each alert names the first command to run
     plasma-dashboard.json  a dashboard to import into Grafana
 
+    A closed cluster needs an API token for /metrics. Put it into the file `token` next to prometheus.yml:
+
+    \b
+    plasma iam user add prometheus --machine
+    plasma iam bind prometheus viewer '*'
+    plasma token create --user prometheus > DIRECTORY/token
+
     Run it again after adding or removing machines. `plasma notify` sends alerts without Prometheus.
     """
     import json
@@ -37,7 +45,8 @@ def monitoring(settings: Settings, directory: Path) -> None:
     from plasmacloud.cluster.monitoring import dashboard, rules, scraping
     from plasmacloud.common.http_api.http_client import parse_url
 
-    urls = {each.name: parse_url(each.status.url) for each in settings.run(list_machines) if each.status is not None}
+    running = [each.status for each in settings.run(list_machines) if each.status is not None]
+    urls, closed = {each.name: parse_url(each.url) for each in running}, any(each.closed for each in running)
     if not urls:
         raise ConfigError("no machine runs `plasma server`", hint="create a cluster with `plasma cluster init`")
     machines = {name: Address(url.host, url.port) for name, url in urls.items()}
@@ -47,7 +56,7 @@ def monitoring(settings: Settings, directory: Path) -> None:
         raise ConfigError(f"cannot create {directory}: {error.strerror}") from error
     texts = {
         "prometheus.yml": yaml.safe_dump(
-            scraping(machines, secure=any(url.secure for url in urls.values())), sort_keys=False
+            scraping(machines, secure=any(url.secure for url in urls.values()), token=closed), sort_keys=False
         ),
         "plasma-alerts.yml": yaml.safe_dump(rules(), sort_keys=False, width=120),
         "plasma-dashboard.json": json.dumps(dashboard(), indent=2) + "\n",
@@ -55,3 +64,5 @@ def monitoring(settings: Settings, directory: Path) -> None:
     for name, text in texts.items():
         write_page(directory / name, text)
         click.echo(directory / name)
+    if closed and not (directory / "token").exists():
+        say(f"Prometheus also needs an API token in {directory / 'token'}; see: plasma cluster monitoring --help")

@@ -44,7 +44,7 @@ bootstrap = true                # create a cluster; or: join = ["10.0.0.2:2379"]
 #stop-timeout = "30s"
 
 [api]                           # plasma vm serve
-#iam = true                     # authorise users by IAM role instead of by certificate
+#iam = true                     # authorise users by IAM role; the default in a closed cluster
 
 [identity]                      # plasma iam serve
 

@@ -151,9 +151,18 @@ def serve(
     configure_logging(log_level, log_format)
     if not given["heal_bytes_per_s"]:
         raise click.BadParameter("must be greater than zero", param_hint="--heal-rate")
+    own = settings.tls  # In a closed cluster, a machine shows its certificate to read /metrics.
+    machines_ca = (
+        own.authority if own and certificate and (own.certificate == certificate or own.roster.closed) else None
+    )
     config = server.S3Config(
         access=make_access(
-            listen=listen, tls_cert=certificate, tls_key=private_key, insecure=insecure, identified=True
+            listen=listen,
+            tls_cert=certificate,
+            tls_key=private_key,
+            client_ca=machines_ca,
+            insecure=insecure,
+            identified=True,
         ),
         peer=make_peer_access(listen_peer, settings.tls, insecure=insecure),
         root=server.root_from_environment(),

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 def doctor(settings: Settings) -> int:
     """Find problems that will cause trouble if left alone, and suggest a fix for each.
 
-    Checks for old or unverified backups, disks that are filling up, clock skew, certificates that are not being
-    renewed, unfinished upgrades and crash-looping roles. It also includes the current advice of `plasma status`. The
-    exit code is 0 only if nothing is found.
+    Checks for ports that need no credentials, old or unverified backups, disks that are filling up, clock skew,
+    certificates that are not being renewed, unfinished upgrades and crash-looping roles. It also includes the current
+    advice of `plasma status`. The exit code is 0 only if nothing is found.
     """
     import msgspec
 

@@ -36,6 +36,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     now_s: float
     request: str  # certificate signing request
     roles: tuple[str, ...] = ()
+    can_close: bool = False  # whether its release supports closed clusters
 
     def __repr__(self) -> str:
         return f"JoinRequest({self.name} at {self.address})"
@@ -50,6 +51,7 @@ class JoinAnswer(msgspec.Struct, frozen=True, kw_only=True):
     endpoints: tuple[str, ...]  # store endpoints
     roles: tuple[str, ...]
     insecure: bool
+    roster: dict[str, str] | None = None  # the machines' names by key, if the cluster is closed
 
     def __repr__(self) -> str:
         return f"JoinAnswer({', '.join(self.roles)})"
@@ -67,12 +69,13 @@ def decide(
     machines: Mapping[str, MachineRecord],
     members: Sequence[str],
     now_s: float,
+    closed: bool = False,
 ) -> MachineRecord:
     """Return the record for a machine that may join, or raise `Refused`.
 
     ``key`` identifies the public key in its signing request. ``members`` are the names of the store's members.
     """
-    if asked.protocol != PROTOCOL:
+    if asked.protocol != PROTOCOL or (closed and not asked.can_close):
         raise Refused("this machine runs an incompatible PlasmaCloud release", hint="install the cluster's release")
     if token is None:
         raise Refused("join token has expired or is unknown", hint="create a new one with: plasma cluster token")

@@ -21,6 +21,8 @@ import msgspec
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.cluster.closing import save_roster
 from plasmacloud.cluster.join.admission import PROTOCOL, JoinAnswer, JoinRequest, Refused
 from plasmacloud.cluster.join.token import JoinToken
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
@@ -89,6 +91,7 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
         now_s=time.time(),
         request=request.decode(),
         roles=newcomer.roles,
+        can_close=True,
     )
     async with _answering(newcomer, proof):
         url, body = parse_url(f"https://{place}/v1/join"), msgspec.json.encode(asked)
@@ -156,3 +159,5 @@ def _install(answer: JoinAnswer, newcomer: JoiningMachine) -> None:
     if answer.authority_key:
         pki.install_authority_key(newcomer.pki, answer.authority_key.encode())
     pki.install(newcomer.pki, newcomer.name, answer.certificate.encode())
+    if answer.roster is not None:
+        save_roster(TlsFiles.of(newcomer.pki, newcomer.name), newcomer.name, answer.roster)

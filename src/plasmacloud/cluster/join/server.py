@@ -45,6 +45,7 @@ class JoinService:
             raise Refused(f"the certificate signing request is for {requested.name!r}, not for {asked.name!r}")
         token_key = records.TOKENS + name_of(bytes.fromhex(asked.secret))
         members = (await self._client.member_list()).members
+        closed = (await self._client.get(records.CLOSED)).first is not None
         called_back = False
         for _ in range(_ATTEMPTS):
             answer = await self._client.txn(Txn().then(get(token_key), get(records.MACHINES, prefix=True)))
@@ -58,6 +59,7 @@ class JoinService:
                 machines=known,
                 members=[member.name for member in members],
                 now_s=now_s,
+                closed=closed,
             )
             if not called_back:
                 await call_back(asked)
@@ -75,7 +77,8 @@ class JoinService:
             )
             if (await self._client.txn(Txn().when(*unchanged).then(*written))).succeeded:
                 log.info("machine joined", machine=machine.name, address=machine.address, roles=",".join(machine.roles))
-                return self._answer(machine, certificate, endpoints_of(members))
+                roster = {each.key: each.name for each in (*known.values(), machine)} if closed else None
+                return self._answer(machine, certificate, endpoints_of(members), roster)
         raise Refused("the join conflicted with concurrent joins", hint="try again")
 
     async def renew(self, request: bytes, name: str) -> bytes:
@@ -88,7 +91,9 @@ class JoinService:
             raise Refused(f"{name!r} is not a cluster machine, or the signing request is for another name")
         return pki.sign_request(self._directory, request, hosts_of(records.decode(found.value, MachineRecord)))
 
-    def _answer(self, machine: MachineRecord, certificate: bytes, endpoints: tuple[str, ...]) -> JoinAnswer:
+    def _answer(
+        self, machine: MachineRecord, certificate: bytes, endpoints: tuple[str, ...], roster: dict[str, str] | None
+    ) -> JoinAnswer:
         authority = self._directory / "ca.crt"
         key = self._directory / "ca.key"
         return JoinAnswer(
@@ -98,6 +103,7 @@ class JoinService:
             endpoints=endpoints,
             roles=machine.roles,
             insecure=self._insecure,
+            roster=roster,
         )
 
 

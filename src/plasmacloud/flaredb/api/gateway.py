@@ -13,7 +13,7 @@ from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.api import influx, queries, tabular, writes
-from plasmacloud.flaredb.api.auth import admit
+from plasmacloud.flaredb.api.auth import admit, admit_scraper
 from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 from plasmacloud.flaredb.health import judge_metrics
@@ -108,6 +108,7 @@ class MetricsGateway:
         links = self._backend.router.links
         match http.path:
             case "/metrics":
+                admit_scraper(http, self._access, self._verifier)
                 return web.Response(body=self._metrics(), headers={"Content-Type": CONTENT_TYPE})
             case "/ping":
                 return influx.ping(http)

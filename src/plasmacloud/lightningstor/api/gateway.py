@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from plasmacloud.base.files.machine_roster import roster_of
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.client import ClientError, OutcomeUnknown
@@ -95,6 +96,11 @@ class S3Gateway:
     async def _about_itself(self, request: S3Request, path: str, *, maintenance: bool) -> Response:
         """Answer for metrics and health. With ``maintenance``, the question is whether this server may be stopped."""
         if path == "/metrics":
+            tls = request.http.stream.transport.get_extra_info("ssl_object")
+            if not roster_of(None).admits(tls and tls.getpeercert(binary_form=True)):
+                raise S3Error(
+                    "AccessDenied", "only the cluster's machines may read this page; scrape port 7350 instead"
+                )
             return request.reply(200, {"Content-Type": CONTENT_TYPE}, self._metrics())
         layout, copies = self._backend.peers.layout, self._backend.blobs.copies
         if path not in _LIVE:

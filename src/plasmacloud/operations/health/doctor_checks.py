@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cluster.openings import describe_openings
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.operations.backup.coverage import Coverage, find_uncovered, name_sources
 from plasmacloud.operations.backup.records import Report
@@ -57,6 +58,7 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
 def run_checks(facts: DoctorInputs) -> list[Advice]:
     """Run all checks, and return their warnings, most urgent first."""
     return [
+        *_of_access(facts),
         *_of_backups(facts),
         *_of_coverage(facts),
         *_of_space(facts),
@@ -65,6 +67,13 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_certificates(facts),
         *_of_releases(facts),
     ]
+
+
+def _of_access(facts: DoctorInputs) -> Iterator[Advice]:
+    secured = [machine for machine in facts.machines if machine.certificate_until_ns]
+    if openings := describe_openings(secured):
+        says = f"is open: {'; '.join(openings)}"
+        yield Advice(subject="the cluster", says=says, command="plasma cluster close", cures=True)
 
 
 def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
