@@ -209,8 +209,11 @@ def rules() -> dict[str, Any]:
     }
 
 
-def scraping(machines: Mapping[str, Address], *, secure: bool) -> dict[str, Any]:
-    """Return a complete Prometheus configuration. ``machines`` maps names to API addresses; ``secure`` uses TLS."""
+def scraping(machines: Mapping[str, Address], *, secure: bool, token: bool = False) -> dict[str, Any]:
+    """Return a complete Prometheus configuration. ``machines`` maps names to API addresses; ``secure`` uses TLS.
+
+    With ``token``, Prometheus sends the API token in the file of that name.
+    """
     job: dict[str, Any] = {
         "job_name": JOB,
         "scheme": "https" if secure else "http",
@@ -220,6 +223,8 @@ def scraping(machines: Mapping[str, Address], *, secure: bool) -> dict[str, Any]
     }
     if secure:
         job["tls_config"] = {"ca_file": "ca.crt"}
+    if token:
+        job["authorization"] = {"credentials_file": "token"}
     return {
         "global": {"scrape_interval": "10s", "evaluation_interval": "10s"},
         "rule_files": ["plasma-alerts.yml"],
