@@ -40,6 +40,7 @@ class GuestPort:
         self._answering: asyncio.TimerHandle | None = None  # the pending DHCP reply
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
+        self.bytes_to_guest = self.bytes_from_guest = 0
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
         self._here.unlink(missing_ok=True)
@@ -62,6 +63,7 @@ class GuestPort:
                 frame = self._socket.recv(MAX_FRAME)
             except OSError:
                 return
+            self.bytes_from_guest += len(frame)
             if len(frame) >= MIN_FRAME:
                 if frame[0] == 0xFF and (answer := dhcp.answer(frame, self._address)) is not None:
                     self._answer(answer)
@@ -94,7 +96,7 @@ class GuestPort:
     def _try(self, frame: bytes) -> bool:
         """Send a frame, and return False if the socket is full. A frame for an absent guest is dropped."""
         try:
-            self._socket.send(frame)
+            self.bytes_to_guest += self._socket.send(frame)
         except BlockingIOError:
             return False
         except OSError:

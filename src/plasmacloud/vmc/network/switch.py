@@ -47,6 +47,10 @@ class Switch:
     def connected(self) -> tuple[str, ...]:
         return tuple(sorted(self._tunnels))
 
+    def traffic(self) -> dict[str, tuple[int, int]]:
+        """Return the bytes that each guest has received and sent, by the path of its link."""
+        return {link.path: (port.bytes_to_guest, port.bytes_from_guest) for link, port in self._guests.items()}
+
     async def listen(self, address: str, *, tls: bool = False) -> asyncio.Server:
         """Listen for tunnels on a free port. With ``tls``, other hosts need a client certificate."""
         context = None

@@ -17,6 +17,7 @@ from plasmacloud.base.nonblocking_log import NonBlockingLog
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, SwitchConfig, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
+from plasmacloud.vmc.network.traffic import serve_traffic
 
 log = get_logger("switch")
 
@@ -61,10 +62,12 @@ async def _serve(config: SwitchConfig, keeper: int, orders: socket.socket) -> No
             writer.close()
 
     server = await asyncio.start_unix_server(apply, sock=orders, limit=MAX_LINE_BYTES)
+    traffic = await serve_traffic(switch.traffic)
     log.info("the switch is ready", port=port, encrypted=config.tls)
     forgetting = loop.create_task(switch.forget())
     await over.wait()
     forgetting.cancel()
     server.close()
+    traffic.close()
     tunnels.close()
     switch.apply(SwitchSpec())
