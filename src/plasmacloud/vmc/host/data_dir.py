@@ -9,6 +9,7 @@
     agent.log               the agent's output other than its log, such as a crash traceback
     switch.log              the same for the switch
     switch.sock             the virtual switch's control socket
+    traffic.sock            the virtual switch's traffic counters
     switch.lock             held by the switch
     gateway.log             output of the VM networks' gateways
     accelerator.json        the accelerator that was verified, and during which boot

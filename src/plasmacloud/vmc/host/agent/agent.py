@@ -27,6 +27,7 @@ from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.usage.sampler import UsageSampler
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
@@ -51,10 +52,11 @@ async def run_agent(config: AgentConfig) -> None:
         tls = ServerTls(files, require_client=True, protocols=("http/1.1",)) if config.host.tls else None
         plugged = PluggedDevices(data_dir, lambda: gateways.changed.set())  # A NIC may need the switch.
         gateways: Gateways = Gateways(data_dir, lambda: keeper.guests, plugged)
-        consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls)
         guests = GuestLoop(
             config, qemu, client, keeper, data_dir, changed, listener.getsockname()[0], plugged, gateways.probe
         )
+        usage = UsageSampler(data_dir, lambda: keeper.guests, guests.monitor_of)
+        consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls, usage)
 
         credentials = TlsCredentials(files, data_dir.path / "tls") if is_complete(files) else None
         reach = DiskReach(client, PoolTls(credentials))
@@ -69,6 +71,7 @@ async def run_agent(config: AgentConfig) -> None:
             "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
             "lease support": LeaseSupport(config, client, keeper).run,
             "consoles": lambda: consoles.run(listener.dup()),
+            "usage": usage.run,
             "registration": registration.run,
             "storage reachability": reach.run,
             "guests": look_after_guests,

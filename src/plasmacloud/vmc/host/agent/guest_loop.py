@@ -54,7 +54,7 @@ from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, qemu_command
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
-from plasmacloud.vmc.host.qemu.monitor import MonitorError
+from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
@@ -143,6 +143,11 @@ class GuestLoop:
         self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
         self._still_paused: set[str] = set()  # VMs that have not obeyed the last request to resume
         self._problems: dict[str, str] = {}  # by VM: the last error logged
+
+    def monitor_of(self, vm: str) -> GuestMonitor | None:
+        """Return the monitor connection over which a guest is watched, for read-only queries."""
+        watch = self._watches.get(vm)
+        return None if watch is None else watch.monitor
 
     async def run(self) -> None:
         """Reconcile until the keeper exits. Raises `ClientError` if the initial read of the store fails."""

@@ -64,6 +64,7 @@ class GuestWatch:
     ) -> None:
         self.stem = stem_of(situation.guest)
         self.status = before
+        self.monitor: GuestMonitor | None = None  # while it is connected
         self._monitor_path = data_dir.socket_path(f"vms/{self.stem}.mon")
         self._agent_path = data_dir.socket_path(f"vms/{self.stem}.qga")
         self._now = situation
@@ -115,6 +116,7 @@ class GuestWatch:
 
     async def _watch(self, monitor: GuestMonitor) -> None:
         listening = asyncio.create_task(self._listen(monitor))
+        self.monitor = monitor
         try:
             ports = await monitor.execute("query-chardev")
             self._port_open = any(port["label"] == GUEST_AGENT_PORT and port["frontend-open"] for port in ports)
@@ -127,6 +129,7 @@ class GuestWatch:
                     async with asyncio.timeout((check or HealthCheck()).interval_s):
                         await self._wake.wait()
         finally:
+            self.monitor = None
             listening.cancel()
 
     async def _listen(self, monitor: GuestMonitor) -> None:
