@@ -41,6 +41,14 @@ def console() -> None:
     help="With --iam: the identity servers that check logins.",
 )
 @click.option("--iam-ca", "identity_ca", type=_FILE, help="CA certificate used to verify the identity servers.")
+@click.option(
+    "--trusted-proxy",
+    default="127.0.0.0/8,::1",
+    show_default=True,
+    metavar="ADDRESS,…",
+    help="With --iam: reverse proxies whose X-Forwarded-* headers are believed.",
+)
+@click.option("--public-url", default="", metavar="URL", help="With --iam: the URL behind a proxy, with any sub-path.")
 @max_stale_option
 @click.option("--insecure", is_flag=True, help="With --iam: allow remote access without TLS.")
 @backup_options
@@ -55,6 +63,8 @@ def serve(
     iam: bool,
     identity_servers: str,
     identity_ca: Path | None,
+    trusted_proxy: str,
+    public_url: str,
     max_stale_s: float,
     insecure: bool,
     backup_to: str | None,
@@ -74,6 +84,7 @@ def serve(
     from plasmacloud.common.http_api.access import make_access
     from plasmacloud.common.http_api.http_client import client_tls, parse_url
     from plasmacloud.console.server.process import serve as serve_console
+    from plasmacloud.console.server.reverse_proxy import make_proxy_settings
 
     access = make_access(
         listen=listen, tls_cert=certificate, tls_key=private_key, insecure=insecure or not iam, identified=iam
@@ -83,6 +94,9 @@ def serve(
             f"--listen {listen} would allow remote access without sign-in",
             hint="add --iam, or listen on 127.0.0.1",
         )
+    if public_url and not iam:
+        raise ConfigError("--public-url would allow remote access without sign-in", hint="add --iam")
+    proxy = make_proxy_settings(trusted_proxy, public_url) if iam else None
     servers = [parse_url(each.strip(), what="--iam-server") for each in identity_servers.split(",") if each.strip()]
     configure_logging(log_level, log_format)
     raise_descriptor_limit()
@@ -93,6 +107,7 @@ def serve(
             tls=settings.tls,
             max_stale_s=max_stale_s if iam else None,
             identity_servers=servers,
+            proxy=proxy,
             backups=backup_target(backup_to, backup_key_file, backup_s3_credentials),
             identity_tls=client_tls(ca=identity_ca) if any(server.secure for server in servers) else None,
         )

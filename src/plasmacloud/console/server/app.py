@@ -13,7 +13,7 @@ from litestar.types import ASGIApp, Receive, Scope, Send
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.client import Client, ClientError
+from plasmacloud.client import Client
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
 from plasmacloud.common.authorization.guard import OPEN, lists, log_request, still_admitted
@@ -23,17 +23,17 @@ from plasmacloud.common.http_api.application import make_application
 from plasmacloud.common.http_api.problems import (
     NOT_FOUND,
     Problem,
-    answer_store_problem,
 )
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.console.server.audience import audience_of
 from plasmacloud.console.server.browser_sessions import (
     with_identity,
 )
+from plasmacloud.console.server.error_pages import ERROR_PAGES
 from plasmacloud.console.server.form_routes import FORM_ROUTES
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.responses import AnyRequest, html
-from plasmacloud.console.server.session_routes import SESSION_ROUTES, answer_error
+from plasmacloud.console.server.session_routes import SESSION_ROUTES
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.console.server.viewer_routes import VIEWER_ROUTES
 from plasmacloud.console.web.assets import ASSETS, VERSION
@@ -155,7 +155,7 @@ def make_app(
         values=values,
         max_body_bytes=_MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],
-        refusals={Problem: answer_error, ClientError: answer_store_problem},
+        refusals=ERROR_PAGES,
     )
 
     def answered(method: str, scope: Scope, status: int, took_s: float) -> None:

@@ -17,6 +17,7 @@ from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.console.server.app import make_app
 from plasmacloud.console.server.live import PREFIXES, LivePages
+from plasmacloud.console.server.reverse_proxy import BehindProxy, ProxySettings
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.console.server.viewer_routes import open_viewers
 from plasmacloud.operations.api.backup_routes import BackupTarget
@@ -53,6 +54,7 @@ async def serve(
     max_stale_s: float | None = None,
     identity_servers: Sequence[Url] = (),
     identity_tls: ssl.SSLContext | None = None,
+    proxy: ProxySettings | None = None,
     backups: BackupTarget | None = None,
 ) -> None:
     """Serve the console until a stop signal arrives.
@@ -72,7 +74,7 @@ async def serve(
         identities = IdentityService(identity_servers, identity_tls)
         viewers = await stack.enter_async_context(open_viewers(client, live, tls))
         app = make_app(client, live, waits, access, identities, verifier, audit, viewers, tls, backups)
-        http = HttpServer(app, access.tls)
+        http = HttpServer(app if proxy is None else BehindProxy(app, proxy), access.tls, proxy_headers=False)
 
         def stop() -> None:
             waits.end()
