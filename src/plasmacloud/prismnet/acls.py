@@ -8,6 +8,8 @@ connection.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from plasmacloud.common.authorization.projects import qualify
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.rules import ALL_PORTS, ANYWHERE, Rule, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
@@ -16,12 +18,14 @@ from plasmacloud.prismnet.rows import Ref, Rows
 _MOVED: Final = "moved"
 _MID_STREAM: Final = "tcp.flags == 0x010/0x012"  # ACK, and not SYN
 _FIRST_CLIENT_PORT: Final = 32768  # Linux's first ephemeral port; Windows starts higher
+_MAX_ACL_NAME: Final = 63
 _IN, _OUT = "to-lport", "from-lport"
 
 
-def group_rows(state: NetworkState) -> Rows:
-    """Return the port group and ACL rows of all security groups."""
+def group_rows(state: NetworkState, project: str = DEFAULT_PROJECT) -> Rows:
+    """Return the port group and ACL rows of the security groups in one project's state."""
     rows: Rows = {}
+    moved = _spelled(qualify(_MOVED, project))
     members = {name: it for name, it in state.members.items() if state.topology.network[it.network].backend == "ovn"}
 
     def port_group(name: str, names: Iterable[str], acls: list[Ref]) -> None:
@@ -30,12 +34,12 @@ def group_rows(state: NetworkState) -> Rows:
 
     for name, group in state.topology.group.items():
         acls = []
-        for direction, action, packets in _acls(state.topology, group):
+        for direction, action, packets in _acls(state.topology, group, moved):
             match = f"{'outport' if direction == _IN else 'inport'} == @{_identifier(name)} && {packets}"
             acls.append(Ref("ACL", match))
             priority = 1000 if action == "drop" else 1001
             rows[acls[-1]] = {
-                "name": name,
+                "name": name[:_MAX_ACL_NAME],
                 "direction": direction,
                 "priority": priority,
                 "match": match,
@@ -43,15 +47,20 @@ def group_rows(state: NetworkState) -> Rows:
             }
         port_group(_identifier(name), group.members, acls)
     if rows:
-        port_group(_MOVED, (name for name, member in members.items() if member.moved), [])
+        port_group(moved, (name for name, member in members.items() if member.moved), [])
     return rows
 
 
 def _identifier(group: str) -> str:
-    return "group_" + group.replace("-", "_")
+    return "group_" + _spelled(group)
 
 
-def _acls(topology: Topology, group: SecurityGroup) -> Iterator[tuple[str, str, str]]:
+def _spelled(name: str) -> str:
+    """Return a full name in the characters of OVN's identifiers, in a way that keeps different names apart."""
+    return name.replace("-", "_").replace("@", ".")
+
+
+def _acls(topology: Topology, group: SecurityGroup, moved: str) -> Iterator[tuple[str, str, str]]:
     yield _IN, "drop", "ip"
     yield _OUT, "drop", "ip"
     gateways = ", ".join(sorted(str(network.gateway) for network in topology.network.values()))
@@ -61,13 +70,13 @@ def _acls(topology: Topology, group: SecurityGroup) -> Iterator[tuple[str, str, 
         yield _IN, "allow-related", _match(topology, rule, peer="src", service="dst")
         if rule.protocol in ("tcp", "any"):
             back = _match(topology, rule, peer="dst", service="src")
-            yield _OUT, "allow-related", f"{back} && ip4.src == ${_MOVED}_ip4 && {_MID_STREAM}"
+            yield _OUT, "allow-related", f"{back} && ip4.src == ${moved}_ip4 && {_MID_STREAM}"
     for text in group.allow_out:
         rule = parse_rule(text, "to")
         yield _OUT, "allow-related", _match(topology, rule, peer="dst", service="dst")
         if rule.protocol in ("tcp", "any"):
             back = f"{_match(topology, rule, peer='src', service='src')} && tcp.dst >= {_FIRST_CLIENT_PORT}"
-            yield _IN, "allow-related", f"{back} && ip4.dst == ${_MOVED}_ip4 && {_MID_STREAM}"
+            yield _IN, "allow-related", f"{back} && ip4.dst == ${moved}_ip4 && {_MID_STREAM}"
 
 
 def _match(topology: Topology, rule: Rule, *, peer: str, service: str) -> str:

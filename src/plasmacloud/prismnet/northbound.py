@@ -4,6 +4,8 @@ import hashlib
 from ipaddress import IPv4Address
 from typing import Any, Final
 
+from plasmacloud.common.authorization.projects import project_of, qualify, short_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.nics import derived_mac
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import LoadBalancer, Network, Router
@@ -21,7 +23,16 @@ _HEALTH_CHECK: Final = {"interval": "1", "timeout": "1", "success_count": "1", "
 
 def desired_rows(state: NetworkState) -> Rows:
     """Return the desired rows. Raises `NetworkError` if the topology cannot be decoded."""
-    builder = _Builder(state)
+    rows: Rows = {}
+    shared = any(project_of(name) != DEFAULT_PROJECT for name in state.topology.router)
+    for project in sorted(state.topology.projects):
+        space = state.of_project(project)
+        _add_project(_Builder(space, project, rows, shared_uplinks=shared), space)
+        rows |= group_rows(space, project)
+    return rows
+
+
+def _add_project(builder: "_Builder", state: NetworkState) -> None:
     for name, network in state.topology.network.items():
         if network.backend == "ovn":
             builder.network(name, network)
@@ -33,7 +44,6 @@ def desired_rows(state: NetworkState) -> Rows:
             builder.nat(behind, "dnat_and_snat", floating.address, member.address)
     for name, balancer in state.topology.balancer.items():
         builder.balancer(name, balancer)
-    return builder.rows | group_rows(state)
 
 
 def uplink_port(router: str) -> str:
@@ -48,11 +58,16 @@ def gateway_order(state: NetworkState, name: str) -> list[str]:
 
 
 class _Builder:
-    """Builds the rows. Generated names contain dots, so they cannot collide with user-chosen names."""
+    """Adds the rows of one project. Generated names contain dots, so they cannot collide with user-chosen names.
 
-    def __init__(self, state: NetworkState) -> None:
+    With ``shared_uplinks``, the routers on an uplink may belong to other projects.
+    """
+
+    def __init__(self, state: NetworkState, project: str, rows: Rows, *, shared_uplinks: bool) -> None:
         self._state = state
-        self.rows: Rows = {}
+        self._project = project
+        self._shared_uplinks = shared_uplinks
+        self.rows = rows
 
     def _add(self, table: str, key: str, **columns: Any) -> Ref:
         self.rows[Ref(table, key)] = columns
@@ -96,10 +111,13 @@ class _Builder:
                     *(name, member.interface, "", both),
                     port_security=[both],
                     dhcpv4_options=[dhcp],
-                    options={"requested-chassis": ",".join(member.hosts) or _NO_HOST, "hostname": f'"{called}"'},
+                    options={
+                        "requested-chassis": ",".join(member.hosts) or _NO_HOST,
+                        "hostname": f'"{short_name(called)}"',
+                    },
                     external_ids={"neutron:port_name": called},  # the one alias that ovn-nbctl and ovn-trace show
                 )
-                records |= _names(called, member.address)
+                records |= _names(called, self._project, member.address)
 
     def router(self, name: str, router: Router) -> None:
         """Add a router. Routing between networks is distributed; external traffic uses one gateway host at a time."""
@@ -121,8 +139,12 @@ class _Builder:
         self.rows[port]["options"] = {"gateway_mtu": str(mtu)}  # oversized packets get an ICMP error
         for each in router.networks:
             self.nat(name, "snat", str(router.outside.ip), networks[each].subnet)
-            match = f'inport == "{switch}.cable" && ip4.dst == {networks[each].subnet}'  # NAT alone would route it
-            closed = self._add("ACL", match, direction="from-lport", priority=1000, match=match, action="drop")
+            # NAT alone would route packets from the uplink to private addresses.
+            direction, where = "from-lport", f'inport == "{switch}.cable"'
+            if self._shared_uplinks:  # This also stops other routers, and leaves their own packets alone.
+                direction, where = "to-lport", f'outport == "{uplink_port(name)}.peer"'
+            match = f"{where} && ip4.dst == {networks[each].subnet}"
+            closed = self._add("ACL", match, direction=direction, priority=1000, match=match, action="drop")
             self._switch(switch)["acls"].append(closed)
         if router.via:
             route = self._add("Logical_Router_Static_Route", name, ip_prefix="0.0.0.0/0", nexthop=router.via)
@@ -139,7 +161,9 @@ class _Builder:
 
     def nat(self, router: str, kind: str, outside: str, inside: str) -> None:
         """Add a NAT rule on the router's gateway."""
-        self._router(router)["nat"].append(self._add("NAT", inside, type=kind, external_ip=outside, logical_ip=inside))
+        self._router(router)["nat"].append(
+            self._add("NAT", qualify(inside, self._project), type=kind, external_ip=outside, logical_ip=inside)
+        )
 
     def balancer(self, name: str, balancer: LoadBalancer) -> None:
         """Add a load balancer. VMs are balanced on their own hosts, and external clients on the gateway."""
@@ -159,8 +183,11 @@ class _Builder:
         )
         for user in (self._router(router), *map(self._switch, topology.router[router].networks)):
             user["load_balancer"].append(row)
-        self.rows[Ref("DNS", f"{router}.router")]["records"] |= _names(name, balancer.address)
+        self.rows[Ref("DNS", f"{router}.router")]["records"] |= _names(name, self._project, balancer.address)
 
 
-def _names(name: str, address: str) -> dict[str, str]:
+def _names(full_name: str, project: str, address: str) -> dict[str, str]:
+    """Return the DNS records of a member. A guest from another project is called ``NAME.PROJECT``."""
+    owner = project_of(full_name)
+    name = short_name(full_name) if owner == project else f"{short_name(full_name)}.{owner}"
     return {name: address, f"{name}.{DOMAIN}": address, IPv4Address(address).reverse_pointer: f"{name}.{DOMAIN}"}

@@ -19,6 +19,7 @@ class Flows(NamedTuple):
 
 async def trace_flows(state: NetworkState, packet: Packet, tls: TlsFiles | None) -> Flows | None:
     """Trace a packet, or return None unless both ends are running OVN members. Raises `OvnError`."""
+    state = state.of_project(packet.project)
     remotes = state.central.remotes("sb")
     sender, receiver = (state.members.get(member_at(state, each)) for each in (packet.source, packet.destination))
     if sender is None or receiver is None or sender == receiver or not (remotes and sender.hosts and receiver.hosts):

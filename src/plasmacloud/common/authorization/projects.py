@@ -45,6 +45,11 @@ def is_full_name(name: str, plain: re.Pattern[str]) -> bool:
     return valid_project and plain.fullmatch(short) is not None
 
 
+def usable_from(full_name: str, project: str) -> bool:
+    """Return whether an image is the project's own or one of ``default``, whose images are shared."""
+    return project_of(full_name) in (project, DEFAULT_PROJECT)
+
+
 def check_project(project: str) -> str:
     """Return the name of a project that can own VMs, images and networks, or raise `BadName`."""
     if re.fullmatch(PROJECT_PATTERN, project):

@@ -7,10 +7,11 @@ from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
 from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.nics import Nic, parse_nic
-from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import Network, Topology
 
 ATTEMPTS: Final = 30
@@ -70,13 +71,13 @@ async def allocate(client: Client, vm: str, name: str, preferred: str = "") -> A
 
     The VM gets the address ``preferred`` if that is free.
     """
-    state = await read_state(client)
+    state = (await read_state(client)).of_project(project_of(name))
     network = state.topology.network.get(name)
     if network != state.confirmed.network.get(name):
         raise NetworkError(f"network {name} has an unconfirmed change", hint="run `plasma network confirm` or `revert`")
     mark = put(records.ALLOCATION, b"")
     if network is None:
-        same = (mod_revision(key) == state.written_at(key) for key in (records.TOPOLOGY, records.TRIAL))
+        same = (mod_revision(key) == state.written_at(key) for key in (records.TOPOLOGY, trial_key(project_of(name))))
         return Allocation(name, Txn().when(*same).then(mark))
     if any(vm in each.port or vm in each.balancer for each in (state.topology, state.confirmed)):
         raise NetworkError(f"{vm} is the name of a port or a load balancer", hint="choose another name")

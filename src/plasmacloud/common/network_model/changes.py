@@ -1,7 +1,7 @@
 """Atomic topology changes, with automatic rollback of changes that could lock users out.
 
 Such a change is first applied as a *trial*: a key on a lease that is never renewed. The store therefore rolls it back
-by itself, even if the client has died.
+by itself, even if the client has died. Each project has its own trial, so it never holds up another.
 """
 
 import asyncio
@@ -12,11 +12,16 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import Client, ClientError, OutcomeUnknown, Txn, delete, mod_revision, put, still_unknown
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.common.authorization.project_limits import ProjectError, claim, keys_of, limits_in
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
 from plasmacloud.common.network_model.lockout import lockouts
-from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.common.network_model.projects import check_share, uplink_addresses, with_full_references
+from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
 
@@ -38,29 +43,88 @@ class Change(msgspec.Struct, frozen=True):
 
 
 async def change(
-    client: Client, edit: Callable[[Topology], Topology], *, trial_s: int = TRIAL_S, dry_run: bool = False
+    client: Client,
+    edit: Callable[[Topology], Topology],
+    *,
+    trial_s: int = TRIAL_S,
+    dry_run: bool = False,
+    actor: Actor = UNRESTRICTED,
+    also: Txn | None = None,
 ) -> Change:
-    """Apply ``edit`` to the topology. It may be called more than once.
+    """Apply ``edit`` to the resources that the actor may see. It may be called more than once.
 
-    With ``trial_s=0`` the change needs no confirmation. Raises `NetworkError`.
+    With ``trial_s=0`` the change needs no confirmation. The conditions and writes of ``also`` join the transaction.
+    Raises `NetworkError`, or a `Problem` if the actor may not change one of the resources.
     """
     for attempt in range(ATTEMPTS):
         await back_off(attempt)
         state = await read_state(client)
-        if state.on_trial:
+        wanted, projects = _edited(state, edit, actor)
+        if set(projects) & set(state.trials):
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
-        wanted = checked(state, edit(state.topology))
-        if len(value := msgspec.json.encode(wanted)) > MAX_BYTES:
+        wanted = checked(state, wanted)
+        if len(msgspec.json.encode(wanted)) > MAX_BYTES:
             raise InvalidNetwork(f"the network topology exceeds the size limit of {MAX_BYTES >> 20} MiB")
+        txn = unchanged(state)
+        for part in [*[await _claim(client, state, wanted, project, actor) for project in projects], also or Txn()]:
+            txn = txn.when(*part.compares).then(*part.success)
         after = NetworkState(state.view, wanted)
         made = Change(differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)])
-        if dry_run or not made.differences:
+        if dry_run or not (made.differences or also):
             return made
         tried = bool(made.lockouts and trial_s)
-        key, lease = (records.TRIAL, (await client.lease_grant(trial_s)).id) if tried else (records.TOPOLOGY, 0)
-        if revision := await _write(client, unchanged(state).then(put(key, value, lease=lease)), key, value):
+        if tried:
+            lease, txn = (await client.lease_grant(trial_s)).id, txn.then(put(records.ALLOCATION, b""))
+            values = {trial_key(project): msgspec.json.encode(wanted.of_project(project)) for project in projects}
+        else:
+            lease, values = (
+                0,
+                {records.TOPOLOGY: msgspec.json.encode(_with_projects(state.confirmed, projects, wanted))},
+            )
+        txn = txn.then(*(put(key, value, lease=lease) for key, value in values.items()))
+        if revision := await _write(client, txn, *values.popitem()):
             return msgspec.structs.replace(made, revision=revision, trial_s=trial_s if tried else 0)
     raise NetworkError("the network change kept conflicting with concurrent changes", hint="try again")
+
+
+def _edited(state: NetworkState, edit: Callable[[Topology], Topology], actor: Actor) -> tuple[Topology, list[str]]:
+    """Return the whole topology after an authorised edit, and the projects whose resources have changed."""
+    seen = state.topology.only(lambda name: actor.may("network.read", name))
+    edited, projects = with_full_references(edit(seen)), set[str]()
+    for kind in KINDS:
+        for name in seen.of(kind) | edited.of(kind):
+            if seen.of(kind).get(name) != edited.of(kind).get(name):
+                actor.require("network.change", name)
+                actor.require("network.read", name)
+                if kind == "port" and name in edited.port:
+                    actor.require_in("network.change", EVERYWHERE)  # A port is an interface of a host.
+                projects.add(project_of(name))
+    hidden = state.topology.only(lambda name: not actor.may("network.read", name))
+    return hidden.with_all(edited), sorted(projects)
+
+
+async def _claim(client: Client, state: NetworkState, wanted: Topology, project: str, actor: Actor) -> Txn:
+    """Check a project's part of a change against its limits, and return what the transaction needs for that."""
+    before, after = state.topology.of_project(project), wanted.of_project(project)
+    if project == DEFAULT_PROJECT and uplink_addresses(after) - uplink_addresses(before):
+        actor.require_in("network.change", EVERYWHERE)
+    if project == DEFAULT_PROJECT or after == Topology():
+        return Txn()
+    if old := [name for name, host in state.hosts.items() if not host.projects]:
+        hint = "finish the upgrade first; see `plasma upgrade --help`"
+        raise NetworkError(f"networks in projects need a newer release on the hosts {', '.join(old)}", hint=hint)
+    view = (await read_state(client, *keys_of(project))).view
+    try:
+        check_share(project, before, after, limits_in(view, project))
+    except ProjectError as error:
+        raise NetworkError(str(error), hint=error.hint) from error
+    return claim(view, project, exclusive=False)
+
+
+def _with_projects(topology: Topology, projects: list[str], source: Topology) -> Topology:
+    for project in projects:
+        topology = topology.with_project(project, source)
+    return topology
 
 
 def _remarks(before: Topology, after: NetworkState) -> Iterator[str]:
@@ -80,16 +144,30 @@ def _remarks(before: Topology, after: NetworkState) -> Iterator[str]:
                 yield f"{name} is interface {port.interface} on {it.host}; configure it with {port.mac}, {port.address}"
 
 
-async def end_trial(client: Client, *, keep: bool) -> Change:
-    """Confirm or roll back the pending change. Raises `NetworkError` if there is none."""
-    state = await read_state(client, records.TOPOLOGY, records.TRIAL)
-    if state.on_trial:
-        dropped, kept = (state.confirmed, state.topology) if keep else (state.topology, state.confirmed)
-        txn = Txn().when(mod_revision(records.TRIAL) == state.written_at(records.TRIAL))
-        done = await client.txn(txn.then(put(records.TOPOLOGY, msgspec.json.encode(kept)), delete(records.TRIAL)))
+async def end_trial(client: Client, *, keep: bool, actor: Actor = UNRESTRICTED, project: str | None = None) -> Change:
+    """Confirm or roll back a project's pending change. Raises `NetworkError` if there is none.
+
+    Without ``project``, it is the change of the project ``default``, or else the only one that the actor may end.
+    """
+    for attempt in range(ATTEMPTS):
+        await back_off(attempt)
+        state = await read_state(client, records.TOPOLOGY, records.TRIAL)
+        pending = [it for it in state.trials if it == (project or it) and actor.may_in("network.change", it)]
+        if not pending:
+            hint = "an expired change has already been rolled back"
+            raise NetworkError("no change is awaiting confirmation", hint=hint)
+        if len(pending) > 1 and DEFAULT_PROJECT not in pending:
+            raise NetworkError(f"the projects {', '.join(pending)} have unconfirmed changes", hint="name the project")
+        project = DEFAULT_PROJECT if DEFAULT_PROJECT in pending else pending[0]
+        tried = state.confirmed.with_project(project, state.topology)
+        dropped, kept = (state.confirmed, tried) if keep else (tried, state.confirmed)
+        txn = Txn().when(
+            *(mod_revision(key) == state.written_at(key) for key in (trial_key(project), records.TOPOLOGY))
+        )
+        done = await client.txn(txn.then(put(records.TOPOLOGY, msgspec.json.encode(kept)), delete(trial_key(project))))
         if done.succeeded:
             return Change(differences(dropped, kept), revision=done.header.revision)
-    raise NetworkError("no change is awaiting confirmation", hint="an expired change has already been rolled back")
+    raise NetworkError("the network change kept conflicting with concurrent changes", hint="try again")
 
 
 async def _write(client: Client, txn: Txn, key: str, value: bytes) -> int:

@@ -4,6 +4,7 @@ import difflib
 from collections.abc import Iterable
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.common.authorization.projects import project_of, short_name
 
 
 class NetworkError(PlasmaError):
@@ -22,6 +23,7 @@ class UnknownName(NetworkError):
     exit_code = ExitCode.FAILED
 
     def __init__(self, kind: str, name: str, known: Iterable[str]) -> None:
-        close = difflib.get_close_matches(name, known, n=1)
+        own = {short_name(each): each for each in known if project_of(each) == project_of(name)}
+        close = [own[each] for each in difflib.get_close_matches(short_name(name), own, n=1)]
         hint = f"did you mean {close[0]!r}?" if close else "see `plasma network list`"
         super().__init__(f"there is no {kind} {name!r}", hint=hint)

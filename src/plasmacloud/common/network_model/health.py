@@ -1,5 +1,6 @@
 """Network health and fault tolerance, computed from the hosts' reports. No I/O."""
 
+import itertools
 from collections.abc import Iterator
 from typing import Final
 
@@ -105,7 +106,7 @@ def _of_topology(state: NetworkState) -> Iterator[str]:
         hosts = [each for each, host in state.hosts.items() if router.uplink in host.uplinks and each in state.statuses]
         if router.address and len(hosts) < 2:
             yield f"{f'only {hosts[0]}' if hosts else 'no host'} has the uplink {router.uplink} of the router {name}"
-    for kind in ("group", "floating", "balancer"):
-        for name, described in state.topology.of(kind).items():
-            if members := out_of_reach(state, described):
+    for space, kind in itertools.product(state.address_spaces(), ("group", "floating", "balancer")):
+        for name, described in space.topology.of(kind).items():
+            if members := out_of_reach(space, described):
                 yield f"{kind} {name} has no effect on {', '.join(members)}: not on a network that it serves"

@@ -13,7 +13,7 @@ INTERFACE_PREFIX: Final = "prism-"
 VM_INTERFACE_PREFIX: Final = INTERFACE_PREFIX + "v"
 INTEGRATION_BRIDGE: Final = "br-int"
 _BYTE: Final = r"(?:25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)"
-_SEGMENT: Final = re.compile(rf"(ovn|socket):([a-z0-9-]+):({_BYTE}(?:\.{_BYTE}){{3}})/([12]?\d)", re.ASCII)
+_SEGMENT: Final = re.compile(rf"(ovn|socket):([a-z0-9@-]+):({_BYTE}(?:\.{_BYTE}){{3}})/([12]?\d)", re.ASCII)
 
 
 class Nic(NamedTuple):

@@ -4,6 +4,7 @@
 
     /plasmacloud/vnet/v1/topology     `Topology`    users
     /plasmacloud/vnet/v1/trial        `Topology`    users, on a lease: overrides the topology until the lease expires
+    /plasmacloud/vnet/v1/trial@PROJECT              the same for the resources of a project other than ``default``
     /plasmacloud/vnet/v1/allocation   empty         every address allocation, so that concurrent ones conflict
     /plasmacloud/vnet/v1/central      `Central`     hosts: which of them run OVN's databases
     /plasmacloud/vnet/v1/hosts/HOST   `Host`        the host; remains while the host is down
@@ -63,6 +64,7 @@ class Host(msgspec.Struct, frozen=True):
     address: str
     tunnel_address: str
     uplinks: tuple[str, ...] = ()
+    projects: bool = False  # whether its controller keeps projects apart; that of release 0.2.0 does not
 
 
 class ProcessStatus(msgspec.Struct, frozen=True):

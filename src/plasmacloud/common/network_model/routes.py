@@ -4,19 +4,22 @@ from typing import Annotated, Any, Final
 
 import msgspec
 from litestar import Controller, Router, delete, get, post, put
-from litestar.params import QueryParameter
+from litestar.params import HeaderParameter, QueryParameter
+from litestar.types import Scope
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.authorization.guard import actor_of, lists, needs
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.http_api import problems
-from plasmacloud.common.http_api.problems import answer_refusals, refusals
+from plasmacloud.common.http_api.problems import Problem, answer_refusals, refusals
 from plasmacloud.common.network_model.changes import TRIAL_S, Change, change, end_trial
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
 from plasmacloud.common.network_model.health import NetworkHealth, judge_networks
 from plasmacloud.common.network_model.records import HostStatus
-from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.trace import Step, make_packet, trace
+from plasmacloud.common.network_model.visibility import visible_state
 
 answer_network_refusal = answer_refusals({InvalidNetwork: problems.INVALID, UnknownName: problems.NOT_FOUND})
 
@@ -27,6 +30,14 @@ Trial = Annotated[
     ),
 ]
 DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only report what would change.")]
+Project = Annotated[
+    str, QueryParameter(name="project", description="Only this project. Default: all that you may see.")
+]
+InProject = Annotated[str, QueryParameter(name="project", description="The project of plain names. Default: default.")]
+OnlyNew = Annotated[
+    str,
+    HeaderParameter(name="If-None-Match", required=False, description="With *, an existing resource is not changed."),
+]
 
 _KNOWN: Final = (problems.UNAUTHENTICATED, problems.FORBIDDEN, problems.NOT_FOUND, problems.CONFLICT, problems.STORE)
 _READ: Final[dict[str, Any]] = {"responses": refusals(*_KNOWN), "opt": needs("network.read"), "tags": ["networks"]}
@@ -35,6 +46,8 @@ _WRITE: Final = _READ | {
     "opt": needs("network.change"),
     "status_code": 200,
 }
+_READ_ANY: Final = _READ | {"opt": lists("network.read")}
+_WRITE_ANY: Final = _WRITE | {"opt": lists("network.change")}
 _PATHS: Final = {"group": "security-groups", "floating": "floating-addresses", "balancer": "load-balancers"}
 
 
@@ -46,77 +59,112 @@ class TopologyStatus(msgspec.Struct, frozen=True):
     hosts: dict[str, HostStatus]
 
 
+async def _visible(client: Client, scope: Scope, project: str = "") -> NetworkState:
+    return visible_state(await read_state(client), actor_of(scope), project)
+
+
 class TopologyRoutes(Controller):
     """Routes for the topology as a whole."""
 
     path = "/v1/topology"
 
-    @get("/", summary="Get the whole topology", **_READ)
-    async def get_topology(self, client: Client) -> Topology:
+    @get("/", summary="Get the whole topology", **_READ_ANY)
+    async def get_topology(self, client: Client, scope: Scope, project: Project = "") -> Topology:
         """Return the topology in effect, including an unconfirmed change."""
-        return (await read_state(client)).topology
+        return (await _visible(client, scope, project)).topology
 
-    @put("/", summary="Replace the whole topology", **_WRITE)
+    @put("/", summary="Replace the whole topology", **_WRITE_ANY)
     async def put_topology(
-        self, client: Client, data: Topology, trial: Trial = TRIAL_S, dry_run: DryRun = False
+        self,
+        client: Client,
+        scope: Scope,
+        data: Topology,
+        trial: Trial = TRIAL_S,
+        dry_run: DryRun = False,
+        project: InProject = "",
     ) -> Change:
-        """Replace the topology atomically. Resources that are not in the request are deleted."""
-        return await change(client, lambda _: data, trial_s=trial, dry_run=dry_run)
+        """Replace the resources of the project, and of any other that the request mentions, atomically.
 
-    @post("/confirm", summary="Confirm the pending change", **_WRITE)
-    async def confirm_topology(self, client: Client) -> Change:
+        Their resources that are not in the request are deleted.
+        """
+        actor, own = actor_of(scope), project or DEFAULT_PROJECT
+        if own == EVERYWHERE:
+            raise InvalidNetwork("name one project")
+        actor.require_in("network.change", own)
+        return await change(client, lambda now: now.replacing(data, own), trial_s=trial, dry_run=dry_run, actor=actor)
+
+    @post("/confirm", summary="Confirm the pending change", **_WRITE_ANY)
+    async def confirm_topology(self, client: Client, scope: Scope, project: Project = "") -> Change:
         """Keep the unconfirmed change. This must be called before its trial period expires."""
-        return await end_trial(client, keep=True)
+        return await end_trial(client, keep=True, actor=actor_of(scope), project=project or None)
 
-    @post("/revert", summary="Roll back the pending change", **_WRITE)
-    async def revert_topology(self, client: Client) -> Change:
+    @post("/revert", summary="Roll back the pending change", **_WRITE_ANY)
+    async def revert_topology(self, client: Client, scope: Scope, project: Project = "") -> Change:
         """Roll the unconfirmed change back without waiting for its trial period to expire."""
-        return await end_trial(client, keep=False)
+        return await end_trial(client, keep=False, actor=actor_of(scope), project=project or None)
 
-    @get("/status", summary="Get the status of OVN on each host", **_READ)
-    async def get_topology_status(self, client: Client) -> TopologyStatus:
+    @get("/status", summary="Get the status of OVN on each host", **_READ_ANY)
+    async def get_topology_status(self, client: Client, scope: Scope) -> TopologyStatus:
         """Return the network health and each live host's report."""
-        state = await read_state(client)
+        state = await _visible(client, scope)
         return TopologyStatus(judge_networks(state), state.on_trial, state.statuses)
 
-    @get("/trace", summary="Explain why a packet is delivered or dropped", **_READ)
+    @get("/trace", summary="Explain why a packet is delivered or dropped", **_READ_ANY)
     async def trace_packet(
         self,
         client: Client,
+        scope: Scope,
         source: Annotated[str, QueryParameter(name="from", description="A name or an address.")],
         destination: Annotated[str, QueryParameter(name="to", description="A name or an address.")],
         service: Annotated[str, QueryParameter(name="service", description="tcp/443, udp/53 or icmp.")],
+        project: InProject = "",
     ) -> list[Step]:
         """Trace a packet. It is delivered if it passes the last step."""
-        state = await read_state(client)
-        return trace(state, make_packet(state, source, destination, service))
+        state = await _visible(client, scope)
+        return trace(state, make_packet(state, source, destination, service, project or DEFAULT_PROJECT))
 
 
 def _routes_of(kind: str, described: Any) -> Router:
     path = _PATHS.get(kind, f"{kind}s")
     words = path.replace("-", " ")
 
-    @get("/", summary=f"List {words}", operation_id=f"list_{kind}s", **_READ)
-    async def list_all(client: Client) -> dict[str, described]:
-        """Return all resources of this kind, by name."""
-        return (await read_state(client)).topology.of(kind)
+    @get("/", summary=f"List {words}", operation_id=f"list_{kind}s", **_READ_ANY)
+    async def list_all(client: Client, scope: Scope, project: Project = "") -> dict[str, described]:
+        """Return all resources of this kind, by full name."""
+        return (await _visible(client, scope, project)).topology.of(kind)
 
     @get("/{name:str}", summary=f"Get one of the {words}", operation_id=f"get_{kind}", **_READ)
-    async def get_one(client: Client, name: str) -> described:
+    async def get_one(client: Client, scope: Scope, name: str) -> described:
         """Return the resource as currently in effect."""
-        return (await read_state(client)).topology.find(kind, name)
+        return (await _visible(client, scope)).topology.find(kind, name)
 
     @put("/{name:str}", summary=f"Create or replace one of the {words}", operation_id=f"put_{kind}", **_WRITE)
     async def put_one(
-        client: Client, name: str, data: described, trial: Trial = TRIAL_S, dry_run: DryRun = False
+        client: Client,
+        scope: Scope,
+        name: str,
+        data: described,
+        trial: Trial = TRIAL_S,
+        dry_run: DryRun = False,
+        only_new: OnlyNew = "",
     ) -> Change:
         """Create or replace the resource. The call is idempotent."""
-        return await change(client, lambda now: now.with_one(kind, name, data), trial_s=trial, dry_run=dry_run)
+
+        def edit(now: Topology) -> Topology:
+            if only_new == "*" and name in now.of(kind):
+                raise Problem(problems.CONFLICT, f"the {kind} {name} already exists")
+            return now.with_one(kind, name, data)
+
+        return await change(client, edit, trial_s=trial, dry_run=dry_run, actor=actor_of(scope))
 
     @delete("/{name:str}", summary=f"Delete one of the {words}", operation_id=f"delete_{kind}", **_WRITE)
-    async def delete_one(client: Client, name: str, trial: Trial = TRIAL_S, dry_run: DryRun = False) -> Change:
+    async def delete_one(
+        client: Client, scope: Scope, name: str, trial: Trial = TRIAL_S, dry_run: DryRun = False
+    ) -> Change:
         """Delete the resource, unless it is in use."""
-        return await change(client, lambda now: now.without(kind, name), trial_s=trial, dry_run=dry_run)
+        return await change(
+            client, lambda now: now.without(kind, name), trial_s=trial, dry_run=dry_run, actor=actor_of(scope)
+        )
 
     return Router(f"/v1/{path}", route_handlers=[list_all, get_one, put_one, delete_one])
 

@@ -8,6 +8,8 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
+from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import nics, records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.records import Central, Host, HostStatus, VmSummary
@@ -51,12 +53,32 @@ class NetworkState:
         """The topology in effect, including an unconfirmed change. Raises `NetworkError` if it cannot be decoded."""
         if self._proposed is not None:
             return self._proposed
-        return self._one(records.TRIAL, Topology) if self.on_trial else self.confirmed
+        topology = self.confirmed
+        for project in self.trials:
+            topology = topology.with_project(project, self._one(trial_key(project), Topology))
+        return topology
+
+    @cached_property
+    def trials(self) -> list[str]:
+        """The projects whose last change is awaiting confirmation."""
+        return sorted(project_of(key) for key in self.view if key.startswith(records.TRIAL))
 
     @property
     def on_trial(self) -> bool:
-        """Whether the last change is awaiting confirmation."""
-        return records.TRIAL in self.view
+        """Whether the last change of any project is awaiting confirmation."""
+        return bool(self.trials)
+
+    def of_project(self, project: str) -> "NetworkState":
+        """Return one project's address space: its resources, and the VMs on its networks."""
+        return _ProjectState(self, project)
+
+    def with_topology(self, proposed: Topology) -> "NetworkState":
+        """Return the state as it would be with another topology."""
+        return NetworkState(self.view, proposed)
+
+    def address_spaces(self) -> list["NetworkState"]:
+        """Return the state of each project that has resources."""
+        return [self.of_project(project) for project in sorted(self.topology.projects)]
 
     @cached_property
     def central(self) -> Central:
@@ -107,7 +129,7 @@ class NetworkState:
     @cached_property
     def revision(self) -> int:
         """The revision of the last write that OVN must apply."""
-        keys = [records.TOPOLOGY, records.TRIAL, *(records.HOSTS + host for host in self.hosts)]
+        keys = [records.TOPOLOGY, *map(trial_key, self.trials), *(records.HOSTS + host for host in self.hosts)]
         for vm, segment in self.segments:
             if nics.is_on_ovn(segment):
                 keys += [records.VMS + vm, records.OWNERS + vm]
@@ -150,6 +172,31 @@ class NetworkState:
                     yield key.removeprefix(prefix), msgspec.json.decode(kv.value, type=kind)
                 except (msgspec.MsgspecError, UnicodeError):
                     continue
+
+
+class _ProjectState(NetworkState):
+    """The part of a state that `NetworkState.of_project` returns. It shares the decoded records of the whole."""
+
+    def __init__(self, whole: NetworkState, project: str, proposed: Topology | None = None) -> None:
+        super().__init__(whole.view)
+        self._whole, self._project = whole, project
+        self.confirmed = whole.confirmed.of_project(project)
+        self.topology = whole.topology.of_project(project) if proposed is None else proposed
+        self.trials = [each for each in whole.trials if each == project]
+        self.hosts, self.vms, self._placed = whole.hosts, whole.vms, whole._placed
+        self.segments = [(vm, segment) for vm, segment in whole.segments if _project_of_segment(segment) == project]
+
+    def with_topology(self, proposed: Topology) -> NetworkState:
+        return _ProjectState(self._whole, self._project, proposed)
+
+
+def _project_of_segment(segment: str) -> str:
+    return project_of(card.network if (card := nics.parse_nic(segment)) else segment)
+
+
+def trial_key(project: str = DEFAULT_PROJECT) -> str:
+    """Return the key of a project's unconfirmed change."""
+    return qualify(records.TRIAL, project)
 
 
 async def read_state(client: Client, *prefixes: str) -> NetworkState:

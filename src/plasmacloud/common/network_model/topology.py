@@ -3,12 +3,14 @@
 Unknown fields are rejected even in the store: a controller that does not understand a restriction must not lift it.
 """
 
+from collections.abc import Callable
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model.errors import UnknownName
 
 PortNumber = Annotated[int, msgspec.Meta(ge=1, le=65535)]
@@ -102,7 +104,10 @@ KINDS: Final[dict[str, type[Described]]] = {
 
 
 class Topology(Described, frozen=True):
-    """All network resources, by kind and name. The topology is always updated as a whole."""
+    """All network resources, by kind and full name. The topology is always updated as a whole.
+
+    Projects may use the same private addresses, so look addresses up in the part that `of_project` returns.
+    """
 
     network: dict[str, Network] = {}
     router: dict[str, Router] = {}
@@ -134,6 +139,32 @@ class Topology(Described, frozen=True):
         """Return a copy without one resource. Raises `UnknownName` if it does not exist."""
         self.find(kind, name)
         return msgspec.structs.replace(self, **{kind: {key: it for key, it in self.of(kind).items() if key != name}})
+
+    @property
+    def projects(self) -> set[str]:
+        """The projects that own resources."""
+        return {project_of(name) for kind in KINDS for name in self.of(kind)}
+
+    def only(self, keep: Callable[[str], bool]) -> "Topology":
+        """Return the resources whose full names ``keep`` accepts."""
+        return Topology(**{kind: {name: it for name, it in self.of(kind).items() if keep(name)} for kind in KINDS})
+
+    def of_project(self, project: str) -> "Topology":
+        return self.only(lambda name: project_of(name) == project)
+
+    def qualified(self, project: str) -> "Topology":
+        """Return a copy in which the resources that have plain names belong to ``project``."""
+        return Topology(**{kind: {qualify(name, project): it for name, it in self.of(kind).items()} for kind in KINDS})
+
+    def replacing(self, wanted: "Topology", project: str) -> "Topology":
+        """Return a copy in which ``project``, and any other that ``wanted`` mentions, has exactly its resources."""
+        wanted = wanted.qualified(project)
+        replaced = {project, *wanted.projects}
+        return self.only(lambda name: project_of(name) not in replaced).with_all(wanted)
+
+    def with_project(self, project: str, source: "Topology") -> "Topology":
+        """Return a copy with the resources that one project has in ``source``."""
+        return self.only(lambda name: project_of(name) != project).with_all(source.of_project(project))
 
     def router_of(self, network: str) -> str:
         """Return the name of a network's router, or "" if it has none."""

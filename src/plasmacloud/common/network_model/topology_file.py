@@ -59,7 +59,8 @@ def _line(text: str, *words: str) -> int:
 def format_topology(topology: Topology) -> str:
     """Format a topology for `read_topology`. Validated values are spelled the same in JSON and TOML."""
     return "\n".join(
-        f"[{kind}.{name}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
+        f"[{kind}.{json.dumps(name) if '@' in name else name}]\n"
+        + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
         for kind, named in msgspec.to_builtins(topology).items()
         for name, values in sorted(named.items())
     )

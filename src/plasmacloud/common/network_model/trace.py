@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
 from plasmacloud.common.network_model.health import problems_of_host
 from plasmacloud.common.network_model.rules import ANYWHERE, Direction, parse_rule
@@ -20,20 +22,30 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Packet(NamedTuple):
-    """The first packet of a connection between two IP addresses."""
+    """The first packet of a connection between two IP addresses in the address space of ``project``."""
 
     source: str
     destination: str
     protocol: str
     port: int
+    project: str = DEFAULT_PROJECT
 
 
-def make_packet(state: NetworkState, source: str, destination: str, service: str) -> Packet:
-    """Build a packet from names or addresses and a service such as ``tcp/443``. Raises `NetworkError`."""
+def make_packet(
+    state: NetworkState, source: str, destination: str, service: str, project: str = DEFAULT_PROJECT
+) -> Packet:
+    """Build a packet from names or addresses and a service such as ``tcp/443``. Raises `NetworkError`.
+
+    Names and addresses are those of ``project``, unless a full name selects another.
+    """
+    project = next((project_of(name) for name in (source, destination) if "@" in name), project)
+    ends = [qualify(name, project) if "." not in name else name for name in (source, destination)]
+    project = next((project_of(state.members[name].network) for name in ends if name in state.members), project)
+    state = state.of_project(project)
     rule = parse_rule(service, "to")
     if rule.peer != ANYWHERE or (rule.protocol != "icmp" and len(rule.ports) != 1):
         raise InvalidNetwork(f"{service!r} does not describe a single packet", hint="examples: tcp/443, udp/53 or icmp")
-    return Packet(_address(state, source), _address(state, destination), rule.protocol, rule.ports[0])
+    return Packet(_address(state, ends[0]), _address(state, ends[1]), rule.protocol, rule.ports[0], project)
 
 
 def member_at(state: NetworkState, address: str) -> str:
@@ -44,7 +56,7 @@ def member_at(state: NetworkState, address: str) -> str:
 def trace(state: NetworkState, packet: Packet) -> list[Step]:
     """Return the packet's steps, up to and including the first that fails."""
     steps = []
-    for step in _steps(state, packet):
+    for step in _steps(state.of_project(packet.project), packet):
         steps.append(step)
         if not step.passes:
             break
@@ -53,6 +65,7 @@ def trace(state: NetworkState, packet: Packet) -> list[Step]:
 
 def host_problems(state: NetworkState, packet: Packet) -> list[str]:
     """Return problems on the hosts of both endpoints that could drop a packet even if it passes all steps."""
+    state = state.of_project(packet.project)
     ends = [it for it in state.members.values() if it.address in (packet.source, packet.destination)]
     hosts = {host for it in ends if state.topology.network[it.network].backend == "ovn" for host in it.hosts}
     return [problem for host in sorted(hosts) for problem in problems_of_host(state, host)]

@@ -11,9 +11,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.common.authorization.projects import is_full_name, project_of, short_name
 from plasmacloud.common.network_model.addresses import free_address, holders
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
 from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.network_model.projects import check_uplinks, with_full_references
 from plasmacloud.common.network_model.rules import Rule, normalized, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import (
@@ -36,7 +38,25 @@ _NEEDS_OVN: Final = "socket networks only provide addresses and DHCP; for OVN, r
 
 
 def checked(state: NetworkState, wanted: Topology) -> Topology:
-    """Validate a topology, and return it with back ends and port addresses filled in. Raises `NetworkError`."""
+    """Validate a topology, and return it with back ends and port addresses filled in. Raises `NetworkError`.
+
+    Each project that differs from ``state`` is validated alone, so that no error mentions another project.
+    """
+    wanted = with_full_references(wanted)
+    changed = [
+        it
+        for it in sorted(wanted.projects | state.topology.projects)
+        if wanted.of_project(it) != state.topology.of_project(it)
+    ]
+    for project in changed:
+        wanted = wanted.with_project(project, _checked_project(state.of_project(project), wanted.of_project(project)))
+    for project in changed:
+        unconfirmed = state.confirmed.only(lambda name: project_of(name) in state.trials)
+        check_uplinks(project, wanted.of_project(project), (wanted, unconfirmed))
+    return wanted
+
+
+def _checked_project(state: NetworkState, wanted: Topology) -> Topology:
     for kind in KINDS:
         if len(wanted.of(kind)) > MAX_PER_KIND:
             raise InvalidNetwork(f"more than {MAX_PER_KIND} resources of kind {kind!r}")
@@ -48,7 +68,7 @@ def checked(state: NetworkState, wanted: Topology) -> Topology:
     _check_vms(state, wanted)
     wanted = _with_addresses(state, wanted)
     _check_addresses(state, wanted)
-    _check_members(NetworkState(state.view, wanted), state)
+    _check_members(state.with_topology(wanted), state)
     return replace(wanted, group={name: _tidy(group) for name, group in wanted.group.items()})
 
 
@@ -59,9 +79,18 @@ def check_name(name: str, most: int = 32) -> None:
         raise InvalidNetwork(f"{name[:80]!r} is not a valid name", hint=hint)
 
 
+def check_full_name(name: str, most: int = 32) -> None:
+    """Like `check_name`, but the name may be followed by that of its project."""
+    check_name(short_name(name), most)
+    if not is_full_name(name, _NAME):
+        raise InvalidNetwork(
+            f"{name[:80]!r} is not a valid name", hint="write NAME@PROJECT, or only NAME in the project default"
+        )
+
+
 def check_one(kind: str, name: str, described: Described) -> None:
     """Validate one resource in isolation. Raises `InvalidNetwork`."""
-    check_name(name)
+    check_full_name(name)
     try:
         match described:
             case Network():
@@ -71,7 +100,7 @@ def check_one(kind: str, name: str, described: Described) -> None:
             case SecurityGroup():
                 _rules(described)
             case Port():
-                check_name(described.network)
+                check_full_name(described.network)
                 if not HOST_NAME.fullmatch(described.host):
                     raise InvalidNetwork(f"{described.host!r} is not a valid host name")
                 if described.address:
@@ -79,7 +108,7 @@ def check_one(kind: str, name: str, described: Described) -> None:
             case FloatingAddress() | LoadBalancer():
                 IPv4Address(described.address)
         for member in members_named(described):
-            check_name(member, 40)
+            check_full_name(member, 40)
     except ValueError as error:
         raise InvalidNetwork(f"{kind} {name}: {error}", hint="use IPv4, such as 10.0.0.5 or 10.0.0.0/24") from None
     except InvalidNetwork as error:
@@ -103,7 +132,7 @@ def _tidy(group: SecurityGroup) -> SecurityGroup:
 
 
 def _check_network(name: str, network: Network) -> None:
-    if name in ("none", "user"):
+    if short_name(name) in ("none", "user"):
         raise InvalidNetwork("this name is reserved by `plasma vm launch --network`")
     if not 8 <= network.addresses.prefixlen <= 29:
         raise InvalidNetwork(f"{network.subnet} must have a prefix length from /8 to /29", hint="example: 10.0.0.0/24")
@@ -114,8 +143,9 @@ def _check_network(name: str, network: Network) -> None:
 
 
 def _check_router(router: Router) -> None:
-    for name in (router.uplink, *router.networks):
-        check_name(name)
+    check_name(router.uplink)
+    for name in router.networks:
+        check_full_name(name)
     outside = router.outside
     if outside is not None and outside.network.prefixlen == 32:
         raise InvalidNetwork(f"{router.address} has no prefix length", hint=f"example: {outside.ip}/24")

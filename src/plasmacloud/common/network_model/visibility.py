@@ -10,13 +10,12 @@ from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.records import HostStatus
 from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.common.network_model.topology import KINDS, Topology
+from plasmacloud.common.network_model.topology import Topology
 
 
 def only(topology: Topology, keep: Callable[[str], bool]) -> Topology:
     """Return the resources whose full names ``keep`` accepts."""
-    kept = {kind: {name: it for name, it in topology.of(kind).items() if keep(name)} for kind in KINDS}
-    return msgspec.structs.replace(topology, **kept)
+    return topology.only(keep)
 
 
 def visible_network_record(key: str, value: bytes, actor: Actor, project: str | None = None) -> bytes | None:
@@ -26,7 +25,9 @@ def visible_network_record(key: str, value: bytes, actor: Actor, project: str | 
         return (not project or project in (EVERYWHERE, project_of(name))) and actor.may("network.read", name)
 
     try:
-        if key in (records.TOPOLOGY, records.TRIAL):
+        if key.startswith(records.TRIAL) and not sees(key.removeprefix(records.TRIAL)):
+            return None
+        if key.startswith((records.TOPOLOGY, records.TRIAL)):
             return msgspec.json.encode(only(msgspec.json.decode(value, type=Topology), sees))
         if key.startswith(records.STATUS):
             status = msgspec.json.decode(value, type=HostStatus)

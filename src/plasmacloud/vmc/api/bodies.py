@@ -3,6 +3,7 @@
 from typing import Annotated
 
 import msgspec
+from litestar.params import QueryParameter
 from msgspec import Meta
 
 from plasmacloud.vmc.model.inventory import Vm
@@ -12,6 +13,9 @@ from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service.protection import Protections
 from plasmacloud.vmc.service.vm_state import health_of, needs_restart, reason_of, state_of
 
+ProjectFilter = Annotated[
+    str, QueryParameter(name="project", description="Only this project. Default: all that you may see.")
+]
 Operator = Annotated[str, Meta(description="Who confirms it. Default: the client certificate's name.")]
 
 

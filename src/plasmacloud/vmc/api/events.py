@@ -3,6 +3,7 @@
 https://html.spec.whatwg.org/multipage/server-sent-events.html
 """
 
+import time
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -12,36 +13,48 @@ from litestar import Request, get
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs, still_admitted
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.guard import actor_of, lists, still_admitted
 from plasmacloud.common.http_api.problems import STORE, refusals
+from plasmacloud.vmc.api.bodies import ProjectFilter
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.service.events import events_between
+from plasmacloud.vmc.service.visibility import in_project, visible_events
 from plasmacloud.vmc.service.vms import PREFIXES
 
 _ALIVE_S: Final = 10.0
-"""The idle time after which a keep-alive comment is sent."""
+"""The interval between keep-alive comments."""
 
 
-@get("/v1/events", summary="Stream events", responses=refusals(STORE), opt=needs("vm.read"), tags=["events"])
-async def list_events(request: Request[Any, Any, Any], client: Client, waits: Waits) -> ServerSentEvent:
+@get("/v1/events", summary="Stream events", responses=refusals(STORE), opt=lists("vm.read"), tags=["events"])
+async def list_events(
+    request: Request[Any, Any, Any], client: Client, waits: Waits, project: ProjectFilter = ""
+) -> ServerSentEvent:
     """Stream events. The first is `live`: a client that reads the lists after it misses no change."""
-    return ServerSentEvent(_events(client, waits, lambda: still_admitted(request.scope)))
+    return ServerSentEvent(
+        _events(client, waits, lambda: still_admitted(request.scope), actor_of(request.scope), project)
+    )
 
 
-async def _events(client: Client, waits: Waits, admitted: Callable[[], bool]) -> AsyncIterator[ServerSentEventMessage]:
+async def _events(
+    client: Client, waits: Waits, admitted: Callable[[], bool], actor: Actor, project: str
+) -> AsyncIterator[ServerSentEventMessage]:
     reader = InventoryReader()
     async with client.mirror(PREFIXES) as mirror:
         before = reader.read(mirror.view)
         yield ServerSentEventMessage(event="live", data="{}")
+        alive_at_s = time.monotonic() + _ALIVE_S
         while not waits.over and admitted():
             revision, now = mirror.revision, reader.read(mirror.view)
-            for each in events_between(before, now):
+            for each in visible_events(events_between(before, now), actor):
+                if each.kind == "vm" and not in_project(each.name, project):
+                    continue
                 said = {"time": datetime.now(UTC).isoformat(), **msgspec.structs.asdict(each)}
                 yield ServerSentEventMessage(event=each.kind, data=msgspec.json.encode(said))
             before = now
-            changed = False
-            async with waits.within(_ALIVE_S):
-                changed = await mirror.changed(revision)
-            if not changed:
+            async with waits.within(max(0.0, alive_at_s - time.monotonic())):
+                await mirror.changed(revision)
+            if time.monotonic() >= alive_at_s:  # Changes that this caller may not see do not keep the stream alive.
+                alive_at_s = time.monotonic() + _ALIVE_S
                 yield ServerSentEventMessage(comment="nothing new", data=None)

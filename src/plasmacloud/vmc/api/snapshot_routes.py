@@ -13,6 +13,7 @@ from litestar.types import Scope
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import needs, require
+from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
@@ -26,7 +27,7 @@ from plasmacloud.common.http_api.problems import (
 )
 from plasmacloud.vmc.api.auth import SECRET
 from plasmacloud.vmc.api.bodies import VmAnswer
-from plasmacloud.vmc.api.vm_actions import UNDER_WAY, HasEnded, VmAction, VmActions, Wait, wait_seconds
+from plasmacloud.vmc.api.vm_actions import UNDER_WAY, HasEnded, VmAction, VmActions, Wait, project_key, wait_seconds
 from plasmacloud.vmc.api.vm_routes import IdempotencyKey
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import Vm
@@ -147,7 +148,9 @@ class SnapshotRoutes(Controller):
             return await request_rollback(client, name, snapshot, pools.tls, force=force, start=start)
 
         request = ("rollback", name, snapshot, force, start, wait)
-        return await pools.replies.once(key, request, lambda: _then_wait(orders, order, wait, _has_rolled_back))
+        return await pools.replies.once(
+            project_key(key, name), request, lambda: _then_wait(orders, order, wait, _has_rolled_back)
+        )
 
     @post("/clone", status_code=200, summary="Clone a VM", responses=_ACTION_RESPONSES, opt=needs("vm.put"))
     async def clone_vm(
@@ -161,7 +164,8 @@ class SnapshotRoutes(Controller):
         key: IdempotencyKey = "",
         wait: Wait = "",
     ) -> Response[VmAnswer]:
-        """Create an independent copy of the VM, and return that copy."""
+        """Create an independent copy of the VM, and return that copy. A plain name is in the VM's project."""
+        data = msgspec.structs.replace(data, name=qualify(data.name, project_of(name)))
         require(scope, "vm.export", name)  # The copy shows all of its data, possibly to other users.
         require(scope, "vm.put", data.name)
         if data.running:
@@ -172,11 +176,20 @@ class SnapshotRoutes(Controller):
                 client, name, data.name, pools.tls, snapshot=data.snapshot, running=data.running
             )
 
-        return await pools.replies.once(key, ("clone", name, data, wait), lambda: _then_wait(orders, order, wait))
+        return await pools.replies.once(
+            project_key(key, name), ("clone", name, data, wait), lambda: _then_wait(orders, order, wait)
+        )
 
     @post("/image", summary="Make an image from a VM", responses=_REFUSALS, opt=needs("vm.export"))
-    async def create_image(self, name: str, data: NewImage, client: Client, pools: PoolAccess) -> ImageInfo:
-        """Make an image of one disk in the VM's pool, and answer when it can be launched."""
+    async def create_image(
+        self, name: str, data: NewImage, client: Client, pools: PoolAccess, scope: Scope
+    ) -> ImageInfo:
+        """Make an image of one disk in the VM's pool, and answer when it can be launched.
+
+        A plain name is in the VM's project.
+        """
+        data = msgspec.structs.replace(data, name=qualify(data.name, project_of(name)))
+        require(scope, "image.put", data.name)
         _, image = await copies.save_image(
             client, name, data.name, pools.tls, snapshot=data.snapshot, disk=data.disk, replace=data.replace
         )

@@ -1,6 +1,7 @@
 """Submit a request for a VM, and optionally wait for it to take effect (``?wait=30s``)."""
 
 import contextlib
+import hashlib
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Final
 
@@ -11,6 +12,8 @@ from litestar.params import QueryParameter
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import INVALID, Problem
 from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
@@ -52,7 +55,9 @@ class VmActions:
 
         ``what`` names the action.
         """
-        return await self._replies.once(key, (what, name, wait), lambda: self.carry_out(name, order, wait, has_ended))
+        return await self._replies.once(
+            project_key(key, name), (what, name, wait), lambda: self.carry_out(name, order, wait, has_ended)
+        )
 
     async def carry_out(
         self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
@@ -96,6 +101,14 @@ class VmActions:
                     while not has_ended(reader.read(mirror.view).vms.get(name), ordered):
                         await mirror.changed(mirror.revision)
         return ordered
+
+
+def project_key(key: str, name: str) -> str:
+    """Return an idempotency key that cannot collide with one that another project has chosen."""
+    project = project_of(name)
+    if not key or len(key) > 128 or (project == DEFAULT_PROJECT and "@" not in key):
+        return key
+    return f"{hashlib.sha256(key.encode()).hexdigest()}@{project}"
 
 
 def wait_seconds(wait: str) -> float:

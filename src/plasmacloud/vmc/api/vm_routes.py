@@ -7,7 +7,7 @@ from litestar.params import HeaderParameter, QueryParameter
 from litestar.types import Scope
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs, require
+from plasmacloud.common.authorization.guard import actor_of, lists, needs, require
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
     FORBIDDEN,
@@ -20,7 +20,7 @@ from plasmacloud.common.http_api.problems import (
     refusals,
 )
 from plasmacloud.vmc.api.auth import SECRET
-from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
+from plasmacloud.vmc.api.bodies import ProjectFilter, VmAnswer, vm_answer
 from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, VmActions, Wait
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.inventory import Vm
@@ -30,6 +30,7 @@ from plasmacloud.vmc.service import apply
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import has_applied, has_moved
 from plasmacloud.vmc.service.protection import Protections, read_protections
+from plasmacloud.vmc.service.visibility import visible_inventory
 
 IdempotencyKey = Annotated[
     str, HeaderParameter(name="Idempotency-Key", required=False, description="Calls with the same key run only once.")
@@ -52,11 +53,14 @@ class VmRoutes(Controller):
     path = "/v1/vms"
     tags = ["vms"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/", summary="List VMs", responses=refusals(STORE), opt=needs("vm.read"))
-    async def list_vms(self, client: Client, tag: Tags = None) -> list[VmAnswer]:
-        """Return all VMs, or those that have every ``tag``, sorted by name."""
+    @get("/", summary="List VMs", responses=refusals(STORE), opt=lists("vm.read"))
+    async def list_vms(
+        self, client: Client, scope: Scope, tag: Tags = None, project: ProjectFilter = ""
+    ) -> list[VmAnswer]:
+        """Return the VMs that the caller may read, or those of them that have every ``tag``, sorted by full name."""
         protections = await read_protections(client)
-        return [vm_answer(vm, protections) for vm in protections.inventory.vms.values() if vm.has_tags(tag or ())]
+        vms = visible_inventory(protections.inventory, actor_of(scope), project).vms
+        return [vm_answer(vm, protections) for vm in vms.values() if vm.has_tags(tag or ())]
 
     @get("/{name:str}", summary="Get a VM", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
     async def get_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> VmAnswer:

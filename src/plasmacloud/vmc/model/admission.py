@@ -3,10 +3,12 @@
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from plasmacloud.common.authorization.projects import short_name, usable_from
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model.devices import BASE_FEATURE, Devices
 from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory
-from plasmacloud.vmc.model.network_names import nics_of
+from plasmacloud.vmc.model.network_names import network_of, nics_of
 from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord, VmSpec
 
 BLANK: Final = "blank"
@@ -48,6 +50,13 @@ def refusals(
         yield Refusal(f"these settings need a newer release on the hosts {old_hosts}", _UPGRADE)
     if old_servers and (new_volumes or spec.replicas not in (old.replicas, 0)):
         yield Refusal(f"these settings need a newer release on the storage servers {old_servers}", _UPGRADE)
+    if before is None and spec.project != DEFAULT_PROJECT:
+        # A host that is down counts too, because it would be given the VM when it returns.
+        lacking = [it.name for it in inventory.hosts.values() if it.record and BASE_FEATURE not in it.record.features]
+        if lacking:
+            yield Refusal(f"VMs in projects need a newer release on the hosts {', '.join(lacking)}", _UPGRADE)
+        if old_servers:
+            yield Refusal(f"VMs in projects need a newer release on the storage servers {old_servers}", _UPGRADE)
     downgraded = spec.hardware != old.hardware and (spec.devices != Devices() or spec.health_check)
     if (new_devices or downgraded) and not has_hot_plug(spec.hardware):
         upgrade = f"run `plasma vm set {name} --hardware {FIRST_WITH_HOT_PLUG}` and restart it"
@@ -67,12 +76,17 @@ def refusals(
     yield from _mac_refusals(old, spec, inventory)
 
 
+def usable_images(images: Iterable[str], project: str) -> list[str]:
+    """Return the names under which a project can use images."""
+    return list(dict.fromkeys(short_name(image) for image in images if usable_from(image, project)))
+
+
 def _image_refusals(old: VmSpec, spec: VmSpec, pool: PoolRecord) -> Iterator[Refusal]:
     known = {(volume.name, volume.image) for volume in old.volumes}
     for volume in spec.volumes:
         from_image = volume.image and not volume.deleted and ":" not in volume.image  # Clones name a snapshot.
         if from_image and (volume.name, volume.image) not in known and pool.images and volume.image not in pool.images:
-            choices = pool.isos if volume.name == spec.devices.cdrom else pool.images
+            choices = usable_images(pool.isos if volume.name == spec.devices.cdrom else pool.images, spec.project)
             hint = f"available: {', '.join(choices)}" if choices else "import it with `plasma image import`"
             yield Refusal(f"the pool {pool.name!r} has no image {volume.image!r}", hint)
     if spec.memory_mib < min(old.memory_mib, needed := pool.min_memory_mib.get(spec.image, 0)):
@@ -81,7 +95,14 @@ def _image_refusals(old: VmSpec, spec: VmSpec, pool: PoolRecord) -> Iterator[Ref
 
 
 def _mac_refusals(old: VmSpec, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:
-    fixed = {nic.mac for nic in nics_of(spec) if nic.mac} - {nic.mac for nic in nics_of(old)}
+    had = {(nic.mac, network_of(nic.network)) for nic in nics_of(old)}
+    fixed = {nic.mac for nic in nics_of(spec) if nic.mac and (nic.mac, network_of(nic.network)) not in had}
+    networks = {network_of(nic.network) for nic in nics_of(spec)} - {"user"}
     for other in (vm.spec for vm in inventory.vms.values() if fixed and vm.spec and vm.name != spec.name):
-        for mac in fixed & {nic.mac_address(other.uuid) for nic in nics_of(other) if not other.deleted}:
-            yield Refusal(f"{other.name} already has the MAC address {mac}", "choose another address")
+        # Another project's VM matters only on a network that both use, and is not named.
+        own = other.project == spec.project
+        nics = [nic for nic in nics_of(other) if not other.deleted and (own or network_of(nic.network) in networks)]
+        for mac in fixed & {nic.mac_address(other.uuid) for nic in nics}:
+            yield Refusal(
+                f"{other.name if own else 'another VM'} already has the MAC address {mac}", "choose another address"
+            )

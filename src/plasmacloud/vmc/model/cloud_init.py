@@ -19,6 +19,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text, read_text_file
+from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, VmSpec, decode_record
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ async def stored_seed(client: "Client", spec: VmSpec) -> CloudInit | None:
 
 def files_of(seed: CloudInit, name: str, instance_id: str) -> dict[str, bytes]:
     """Return the files for the guest. The default meta-data gives it its host name and a unique instance ID."""
-    meta_data = seed.meta_data or f"instance-id: {instance_id}\nlocal-hostname: {name}\n"
+    meta_data = seed.meta_data or f"instance-id: {instance_id}\nlocal-hostname: {short_name(name)}\n"
     if seed.ssh_keys:
         meta_data = f"{meta_data.rstrip()}\npublic-keys: {msgspec.json.encode(seed.ssh_keys).decode()}\n"
     files = {"user-data": seed.user_data.encode(), "meta-data": meta_data.encode()}

@@ -2,7 +2,7 @@
 
 import re
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Final, TypeVar
 
 import msgspec
@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.network_names import NetworkName, bridge_of, is_switched, nics_of
 from plasmacloud.vmc.model.network_names import stored as check_network
 from plasmacloud.vmc.model.records import VmSpec, Volume
+from plasmacloud.vmc.model.references import full_image, full_network, names_image, relative_image, relative_network
 from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
 
 Replicas = Annotated[int, Meta(ge=0, le=MAX_REPLICAS, description="0: the pool's setting.")]
@@ -92,7 +93,7 @@ def configuration_of(spec: VmSpec) -> Configuration:
         replicas=spec.replicas,
         disk_bus=devices.disk_bus,
         disks=disks_of(spec),
-        cdrom=next((volume.image for volume in spec.volumes if volume.name == devices.cdrom), ""),
+        cdrom=next((relative_image(it.image, spec.project) for it in spec.volumes if it.name == devices.cdrom), ""),
         boot=devices.boot,
         mac=devices.mac,
         vlan=devices.vlan,
@@ -111,7 +112,10 @@ def disks_of(spec: VmSpec) -> dict[str, WantedDisk]:
     buses = {disk.volume: disk.bus for disk in spec.devices.disks}
     return {
         it.name: WantedDisk(
-            size_bytes=it.size_bytes, image=it.image, bus=buses.get(it.name, "virtio"), attached=it.name in buses
+            size_bytes=it.size_bytes,
+            image=relative_image(it.image, spec.project),
+            bus=buses.get(it.name, "virtio"),
+            attached=it.name in buses,
         )
         for it in spec.volumes
         if not it.deleted and not _is_reserved(it.name)
@@ -120,17 +124,22 @@ def disks_of(spec: VmSpec) -> dict[str, WantedDisk]:
 
 def further_nics_of(spec: VmSpec) -> dict[str, WantedNic]:
     return {
-        it.name: WantedNic(network=it.network, mac=it.mac, vlan=it.vlan, model=it.model) for it in spec.devices.nics
+        it.name: WantedNic(network=relative_network(it.network, spec.project), mac=it.mac, vlan=it.vlan, model=it.model)
+        for it in spec.devices.nics
     }
 
 
-def configure(spec: VmSpec, wanted: Configuration, existing: Mapping[str, int] | None = None) -> VmSpec:
+def configure(
+    spec: VmSpec, wanted: Configuration, existing: Mapping[str, int] | None = None, images: Collection[str] = ()
+) -> VmSpec:
     """Return the spec with these settings. Raises `ConfigError`.
 
-    ``existing`` has the size of each volume that the pool has created, if that is known.
+    ``existing`` has the size of each volume that the pool has created, if that is known. ``images`` are those of
+    the pool, among which the names of new images are looked up.
     """
     before = spec.devices
     volumes = {it.name: it for it in spec.volumes if not it.deleted or existing is None or it.name in existing}
+    wanted = _with_full_names(wanted, spec, volumes, images)
     devices = Devices(
         disk_bus=_given(wanted.disk_bus, before.disk_bus),
         disks=before.disks if wanted.disks is None else _attach(wanted.disks, before, volumes, existing or {}),
@@ -156,6 +165,23 @@ def configure(spec: VmSpec, wanted: Configuration, existing: Mapping[str, int] |
     )
     _check_whole(spec)
     return spec
+
+
+def _with_full_names(
+    wanted: Configuration, spec: VmSpec, volumes: Mapping[str, Volume], images: Collection[str]
+) -> Configuration:
+    """Resolve images and networks in the VM's project. An existing volume keeps the image that it was created from."""
+
+    def image(given: str, volume: str) -> str:
+        if volume in volumes and names_image(given, volumes[volume].image, spec.project):
+            return volumes[volume].image
+        return full_image(given, spec.project, images)
+
+    disks = wanted.disks and {name: replace(it, image=image(it.image, name)) for name, it in wanted.disks.items()}
+    nics = wanted.nics and {
+        name: replace(it, network=full_network(it.network, spec.project)) for name, it in wanted.nics.items()
+    }
+    return replace(wanted, disks=disks, nics=nics, cdrom=wanted.cdrom and image(wanted.cdrom, spec.devices.cdrom))
 
 
 def grown_size(what: str, wanted_bytes: int, before_bytes: int) -> int:

@@ -15,10 +15,11 @@ class CatalogEntry(msgspec.Struct, frozen=True, kw_only=True):
     version: str  # the SHA-256 of the file, or a unique ID; empty if the image is deleted
     file: str = ""  # the file name
     replaced: tuple[str, ...] = ()  # earlier versions, newest first
+    size_bytes: int = 0  # what counts against the disk quota of its project
 
 
-def next_entry(before: CatalogEntry | None, version: str, file: str) -> CatalogEntry:
+def next_entry(before: CatalogEntry | None, version: str, file: str, size_bytes: int = 0) -> CatalogEntry:
     """Return the entry that makes ``version`` the current one."""
     earlier = () if before is None else (before.version, *before.replaced)
     replaced = tuple(each for each in earlier if each not in ("", version))
-    return CatalogEntry(version=version, file=file, replaced=replaced[:_REMEMBERED])
+    return CatalogEntry(version=version, file=file, replaced=replaced[:_REMEMBERED], size_bytes=size_bytes)

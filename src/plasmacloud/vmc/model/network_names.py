@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal, Protocol
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.common.authorization.projects import SUFFIX_PATTERN
 from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic, vm_interface
 from plasmacloud.common.network_model.nics import mac_address as mac_address
 from plasmacloud.vmc.model.devices import Devices, Nic
@@ -20,7 +21,9 @@ from plasmacloud.vmc.model.guest_addresses import address_of
 from plasmacloud.vmc.model.records import VmSpec
 
 BRIDGE: Final = "bridge:"
-_PATTERN: Final = r"^(bridge:[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}|[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)$"
+_PATTERN: Final = (
+    r"^(bridge:[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}|[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?" + SUFFIX_PATTERN + ")$"
+)
 
 NetworkName = Annotated[
     str,
@@ -52,7 +55,7 @@ class StoredNetwork(msgspec.Struct, frozen=True):
 
 def stored(network: str) -> StoredNetwork:
     """Convert a network name to its stored form. Raises `ConfigError` if it is invalid."""
-    if re.fullmatch(_PATTERN, network) is None:
+    if re.fullmatch(_PATTERN, network) is None or network.startswith(("none@", "user@")):
         raise ConfigError(
             f"{network!r} is not a valid network name",
             hint="use none, user, bridge:NAME, or a name of up to 32 lower-case letters, digits and hyphens",

@@ -49,6 +49,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.storage_records import Copies as Copies
 from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
@@ -255,6 +256,17 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     def disk(self) -> str:
         """The name of the VM's disk."""
         return disk_name(self.original_name or self.name, self.uuid)
+
+    @property
+    def project(self) -> str:
+        """The project that owns the VM, its volumes and its snapshots."""
+        return project_of(self.name)
+
+    @property
+    def spread_group(self) -> str:
+        """The anti-affinity group under a name that no other project can choose, or an empty string."""
+        suffix = self.name[self.name.find("@") :] if "@" in self.name else ""
+        return self.spread and self.spread.replace("@", "%40") + suffix
 
 
 class CloudInit(msgspec.Struct, frozen=True, kw_only=True):

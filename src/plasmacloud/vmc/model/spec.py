@@ -4,17 +4,20 @@ from typing import Annotated, Any, Final, Self
 
 import msgspec
 
+from plasmacloud.common.authorization.projects import qualify, relative_name
 from plasmacloud.vmc.model.cloud_init import digest
 from plasmacloud.vmc.model.configuration import Configuration, configuration_of, configure
 from plasmacloud.vmc.model.hardware import HardwareVersion
 from plasmacloud.vmc.model.network_names import NetworkName, requested_network, stored
 from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
+from plasmacloud.vmc.model.references import full_network, names_image, relative_image, relative_network
 
 
 class WantedVm(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings of a VM that a user can choose.
 
     A setting that may be null gets its default in a new VM if it is omitted, and keeps its value in an existing VM.
+    The names of images, networks and other VMs are relative to the VM's project.
     """
 
     image: str
@@ -45,6 +48,12 @@ class WantedVm(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=T
         found = {}
         for field in OWN_FIELDS:
             before, wanted = _said(spec, field), getattr(self, field)
+            if field == "network":
+                wanted = relative_network(full_network(wanted, spec.project), spec.project)
+            elif field == "after":
+                wanted = tuple(relative_name(qualify(name, spec.project), spec.project) for name in wanted)
+            elif field == "image" and names_image(wanted, spec.image, spec.project):
+                continue
             if wanted is None or (field == "disk_bytes" and (not wanted or 0 <= before - wanted < _SECTOR)):
                 continue
             if field == "cpu_model" and wanted.lower() in (before.lower(), before.lower().rpartition("-v")[0]):
@@ -64,4 +73,11 @@ _SECTOR: Final = 512
 
 
 def _said(spec: VmSpec, field: str) -> Any:
-    return requested_network(spec) if field == "network" else getattr(spec, field)
+    match field:
+        case "network":
+            return relative_network(requested_network(spec), spec.project)
+        case "image":
+            return relative_image(spec.image, spec.project)
+        case "after":
+            return tuple(relative_name(name, spec.project) for name in spec.after)
+    return getattr(spec, field)

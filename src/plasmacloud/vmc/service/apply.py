@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.spec import OWN_FIELDS, WantedVm
@@ -49,7 +50,9 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 def plan(described: Mapping[str, WantedVm], inventory: Inventory) -> Iterator[Step]:
     """Yield one step per described VM, in order. Raises `VmError` if an immutable field would change."""
     for name, wanted in described.items():
-        for first in wanted.after:
+        for first in (qualify(each, project_of(name)) for each in wanted.after):
+            if project_of(first) != project_of(name):
+                raise vms.NotAllowedInProject(f"{name} cannot be started after {first}, which is not in its project")
             if first not in described and first not in inventory.vms:
                 raise vms.no_such_vm(first, [*described, *inventory.vms])
         yield _step(name, wanted, inventory.vms.get(name))
@@ -91,6 +94,9 @@ async def check(client: "Client", steps: Iterable[Step], warn: Warn = None) -> N
         except (VmError, ConfigError) as error:
             named = str(error) if step.vm in str(error).split() else f"{step.vm}: {error}"
             raise type(error)(named, hint=error.hint) from error
+    for project in sorted({spec.project for spec in specs if spec is not None}):
+        for refusal in (await vms.read_allocator(client, project)).quota_refusals([*filter(None, specs)]):
+            raise vms.QuotaExceeded(refusal.problem, hint=refusal.hint)
     for warning in await check_capacity(client, *filter(None, specs)):
         if warn is not None:
             warn(warning)

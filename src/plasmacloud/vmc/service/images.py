@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 import msgspec
 
 from plasmacloud.base.units import format_size
+from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
 from plasmacloud.vmc.storage.images.connection import Connection, open_volumes
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint as ImageEndpoint
@@ -138,7 +139,8 @@ async def _import_ova(places: list[ImageEndpoint], request: ImportImage, ova: Ov
     try:
         async for file, data in ova.disks():
             number = appliance.disks.index(file) + 1
-            disk = request if number == 1 else ImportImage(name=f"{request.name}-disk{number}", must_boot=False)
+            name = qualify(f"{short_name(request.name)}-disk{number}", project_of(request.name))
+            disk = request if number == 1 else ImportImage(name=name, must_boot=False)
             images[number] = await import_everywhere(places, disk, _limited(data, max_bytes), lambda _: None)
     except BaseException:
         for image in images.values():

@@ -1,13 +1,14 @@
 """The overcommit check for new and growing disks, and rebalance requests."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.quotas import with_image_sizes
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove
 from plasmacloud.vmc.storage.placement import Placement, promised_bytes
@@ -15,6 +16,9 @@ from plasmacloud.vmc.storage.placement_rebalance import read_placement
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+
+POOL_ALLOCATIONS: Final = "/plasmacloud/vmc/allocations/v1/"
+"""The prefix of one key per pool, which every request that takes capacity of the pool compares and writes."""
 
 
 class PoolFull(PlasmaError):
@@ -31,22 +35,36 @@ async def check_capacity(client: "Client", *specs: VmSpec) -> list[str]:
 def judge_capacity(now: Placement, specs: Iterable[VmSpec]) -> list[str]:
     """Refuse new, larger or more replicated disks that would exceed their pool's limit, and return warnings.
 
-    A change that needs no more space always passes. Two concurrent requests may together exceed the limit.
+    A change that needs no more space always passes.
     """
-    vms, changed = dict(now.inventory.vms), list(specs)
-    for spec in changed:
-        vms[spec.name] = msgspec.structs.replace(vms.get(spec.name, Vm(name=spec.name)), spec=spec)
-    then = Placement(msgspec.structs.replace(now.inventory, vms=vms), now.places)
-    needy = [spec for spec in changed if _needs_more(now, then, spec) and now.places.active(spec.pool)]
+    changed = list(specs)
+    needy = [spec for spec in changed if needs_capacity(now, spec) and now.places.active(spec.pool)]
+    then = _with_specs(now, changed) if needy else now
     return list(dict.fromkeys(warning for spec in needy for warning in _judge(then, spec)))
 
 
-def _needs_more(now: Placement, then: Placement, spec: VmSpec) -> bool:
-    old, copies = now.inventory.vms.get(spec.name), then.copies_of(spec.name)
+def needs_capacity(now: Placement, spec: VmSpec) -> bool:
+    """Return whether writing the spec would add, enlarge or further replicate a disk."""
+    old, copies = now.inventory.vms.get(spec.name), now.copies_of(spec.name)
     if old is None or old.spec is None or old.spec.uuid != spec.uuid:
         return True
-    grows = promised_bytes(spec, copies) > promised_bytes(old.spec, copies)
-    return grows or then.wanted(spec.name) > now.wanted(spec.name)
+    pool = now.inventory.pools.get(spec.pool)
+    after, before = (promised_bytes(with_image_sizes(each, pool), copies) for each in (spec, old.spec))
+    more_replicas = spec.replicas != old.spec.replicas and _with_specs(now, [spec]).wanted(spec.name) > now.wanted(
+        spec.name
+    )
+    return after > before or more_replicas
+
+
+def _with_specs(now: Placement, specs: Iterable[VmSpec]) -> Placement:
+    """Return the placement with these specs, in which disks that do not exist yet have the sizes of their images."""
+    vms, changed = dict(now.inventory.vms), {spec.name: spec for spec in specs}
+    pending = {name: vm.spec for name, vm in vms.items() if vm.spec is not None and now.copies_of(name) is None}
+    for name, spec in (pending | changed).items():
+        old = vms.get(name, Vm(name=name))
+        sized = with_image_sizes(spec, now.inventory.pools.get(spec.pool), None if name in pending else old.spec)
+        vms[name] = msgspec.structs.replace(old, spec=sized)
+    return Placement(msgspec.structs.replace(now.inventory, vms=vms), now.places)
 
 
 def _judge(then: Placement, spec: VmSpec) -> Iterable[str]:

@@ -14,7 +14,7 @@ from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, Wante
 from plasmacloud.vmc.model.devices import NIC_SLOTS, ROOT_DISK, Bus
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import derived_address, ip_address, network_of, nics_of, uses_switch
-from plasmacloud.vmc.model.records import HAS_GUEST, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
@@ -51,9 +51,14 @@ class NicAnswer(msgspec.Struct, frozen=True, kw_only=True):
 async def read_disks(client: "Client", name: str) -> list[DiskAnswer]:
     """Return a VM's disks, beginning with the root disk."""
     vm = await find_vm(client, name)
+    assert vm.spec is not None
+    return list_disks(vm, (await read_replica_status(client)).copies.get(vm.spec.disk))
+
+
+def list_disks(vm: Vm, copies: Copies | None) -> list[DiskAnswer]:
+    """Return the disks of a VM that has a spec, given the record of their replicas."""
     spec = vm.spec
     assert spec is not None
-    copies = (await read_replica_status(client)).copies.get(spec.disk)
     sizes = {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
     plugged = {disk.volume for disk in (vm.running_devices or spec.devices).disks}
     size = max(sizes.get(ROOT, 0), spec.disk_bytes) or None

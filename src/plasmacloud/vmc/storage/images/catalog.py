@@ -20,6 +20,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, KeyValue, Txn, mod_revision, put
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry, next_entry
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.images.allowance import ImageAllowance, read_allowance
 from plasmacloud.vmc.storage.images.catalog_steps import Action, LocalImage, next_action
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.images.formats import ENDINGS
@@ -31,7 +32,7 @@ from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, c
 _LOOK_S: Final = 2.0
 _SETTLED_S: Final = 5.0
 """A file that was modified more recently may still be being copied into the directory."""
-_ATTEMPTS: Final = 5
+_ATTEMPTS: Final = 30
 
 log = get_logger("pool")
 
@@ -67,12 +68,19 @@ class ImageCatalog:
             self._drafts.remove(name)
             path.unlink(missing_ok=True)
 
-    async def add(self, name: str, draft: Path, ending: str, version: str, *, replace: bool) -> None:
-        """Make a complete and synced draft the pool's image."""
+    async def add(
+        self, name: str, draft: Path, ending: str, version: str, *, replace: bool, counts: bool = True
+    ) -> None:
+        """Make a complete and synced draft the pool's image. With ``counts``, it must fit in its project's quota."""
+        size_bytes = (await asyncio.to_thread(draft.stat)).st_size if counts else 0
         async with self._lock:
             self.check_free(name, replace=replace)
-            await self._publish(name, version, name + ending)
+            await self._publish(name, version, name + ending, size_bytes)
             await self._install(name, draft, name + ending, version)
+
+    async def allowance(self, name: str) -> ImageAllowance:
+        """Read how large the image may be. Raises `PlasmaError` if its project does not exist."""
+        return await read_allowance(self._client, self._prefix + name)
 
     def check_free(self, name: str, *, replace: bool) -> None:
         """Raise `ImageRefused` if the name is taken."""
@@ -131,7 +139,9 @@ class ImageCatalog:
             local, entry, files = self._known(name), _decode(stored), files_of(self.directory, name)
             action = Action.NONE if files and local is None else next_action(local, entry)
             if local is not None and action in (Action.PUBLISH, Action.AGREE):
-                if action is Action.AGREE or await self._swap(name, stored, local.version, files[0].name):
+                if action is Action.AGREE or await self._swap(
+                    name, stored, local.version, files[0].name, local.size_bytes, Txn()
+                ):
                     await self._remember(name, msgspec.structs.replace(local, agreed=local.version))
             elif action is Action.DELETE:
                 await self._remove(name)
@@ -184,18 +194,25 @@ class ImageCatalog:
                 await self._remember(name, local)
         return self._known(name) is not None
 
-    async def _publish(self, name: str, version: str, file: str) -> None:
+    async def _publish(self, name: str, version: str, file: str, size_bytes: int = 0) -> None:
         for _ in range(_ATTEMPTS):
-            if await self._swap(name, (await self._client.get(self._prefix + name)).first, version, file):
+            stored, txn = (await self._client.get(self._prefix + name)).first, Txn()
+            if version:
+                allowance = await self.allowance(name)
+                allowance.check(size_bytes)
+                txn = allowance.txn
+            if await self._swap(name, stored, version, file, size_bytes, txn):
                 return
         raise ImageRefused(f"the image {name!r} is being changed by another request", hint="try again")
 
-    async def _swap(self, name: str, stored: KeyValue | None, version: str, file: str) -> bool:
-        key, entry = self._prefix + name, next_entry(_decode(stored), version, file)
+    async def _swap(
+        self, name: str, stored: KeyValue | None, version: str, file: str, size_bytes: int, txn: Txn
+    ) -> bool:
+        key, entry = self._prefix + name, next_entry(_decode(stored), version, file, size_bytes)
         if entry == _decode(stored):
             return True
         unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
-        return (await self._client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(entry))))).succeeded
+        return (await self._client.txn(txn.when(unchanged).then(put(key, msgspec.json.encode(entry))))).succeeded
 
     async def _install(self, name: str, draft: Path, file: str, version: str) -> None:
         before, path = files_of(self.directory, name), self.directory / file

@@ -10,6 +10,7 @@ import shutil
 from pathlib import Path
 
 from plasmacloud.base.units import format_size
+from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.images.catalog import ImageCatalog
@@ -22,7 +23,7 @@ from plasmacloud.vmc.storage.images.volume_io import KEPT_FREE_BYTES, SYNC_BYTES
 
 def check_new_name(catalog: ImageCatalog, name: str, *, replace: bool) -> None:
     """Raise `ImageRefused` unless a new image may have this name."""
-    if check_image_name(name).endswith(ENDINGS):
+    if short_name(check_image_name(name)).endswith(ENDINGS):
         raise ImageRefused(f"{name!r} is the name of a file", hint="name the image without a suffix")
     catalog.check_free(name, replace=replace)
 
@@ -32,17 +33,23 @@ async def receive_image(catalog: ImageCatalog, qemu: Qemu, wanted: ImportImage, 
     check_new_name(catalog, wanted.name, replace=wanted.replace)
     announced_bytes = 0 if wanted.raw else wanted.size_bytes  # A volume may consist mostly of holes.
     _check_space(catalog.directory, announced_bytes)
+    allowance = await catalog.allowance(wanted.name)
+    counts = int(not wanted.temporary)
+    allowance.check(wanted.size_bytes * counts)
     with catalog.draft(wanted.name, VOLUME_ENDING if wanted.raw else "") as draft:
         arriving = _IncomingImage(draft)
         await session.respond(Answer())
         while data := await session.receive_part():
             _check_space(catalog.directory, max(announced_bytes - arriving.size_bytes, len(data)))
+            allowance.check((arriving.size_bytes + len(data)) * counts)
             await asyncio.to_thread(arriving.add, data)
             await session.respond(Answer())
         await asyncio.to_thread(arriving.finish)
         version = arriving.check(wanted)
         image = await _validate(qemu, draft, must_boot=wanted.must_boot)
-        await catalog.add(wanted.name, draft, image.ending, version, replace=wanted.replace)
+        await catalog.add(
+            wanted.name, draft, image.ending, version, replace=wanted.replace, counts=not wanted.temporary
+        )
 
 
 async def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:

@@ -17,12 +17,13 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.common.authorization.projects import PROJECT_PATTERN
 
 PART_BYTES: Final = 1 << 20
 LINE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 4 << 20
 """The limit on the length of a `ReadRange`."""
-IMAGE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+IMAGE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}" + f"(?:@(?!default$){PROJECT_PATTERN})?")
 
 Extent = tuple[int, int]
 """The offset and the length of a range of bytes."""
@@ -45,6 +46,8 @@ class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
     """Refuse an image that cannot boot. A restore turns this off, because the data on the disk is still wanted."""
     raw: bool = False
     """The data is a VM's volume, so its format must not be detected."""
+    temporary: bool = False
+    """The image only carries a restored volume, which counts against its project's quota in place of the image."""
 
 
 class DeleteImage(msgspec.Struct, frozen=True, kw_only=True, tag="delete"):

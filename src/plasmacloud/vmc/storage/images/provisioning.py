@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import re
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,6 +21,7 @@ import msgspec
 from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.units import format_size
+from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.guests import caller, linux, ticker
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
@@ -85,7 +87,7 @@ def find_image(directory: Path, name: str) -> Image:
         raise ImageError(f"{name!r} is not a valid image name")
     for path in files_of(directory, name):
         return recognise(path)
-    known = ", ".join(list_images(directory))
+    known = ", ".join(each for each in list_images(directory) if usable_from(each, project_of(name)))
     raise ImageError(f"there is no image {name!r}; the pool has {known}")
 
 
@@ -213,6 +215,19 @@ async def disk_size(qemu: Qemu, image: Image) -> int:
         if process.returncode is None:
             process.kill()
             await process.wait()
+
+
+def known_disk_size(qemu: Qemu, image: Image) -> int:
+    """Return the size of a disk that is created from an image, or 0 if the image cannot be read. Blocks."""
+    if image.size_bytes is not None:
+        return _size("", image.size_bytes, 0)
+    try:
+        argv = [_qemu_img(qemu), "info", "--output=json", "-f", image.format, str(image.path)]
+        confined, env = qemu.confined(argv, read=[image.path]), qemu.full_environment()
+        said = subprocess.run(confined, env=env, capture_output=True, timeout=_INSPECT_S, check=True).stdout
+        return _size("", msgspec.json.decode(said, type=_Inspected).size, 0)
+    except (ImageError, OSError, subprocess.SubprocessError, msgspec.MsgspecError):
+        return 0
 
 
 async def write_image(qemu: Qemu, volume: Path, target: Path, kind: str) -> None:

@@ -5,10 +5,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.guests.linux import recipes
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.images.formats import ImageError, recognise
-from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, files_of, list_images
+from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, files_of, known_disk_size, list_images
 
 _FileVersion = tuple[Path, int, int, int]
 
@@ -17,14 +18,19 @@ class _Finding(NamedTuple):
     problem: str = ""
     needs_uefi: bool = False
     is_iso: bool = False
+    disk_bytes: int = 0
 
 
 class UnbootableImages:
-    """Reads each version of a file once. ``isos`` and ``uefi_only`` are the image names that the last scan found."""
+    """Reads each version of a file once. ``isos`` and ``uefi_only`` are the image names that the last scan found.
+
+    ``disk_bytes`` has the size of a disk that is created from each image, where that is known.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.isos: tuple[str, ...] = ()
         self.uefi_only: tuple[str, ...] = ()
+        self.disk_bytes: dict[str, int] = {}
         self._directory = directory
         self._findings: dict[_FileVersion, _Finding] = {}
 
@@ -40,14 +46,20 @@ class UnbootableImages:
         self._findings = known
         self.isos = tuple(name for name, finding in found.items() if finding.is_iso)
         self.uefi_only = tuple(name for name, finding in found.items() if finding.needs_uefi)
+        sizes = {name: size_bytes for name, (_, size_bytes) in BUILT_IN.items()}
+        if recipes.IMAGE not in found:
+            sizes[recipes.IMAGE] = recipes.DATA_OFFSET + recipes.DATA_BYTES
+        self.disk_bytes = sizes | {name: finding.disk_bytes for name, finding in found.items() if finding.disk_bytes}
         return {name: finding.problem for name, finding in found.items() if finding.problem}
 
 
 def _inspect(path: Path) -> _Finding:
     try:
         image = recognise(path)
-        return _Finding(needs_uefi=check_bootable(find_qemu(), image), is_iso=image.is_iso)
+        qemu = find_qemu()
+        found = _Finding(is_iso=image.is_iso, disk_bytes=known_disk_size(qemu, image))
+        return found._replace(needs_uefi=check_bootable(qemu, image))
     except UnbootableImageError as error:
-        return _Finding(problem=f"{error}; {error.hint}", is_iso=image.is_iso)
+        return found._replace(problem=f"{error}; {error.hint}")
     except (ImageError, ConfigError):
         return _Finding()  # An unreadable image is reported when a disk is made from it.

@@ -1,0 +1,96 @@
+"""The quotas and allowances of a project, and the transaction that every allocation in a project includes.
+
+::
+
+    /plasmacloud/projects/v1/limits/PROJECT        `ProjectLimits`   cluster administrators
+    /plasmacloud/projects/v1/allocations/PROJECT   empty             every request that gives the project an object
+
+Usage is never stored. A request computes it from the objects, and commits only if the project's allocation key is
+unchanged since that read. Two concurrent requests therefore cannot both take the last share of a quota. The deletion
+of a project compares the same key, so it cannot overlook an object that is being created.
+"""
+
+from collections.abc import Mapping
+from ipaddress import IPv4Network
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.client import KeyValue, Txn, mod_revision, put
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
+
+PREFIX: Final = "/plasmacloud/projects/v1/"
+LIMITS: Final = PREFIX + "limits/"
+ALLOCATIONS: Final = PREFIX + "allocations/"
+DEFAULT_UPLINK: Final = "public"
+
+Quota = Annotated[int, Meta(ge=0, le=1 << 62)] | None
+Priority = Annotated[int, Meta(ge=0, le=100)]
+
+
+class ProjectError(PlasmaError):
+    """A project does not exist, or its limits cannot be read. Nothing has changed."""
+
+    exit_code = ExitCode.NOT_EXECUTED
+
+
+class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
+    """What a project may use. A quota of null is unlimited, and stopped VMs count like running ones.
+
+    ``disk_bytes`` covers the full size of every disk, once regardless of its replicas, and the files of the project's
+    images. The other settings do not restrict the project ``default``, which may use all shared infrastructure.
+
+    ``networks``: what VMs may attach to outside the project: ``user``, ``bridge:NAME`` (untagged), ``bridge:NAME/VLAN``
+    or another project's network as ``NAME@PROJECT``. ``uplink_addresses``: the addresses that routers, floating
+    addresses and load balancers may take, as ``UPLINK:CIDR``. ``max_priority``: the highest priority of its VMs.
+    """
+
+    vms: Quota = None
+    cpus: Quota = None
+    memory_mib: Quota = None
+    disk_bytes: Quota = None
+    networks: tuple[str, ...] = ()
+    uplink_addresses: tuple[str, ...] = ()
+    max_priority: Priority = 0
+
+    @property
+    def has_quota(self) -> bool:
+        return any(quota is not None for quota in (self.vms, self.cpus, self.memory_mib, self.disk_bytes))
+
+
+def parse_uplink_range(text: str) -> tuple[str, IPv4Network]:
+    """Split ``UPLINK:CIDR``, in which the uplink is optional. Raises `ValueError`."""
+    uplink, _, addresses = text.rpartition(":")
+    return uplink or DEFAULT_UPLINK, IPv4Network(addresses)
+
+
+def keys_of(project: str) -> tuple[str, ...]:
+    """Return the keys that `limits_in` and `claim` need in their view."""
+    own = (LIMITS + project, ALLOCATIONS + project)
+    return own if project == DEFAULT_PROJECT else (*own, PROJECTS + project)
+
+
+def limits_in(view: Mapping[str, KeyValue], project: str) -> ProjectLimits:
+    """Return a project's limits. Raises `ProjectError`."""
+    if project != DEFAULT_PROJECT and PROJECTS + project not in view:
+        raise ProjectError(
+            f"there is no project {project!r}", hint=f"create it with `plasma iam project add {project}`"
+        )
+    stored = view.get(LIMITS + project)
+    try:
+        return ProjectLimits() if stored is None else msgspec.json.decode(stored.value, type=ProjectLimits)
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        hint = f"delete the record with `plasma kv delete {LIMITS}{project}`, and set them again"
+        raise ProjectError(f"the limits of the project {project} cannot be read: {error}", hint=hint) from None
+
+
+def claim(view: Mapping[str, KeyValue], project: str, *, exclusive: bool) -> Txn:
+    """Return the transaction that records an allocation, if the project and its limits are as in ``view``.
+
+    With ``exclusive``, it also fails if another allocation has happened since.
+    """
+    keys = [key for key in keys_of(project) if exclusive or key != ALLOCATIONS + project]
+    txn = Txn().when(*(mod_revision(key) == (view[key].mod_revision if key in view else 0) for key in keys))
+    return txn.then(put(ALLOCATIONS + project, b"")) if exclusive or project != DEFAULT_PROJECT else txn

@@ -1,0 +1,163 @@
+"""Computes what a project uses, and decides whether a change stays within its quotas and allowances. No I/O."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.units import format_size
+from plasmacloud.common.authorization.project_limits import ProjectLimits
+from plasmacloud.common.authorization.projects import project_of, relative_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.admission import Refusal
+from plasmacloud.vmc.model.health_check import parse_check
+from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
+from plasmacloud.vmc.model.inventory import Inventory, View, Vm
+from plasmacloud.vmc.model.network_names import bridge_of, is_switched, network_of, nics_of
+from plasmacloud.vmc.model.records import Copies, PoolRecord, VmSpec
+from plasmacloud.vmc.model.references import is_named_network
+from plasmacloud.vmc.model.snapshots import parse_snapshot_image
+
+PREFIXES: Final = (records.VMS, records.OWNERS, records.POOLS, records.COPIES, IMAGES)
+"""The key prefixes from which a `ProjectUsage` is computed."""
+_WORDS: Final = {"vms": "VMs", "cpus": "vCPUs", "memory_mib": "memory", "disk_bytes": "disk space"}
+_FLAGS: Final = {"vms": "--vms", "cpus": "--cpus", "memory_mib": "--memory", "disk_bytes": "--disk"}
+
+
+class ProjectUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """What counts against each quota of a project."""
+
+    vms: int = 0
+    cpus: int = 0
+    memory_mib: int = 0
+    disk_bytes: int = 0
+
+
+def with_image_sizes(spec: VmSpec, pool: PoolRecord | None, keep: VmSpec | None = None) -> VmSpec:
+    """Return the spec with a size for each disk that is as large as its image, as far as the pool reports one.
+
+    The disks that the spec ``keep`` has too are left as they are.
+    """
+    sizes, kept = pool.image_bytes if pool else {}, {volume.name for volume in keep.volumes} if keep else set()
+    volumes = tuple(
+        it if it.size_bytes or it.name in kept else replace(it, size_bytes=sizes.get(it.image, 0))
+        for it in spec.volumes
+    )
+    disk_bytes = spec.disk_bytes or (0 if keep else sizes.get(spec.image, 0))
+    return replace(spec, disk_bytes=disk_bytes, volumes=volumes)
+
+
+def disk_bytes_of(spec: VmSpec, copies: Copies | None, pool: PoolRecord | None) -> int:
+    """Return the size of all volumes of a VM. A deleted volume counts until the pool has removed it."""
+    sizes = {name: size for name, size in ({"": copies.size_bytes, **copies.volumes} if copies else {}).items() if size}
+    of_images = pool.image_bytes if pool else {}
+    asked = [
+        ("", spec.disk_bytes, spec.image),
+        *((it.name, it.size_bytes, it.image) for it in spec.volumes if not it.deleted),
+    ]
+    for name, size_bytes, image in asked:
+        sizes[name] = max(size_bytes, sizes.get(name, 0)) or of_images.get(image, 0)
+    return sum(sizes.values())
+
+
+def image_bytes_of(view: View, project: str) -> dict[str, int]:
+    """Return the file size of each of a project's images, by catalog key."""
+    found = {}
+    for key, kv in view.items():
+        if key.startswith(IMAGES) and project_of(key.rpartition("/")[2]) == project:
+            try:
+                found[key] = msgspec.json.decode(kv.value, type=CatalogEntry).size_bytes
+            except msgspec.MsgspecError:
+                continue
+    return found
+
+
+def usage_of(
+    project: str, inventory: Inventory, copies: Mapping[str, Copies], view: View, changed: Iterable[VmSpec] = ()
+) -> ProjectUsage:
+    """Return a project's usage, as it would be with the ``changed`` specs. ``view`` has the image catalog.
+
+    A running VM counts with the size that it was started with, if that is larger than the one for its next start.
+    """
+    vms = dict(inventory.vms)
+    for each in changed:
+        vms[each.name] = replace(vms.get(each.name, Vm(name=each.name)), spec=each)
+    count, cpus, memory_mib, disk_bytes = 0, 0, 0, sum(image_bytes_of(view, project).values())
+    for vm in vms.values():
+        if (spec := vm.spec) is not None and not spec.deleted and project_of(vm.name) == project:
+            started = vm.owner if vm.owner is not None and vm.owner.host else None
+            count += 1
+            cpus += max(spec.cpus, started.cpus if started else 0)
+            memory_mib += max(spec.memory_mib, started.memory_mib if started else 0)
+            disk = copies.get(spec.disk)
+            disk_bytes += disk_bytes_of(spec, disk, inventory.pools.get(spec.pool))
+    return ProjectUsage(vms=count, cpus=cpus, memory_mib=memory_mib, disk_bytes=disk_bytes)
+
+
+def format_amount(field: str, amount: int) -> str:
+    """Format a value of one of the fields of `ProjectUsage`."""
+    if field in ("vms", "cpus"):
+        return str(amount)
+    return format_size(amount << 20 if field == "memory_mib" else amount)
+
+
+def quota_refusals(project: str, limits: ProjectLimits, before: ProjectUsage, after: ProjectUsage) -> Iterator[Refusal]:
+    """Yield the quotas that a change would exceed. A project that is over a quota may still use less of it."""
+    for field, words in _WORDS.items():
+        quota, used, wanted = getattr(limits, field), getattr(before, field), getattr(after, field)
+        if quota is not None and wanted > max(used, quota):
+            more, used_text, quota_text = (format_amount(field, each) for each in (wanted - used, used, quota))
+            yield Refusal(
+                f"the project {project} would exceed its quota for {words}: "
+                f"it uses {used_text} of {quota_text}, and this request needs {more} more",
+                f"free some, or ask a cluster administrator to run `plasma quota set {project} {_FLAGS[field]} ...`",
+            )
+
+
+def allowance_refusals(before: VmSpec | None, spec: VmSpec, limits: ProjectLimits) -> Iterator[Refusal]:
+    """Yield the settings with which a VM would reach outside its project. What it already has is not questioned."""
+    project = project_of(spec.name)
+    restricted, allow = project != DEFAULT_PROJECT, f"a cluster administrator can run `plasma quota set {project}"
+    for network in sorted(_attachments(spec) - (_attachments(before) if before else set()) - set(limits.networks)):
+        if project_of(network) != project if "@" in network else restricted:
+            yield Refusal(
+                f"the project {project} may not use the network {network}",
+                f"use a network of the project, or {allow} --allow-network {network}`",
+            )
+    if restricted and spec.priority > max(limits.max_priority, before.priority if before else 0):
+        problem = f"the VMs of the project {project} can have a priority of at most {limits.max_priority}"
+        yield Refusal(problem, f"{allow} --max-priority {spec.priority}`")
+    # Unless the first NIC is on a VM network, the host probes the address from its own network.
+    from_host = spec.health_check and parse_check(spec.health_check).address and not is_switched(spec.segment)
+    if restricted and from_host and not any(bridge_of(nic.network) for nic in nics_of(spec)):
+        yield Refusal(f"a health check with an address needs a bridge or a first NIC on a VM network in {project}")
+
+
+def _attachments(spec: VmSpec) -> set[str]:
+    """Return a VM's networks as `ProjectLimits.networks` spells them."""
+    names = ((network_of(nic.network), nic.vlan) for nic in nics_of(spec))
+    return {relative_name(it, "") if is_named_network(it) else f"{it}/{vlan}" if vlan else it for it, vlan in names}
+
+
+def new_images(before: VmSpec | None, spec: VmSpec) -> list[str]:
+    """Return the images and snapshots from which a change creates volumes."""
+    known = {(volume.name, volume.image) for volume in before.volumes} if before else set()
+    volumes = [it.image for it in spec.volumes if it.image and not it.deleted and (it.name, it.image) not in known]
+    return volumes if before else [spec.image, *volumes]
+
+
+def image_refusals(before: VmSpec | None, spec: VmSpec, snapshots: Mapping[str, str] | None) -> Iterator[Refusal]:
+    """Yield the images and snapshots that belong to another project, without telling whether they exist.
+
+    ``snapshots`` has the project of each snapshot by ID, and is None if the caller has authorised the snapshots.
+    """
+    project = project_of(spec.name)
+    for image in new_images(before, spec):
+        if (snapshot := parse_snapshot_image(image)) is not None:
+            if snapshots is not None and snapshots.get(snapshot[0]) != project:
+                yield Refusal(f"the project {project} has no snapshot with the ID {snapshot[0]}")
+        elif project_of(image) not in (project, DEFAULT_PROJECT):
+            problem = f"a VM of the project {project} cannot use the image {image!r}"
+            yield Refusal(problem, f"use an image of its own project, or a shared one of the project {DEFAULT_PROJECT}")

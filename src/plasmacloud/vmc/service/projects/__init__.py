@@ -1,0 +1,1 @@
+"""The quotas of projects, and the allocations that count against them."""
