@@ -11,7 +11,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.guard import OPEN, log_request, needs
+from plasmacloud.common.authorization.guard import OPEN, actor_of, log_request, needs
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
@@ -33,6 +33,7 @@ from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess, SnapshotRoutes
 from plasmacloud.vmc.api.task_routes import TASK_ROUTES
+from plasmacloud.vmc.api.usage import usage_metrics
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
@@ -76,10 +77,17 @@ async def readyz(client: Client) -> Response[str]:
     opt=needs("vm.read"),
     tags=["process"],
 )
-async def get_metrics(client: Client, metrics: Metrics) -> Response[bytes]:
-    """Return the metrics of all hosts and VMs. Scraping any one API server is enough."""
+async def get_metrics(
+    client: Client, metrics: Metrics, pools: PoolAccess, scope: Scope, usage: bool = True
+) -> Response[bytes]:
+    """Return the metrics of all hosts and VMs. Scraping any one API server is enough.
+
+    With `usage`, they include the CPU, memory, disk and network usage that the caller may see.
+    """
     inventory, outlook = await read_inventory(client), await simulate_host_loss(client)
     text = metrics.render(inventory, outlook, judge_networks(await read_state(client)))
+    if usage:
+        text += await usage_metrics(client, pools.tls, actor_of(scope), inventory)
     return Response(text, media_type=CONTENT_TYPE)
 
 
