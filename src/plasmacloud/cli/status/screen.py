@@ -43,11 +43,10 @@ def _verdict(now: Overview) -> Iterator[str]:
             took = format_elapsed(step.took_ns) if step.took_ns is not None else ""
             yield f"  {sign} {step.name:<7} {took:>6}  {safe(step.says)}".rstrip()
     yield ""
-    yield f"  {f'{verdict.up} of {verdict.wanted}':>9}  VMs up"
+    yield f"  VMs up: {verdict.up} of {verdict.wanted}"
     for figure in verdict.figures:
-        first, *rest = _wrapped(safe(figure.says), indent="", columns=COLUMNS - 13)
-        yield f"  {figure.value:>9}  {first}"
-        yield from (" " * 13 + line for line in rest)
+        lines = _wrapped(f"{safe(figure.says)}: {figure.value}", indent="", columns=COLUMNS - 2)
+        yield from (f"  {line}" for line in lines)
 
 
 def _hosts(now: Overview) -> Iterator[str]:
