@@ -8,9 +8,10 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.settings import FORMATS, Settings
-from plasmacloud.iam.client.session import ask_as_user
+from plasmacloud.iam.client.session import ask, ask_as_user, credentials_path
 
 __all__ = [
     "CA_OPTION",
@@ -44,15 +45,28 @@ def split_servers(text: str) -> tuple[str, ...]:
 
 
 class IamClient:
-    """An IAM API client that uses the stored login. ``output`` is the requested output format."""
+    """An IAM API client that uses the stored login. ``output`` is the requested output format.
 
-    def __init__(self, output: str, timeout_s: float) -> None:
+    Without a login, root on a machine of a closed cluster uses the machine's certificate from ``settings``.
+    """
+
+    def __init__(self, output: str, timeout_s: float, settings: Settings | None = None) -> None:
+        self._settings = settings
         self.output = output
         self._timeout_s = timeout_s
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send a request and return the JSON response. Raises `PlasmaError`."""
-        return asyncio.run(ask_as_user(method, path, body, timeout_s=self._timeout_s))
+        settings = self._settings
+        if settings is None or settings.tls is None or not settings.tls.roster.closed or credentials_path().exists():
+            return asyncio.run(ask_as_user(method, path, body, timeout_s=self._timeout_s))
+        from plasmacloud.cluster.members import identity_servers
+
+        if not (servers := settings.run(identity_servers)):
+            hint = "add the table [identity] to a machine's server.toml, and run there: plasma server --reload"
+            raise PlasmaError("no machine of the cluster runs an identity server", hint=hint)
+        ca, cert, key = str(settings.tls.authority), settings.tls.certificate, settings.tls.key
+        return asyncio.run(ask(servers, ca, method, path, body, cert=cert, key=key, timeout_s=self._timeout_s))
 
 
 def iam_command(command: Command) -> Command:
@@ -63,7 +77,7 @@ def iam_command(command: Command) -> Command:
         root = click.get_current_context().find_object(Settings)
         assert root is not None, "the root command creates the settings"
         errors.use_json((output or root.output) == "json")
-        return command(IamClient(output or root.output, root.timeout_s), *args, **kwargs)
+        return command(IamClient(output or root.output, root.timeout_s, root), *args, **kwargs)
 
     option = click.option(
         "-o", "--output", type=click.Choice(FORMATS), help="Output format.", allow_from_autoenv=False, default=None
