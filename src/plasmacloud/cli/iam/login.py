@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -16,6 +17,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Duration, Settings
+from plasmacloud.iam.client.errors import Refused
 from plasmacloud.iam.client.provider_login import log_in_by_browser, log_in_by_device
 from plasmacloud.iam.client.session import Credentials, ask, at, forget_credentials, keep_tokens, read_credentials
 
@@ -45,6 +47,7 @@ class NotRevoked(PlasmaError):
 @click.option("--cert", type=FILE, help="Log in as the holder of this certificate (PEM).")
 @click.option("--key", type=FILE, help="The key of --cert.")
 @click.option("--password-file", type=FILE, metavar="FILE", help="File with the password; - for standard input.")
+@click.option("--code", metavar="CODE", help="The code of your second factor; asked for in a terminal if needed.")
 @click.option("--provider", metavar="NAME", help="Log in through an OpenID provider (plasma iam provider).")
 @click.option("--device", is_flag=True, help="With --provider: use a browser on another machine.")
 @click.option(
@@ -63,6 +66,7 @@ def login(
     cert: Path | None,
     key: Path | None,
     password_file: Path | None,
+    code: str | None,
     provider: str | None,
     device: bool,
     callback_port: int | None,
@@ -90,7 +94,7 @@ def login(
 
     if name is not None:
         request = {"grant_type": "password", "username": name, "password": _own_password(name, password_file)}
-        said = asyncio.run(post("/v1/token", request, twice=True))
+        said = _with_code(lambda more: asyncio.run(post("/v1/token", request | more, twice=not more)), code)
     elif cert is not None:
         said = asyncio.run(post("/v1/token", {"grant_type": "certificate"}, twice=True))
     elif device:
@@ -99,6 +103,19 @@ def login(
         said = asyncio.run(log_in_by_browser(post_about_provider, callback_port or 0, wait, say))
     own = keep_tokens(servers, authority, said)
     click.echo(f"logged in as {own.user}")
+
+
+def _with_code(log_in: Callable[[dict[str, str]], Any], code: str | None) -> Any:
+    """Log in with a password, and ask for the code of a second factor if the server requires one."""
+    try:
+        return log_in({"code": code} if code else {})
+    except Refused as refused:
+        if refused.kind != "code-required":
+            raise
+        if not sys.stdin.isatty():
+            refused.hint = "pass --code CODE, or run in a terminal; programs should use an API token"
+            raise
+    return log_in({"code": click.prompt("code from your authenticator app, or a recovery code", err=True)})
 
 
 def _own_password(name: str, file: Path | None) -> str:
