@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import fcntl
+import secrets
 from typing import Final
 
 import msgspec
@@ -70,6 +71,7 @@ class _Supervisor:
         self._local = self._chassis.conf, self._chassis.vswitchd, self._chassis.controller
         self._central = self._databases.northd, *self._databases.servers.values()
         self._registered: Host | None = None
+        self._incarnation = secrets.token_hex(8)
 
     async def run(self) -> None:
         """Run all tasks. A host that has never joined starts nothing until it has registered in the store."""
@@ -132,4 +134,5 @@ class _Supervisor:
         chassis = self._chassis
         if chassis.setup_problem:
             pieces["vswitchd"] = ProcessStatus(f"cannot start: {chassis.setup_problem}")
-        return msgspec.json.encode(HostStatus(pieces, chassis.revision, chassis.unreachable, self._databases.gateways))
+        status = HostStatus(pieces, chassis.revision, chassis.unreachable, self._databases.gateways, self._incarnation)
+        return msgspec.json.encode(status)

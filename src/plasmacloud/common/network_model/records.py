@@ -83,12 +83,14 @@ class HostStatus(msgspec.Struct, frozen=True):
 
     ``revision``: the store revision up to which its switch has applied all changes. ``unreachable``: tunnel addresses
     that do not answer BFD. ``gateways``: the active gateway host of each router, reported by the southbound leader.
+    ``incarnation`` identifies one run of the reporting process; `plasma server` needs it to consider the role ready.
     """
 
     pieces: dict[str, ProcessStatus]
     revision: int = 0
     unreachable: tuple[str, ...] = ()
     gateways: dict[str, str] = {}
+    incarnation: str = ""
 
 
 class VmSummary(msgspec.Struct, frozen=True):
