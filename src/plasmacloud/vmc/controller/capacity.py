@@ -50,7 +50,7 @@ def _what_it_takes(spec: VmSpec, owner: Owner) -> Demand:
         vm=spec.name,
         cpus=max(spec.cpus, owner.cpus),
         memory_mib=max(spec.memory_mib, owner.memory_mib),
-        spread=spec.spread,
+        spread=spec.spread_group,
     )
 
 
@@ -63,7 +63,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             memory_mib=vm.spec.memory_mib,
             avoid=host,
             priority=vm.spec.priority,
-            spread=vm.spec.spread,
+            spread=vm.spec.spread_group,
             segment=vm.spec.segment,
             tls=inventory.pools[vm.spec.pool].tls,
             hardware=vm.spec.hardware,
@@ -84,7 +84,7 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
         vm=vm.name,
         cpus=vm.owner.cpus,
         memory_mib=vm.owner.memory_mib,
-        spread=vm.spec.spread,
+        spread=vm.spec.spread_group,
         segment=vm.owner.segment,
         tls=pool is not None and pool.tls,
         hardware=vm.running_hardware or vm.spec.hardware,

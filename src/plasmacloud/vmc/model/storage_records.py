@@ -44,6 +44,7 @@ class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
     tls: bool = False  # whether it uses TLS
     isos: tuple[str, ...] = ()  # the images that are CDs or DVDs
     uefi_only: tuple[str, ...] = ()  # the images that boot only with UEFI firmware
+    image_bytes: dict[str, int] = {}  # by image: the size of a disk that is created from it, if known
     replicas: int = DEFAULT_REPLICAS  # for disks that do not set their own number
     overcommit: float = DEFAULT_OVERCOMMIT  # the limit on the sum of a server's disk sizes, relative to its capacity
 

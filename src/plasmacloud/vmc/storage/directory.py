@@ -27,7 +27,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.durable_file import sync_directory
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _NOTES_BYTES = 512
 _ENDING_S = 3.0

@@ -84,7 +84,8 @@ class Registration:
         images = UnbootableImages(self._images)
         while True:
             unbootable = await in_thread(images.scan)
-            await in_thread(self._list_images, unbootable=unbootable, isos=images.isos, uefi_only=images.uefi_only)
+            found = {"isos": images.isos, "uefi_only": images.uefi_only, "image_bytes": images.disk_bytes}
+            await in_thread(self._list_images, unbootable=unbootable, **found)
             await asyncio.sleep(_UPDATE_S / 2)
 
     def _list_images(self, **findings: object) -> None:

@@ -44,7 +44,7 @@ GUEST_AGENT_PORT: Final = "qga"
 
 _VERSION_LABEL: Final = "type=11,value=plasmacloud.hardware="
 """An SMBIOS OEM string. Version 1 has none, because it must stay exactly as 0.2.0 made it."""
-_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", re.ASCII)
+_NAME = re.compile(r"[a-z0-9]([a-z0-9.@-]{0,61}[a-z0-9])?", re.ASCII)
 
 
 class UnusableSpecError(PlasmaError):
