@@ -6,7 +6,7 @@ from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.guard import actor_of, caller_of
 from plasmacloud.common.authorization.verifier import Verifier
-from plasmacloud.console.server.browser_sessions import ACCESS, WALL
+from plasmacloud.console.server.browser_sessions import ACCESS, WALL, cookies_of
 from plasmacloud.console.server.responses import AnyRequest
 
 
@@ -25,10 +25,11 @@ def audience_of(request: AnyRequest, verifier: Verifier | None, project: str) ->
     """Return the audience of a request. A project that the user cannot see selects all those that they can."""
     caller, actor = caller_of(request.scope), actor_of(request.scope)
     directory = verifier.directory if verifier is not None else None
+    cookies = cookies_of(request.scope["headers"])
     is_known = directory is not None and project in directory.projects
     return Audience(
         identity=(caller.name, caller.token_id) if caller is not None else (),
-        reads_only=WALL in request.cookies and ACCESS not in request.cookies,
+        reads_only=WALL in cookies and ACCESS not in cookies,
         project=project if is_known and actor.may_in("vm.read", project) else "",
         actor=actor,
         directory=directory,

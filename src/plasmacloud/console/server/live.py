@@ -12,6 +12,8 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.project_limits import LIMITS
+from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
 from plasmacloud.console.server.audience import Audience
 from plasmacloud.console.web.layout import Page
@@ -23,11 +25,12 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
+from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.events import events_between
 
-PREFIXES: Final = (SNAPSHOTS,)
+PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS)
 """The records that pages show in addition to those of the health assessment."""
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0

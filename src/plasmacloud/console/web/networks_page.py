@@ -1,6 +1,7 @@
 """The networks page: the topology, OVN's processes on each host, and the addresses of the VMs."""
 
 import contextlib
+from collections.abc import Iterator
 
 from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.common.network_model.errors import NetworkError
@@ -36,7 +37,7 @@ def networks_page(scene: PageContext) -> Page:
         at="/networks",
         said=said,
         top={
-            "verdict": components.banner(level, said, None, remarks, _trial(scene)),
+            "verdict": components.banner(level, said, None, remarks, _trials(scene)),
             "actions": actions(*(button(scene, f"{_words(kind)} create") for kind in _KINDS)),
             "described": el("div", [el("div", panel) for panel in panels if panel], class_="stack"),
             "tools": components.panel("NICs", paging.search_box(scene, "Search NICs")),
@@ -67,8 +68,9 @@ def _resources(scene: PageContext, kind: str, table: Table) -> Markup:
     return components.listing(table.title, [*table.columns, components.ACTIONS], rows, "") if rows else join(None)
 
 
-def _trial(scene: PageContext) -> Child:
-    if not scene.snapshot.networks.on_trial:
-        return None
-    text = el("span", "The last change blocks SSH. It is rolled back unless you confirm it.")
-    return el("p", text, button(scene, "network confirm"), button(scene, "network revert"), class_="why")
+def _trials(scene: PageContext) -> Iterator[Markup]:
+    for project in scene.snapshot.networks.trials:
+        text = el("span", f"The last change in {project} blocks SSH. It is rolled back unless you confirm it.")
+        offered = scene.may_in("network.change", project)
+        buttons = [button(scene, f"network {verb}", project=project) for verb in ("confirm", "revert") if offered]
+        yield el("p", text, buttons, class_="why")

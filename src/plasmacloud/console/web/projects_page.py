@@ -1,30 +1,59 @@
 """The projects page: what each project uses, its quota, and who has a role in it."""
 
-from plasmacloud.base.markup import Child, Markup, join
+from typing import Final
+
+from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.common.authorization.project_limits import ProjectError, limits_in
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.console.web import components
+from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.vmc.model.quotas import format_amount, usage_of
+
+_QUOTAS: Final = {"vms": "VMs", "cpus": "vCPUs", "memory_mib": "memory", "disk_bytes": "disks and images"}
 
 
 def projects_page(scene: PageContext) -> Page:
-    projects = [name for name in scene.projects("vm.read") if scene.project in ("", name)]
-    rows: list[list[Child]] = [
-        [name, actions(button(scene, "iam project delete", name=name) if name != DEFAULT_PROJECT else None)]
-        for name in projects
-    ]
+    """Render the projects whose quotas the user may read."""
+    projects = [name for name in scene.projects("quota.read") if scene.project in ("", name)]
     create = button(scene, "iam project put") if scene.directory is not None else None
     return Page(
         title="Projects",
         at="/projects",
         top={
-            "verdict": components.heading("Projects", components.counted(len(projects), "project")),
-            "tools": actions(create),
-            "quotas": components.table(["project", components.ACTIONS], rows, label="Usage and quotas"),
+            "verdict": components.heading("Projects", "What each project uses, of its quota if it has one."),
+            "tools": el("div", paging.search_box(scene, "Search projects"), actions(create), class_="tools"),
+            "quotas": paging.paged_table(
+                scene,
+                "Usage and quotas",
+                ["project", *_QUOTAS.values(), components.ACTIONS],
+                projects,
+                words=lambda name: [name],
+                row=lambda name: _row(scene, name),
+                nothing="You may not read the quota of any project.",
+            ),
             "roles": _roles(scene),
         },
     )
+
+
+def _row(scene: PageContext, project: str) -> list[Child]:
+    try:
+        limits = limits_in(scene.view, project)
+    except ProjectError as error:
+        return [project, str(error)]
+    usage = usage_of(project, scene.snapshot.inventory, scene.snapshot.disks.copies, scene.view)
+    delete = button(scene, "iam project delete", name=project) if project != DEFAULT_PROJECT else None
+    amounts = [_amount(field, getattr(usage, field), getattr(limits, field)) for field in _QUOTAS]
+    return [project, *amounts, actions(button(scene, "quota set", name=project), delete)]
+
+
+def _amount(field: str, used: int, quota: int | None) -> Child:
+    if quota is None:
+        return format_amount(field, used)
+    text = f"{format_amount(field, used)} of {format_amount(field, quota)}"
+    return el("b", f"! {text}", class_="warn") if used >= quota else text
 
 
 def _roles(scene: PageContext) -> Markup:

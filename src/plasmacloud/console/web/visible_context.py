@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.project_limits import keys_of
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.backup.coverage import Coverage
 from plasmacloud.operations.backup.records import Report
@@ -25,7 +26,9 @@ def visible_context(whole: PageContext, actor: Actor) -> PageContext:
     )
     if sees_cluster(actor) and not hidden:
         return replace(whole, actor=actor, events=events)
-    now, view = whole.snapshot, visible_view(whole.view, actor)
+    now, view = whole.snapshot, dict(visible_view(whole.view, actor))
+    readable = actor.projects("quota.read") or ()
+    view |= {key: whole.view[key] for project in readable for key in keys_of(project) if key in whole.view}
     snapshot = replace(
         SnapshotReader().read(view, now.store, now.now_ns, now.lost_since_ns),
         inventory=visible_inventory(now.inventory, actor),

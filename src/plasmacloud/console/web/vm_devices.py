@@ -6,29 +6,26 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.forms.choices import snapshots_of
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.vmc.model.configuration import configuration_of, disks_of
+from plasmacloud.vmc.model.configuration import configuration_of
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.service.vm_devices import list_nics
+from plasmacloud.vmc.service.vm_devices import list_disks, list_nics
 
 
-def disks_panel(scene: PageContext, spec: VmSpec) -> Markup:
-    vm, copies = spec.name, scene.snapshot.disks.copies.get(spec.disk)
-    sizes = {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
-
-    def size(volume: str, wanted_bytes: int) -> str:
-        size_bytes = max(sizes.get(volume, 0), wanted_bytes)
-        return format_size(size_bytes) if size_bytes else "size of the image"
-
-    def act(name: str, *verbs: str) -> Markup:
-        return actions(*(button(scene, f"vm disk {verb}", vm=vm, name=name) for verb in verbs))
-
-    rows: list[list[Child]] = [[ROOT_DISK, size(ROOT, spec.disk_bytes), spec.devices.disk_bus, act(ROOT_DISK, "grow")]]
-    for name, disk in disks_of(spec).items():
-        verbs = ("grow", "detach") if disk.attached else ("attach", "delete")
-        rows.append([name, size(name, disk.size_bytes), disk.bus if disk.attached else "detached", act(name, *verbs)])
+def disks_panel(scene: PageContext, found: Vm, spec: VmSpec) -> Markup:
+    vm = found.name
+    rows: list[list[Child]] = []
+    for disk in list_disks(found, scene.snapshot.disks.copies.get(spec.disk)):
+        verbs = ["grow"] if disk.name == ROOT_DISK else ["grow", "detach"] if disk.bus else ["attach", "delete"]
+        rows.append(
+            [
+                disk.name,
+                format_size(disk.size_bytes) if disk.size_bytes else "size of the image",
+                disk.bus if disk.state == "attached" else disk.state,
+                actions(*(button(scene, f"vm disk {verb}", vm=vm, name=disk.name) for verb in verbs)),
+            ]
+        )
     if cdrom := configuration_of(spec).cdrom:
         rows.append(["CD drive", cdrom, "sata", actions(button(scene, "vm cdrom eject", vm=vm))])
     table = components.listing("Disks", ["disk", "size", "bus", components.ACTIONS], rows, "")

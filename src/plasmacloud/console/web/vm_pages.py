@@ -107,7 +107,7 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
         },
         columns=(
             {
-                "disks": disks_panel(scene, spec) if spec else join(None),
+                "disks": disks_panel(scene, vm, spec) if spec else join(None),
                 "needs": components.panel("Protection requirements", _needs(scene, vm, protection)),
             },
             {

@@ -2,9 +2,10 @@
 
 from typing import Final
 
+from plasmacloud.common.authorization.project_limits import limits_in
 from plasmacloud.common.authorization.records import EVERYWHERE, Role
 from plasmacloud.console.web.forms import choices
-from plasmacloud.console.web.forms.model import ARGUMENT, PROJECT, Field, Form, Kind, Target, Values, subject
+from plasmacloud.console.web.forms.model import ARGUMENT, PROJECT, Field, Form, Kind, Target, Values, size_text, subject
 from plasmacloud.console.web.page_context import PageContext
 
 _NAME: Final = subject(in_project=False)
@@ -28,6 +29,17 @@ def _user(verb: str, route: str, done: str, *, warning: str = "", retype: str = 
         fields=(_NAME,),
         done=done,
     )
+
+
+def _quota(scene: PageContext, values: Values) -> Values:
+    limits = limits_in(scene.view, values.get("name", ""))
+    return {
+        "vms": "" if limits.vms is None else str(limits.vms),
+        "cpus": "" if limits.cpus is None else str(limits.cpus),
+        "memory": "" if limits.memory_mib is None else size_text(limits.memory_mib << 20),
+        "disk": "" if limits.disk_bytes is None else size_text(limits.disk_bytes),
+        "networks": "\n".join(limits.networks),
+    }
 
 
 IAM_FORMS: Final = (
@@ -119,6 +131,29 @@ IAM_FORMS: Final = (
         fields=(_NAME,),
         done="Deleted the project {name}",
         then="/projects",
+    ),
+    Form(
+        command="quota set",
+        button="Set quota",
+        title="Set the quota of {name}",
+        about="Stopped VMs count too. A lower quota takes nothing away: it refuses only further growth.",
+        action="quota.change",
+        target=Target.CLUSTER,
+        route="PATCH /v1/quotas/{name}",
+        fields=(
+            _NAME,
+            Field("vms", "VMs", Kind.NUMBER, "--vms", body="vms", empty="unlimited"),
+            Field("cpus", "vCPUs", Kind.NUMBER, "--cpus", body="cpus", empty="unlimited"),
+            Field("memory", "Memory", Kind.MEBIBYTES, "--memory", body="memory_mib", empty="unlimited"),
+            Field("disk", "Disks and images", Kind.BYTES, "--disk", body="disk_bytes", empty="unlimited"),
+            Field(
+                *("networks", "Allowed networks outside the project", Kind.LIST, "--allow-network", "--deny-network"),
+                body="networks",
+                help="One on each line: user, bridge:NAME, bridge:NAME/VLAN or NAME@PROJECT.",
+            ),
+        ),
+        current=_quota,
+        done="Saved the quota of {name}",
     ),
     Form(
         command="iam bind",
