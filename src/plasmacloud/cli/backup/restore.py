@@ -102,13 +102,15 @@ def restore_vm(
     """Restore BACKUP, or the newest verified backup, as a new VM. Existing VMs are never overwritten.
 
     The VM gets the backed-up settings, volumes, security groups and cloud-init instance ID. Under its original name it
-    also keeps its MAC addresses, and its IP address if that is still free.
+    also keeps its MAC addresses, and its IP address if that is still free. It stays in its project, unless --as names
+    another as NAME@PROJECT.
     """
+    from plasmacloud.common.authorization.projects import project_of, qualify
     from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, restore_images_of
     from plasmacloud.vmc.service.vms import check_name
 
     _, chosen, _ = found = find_backup(place, f"vms/{check_name(vm)}", name, **files)
-    wanted, progress = check_name(new_name or vm), Progress()
+    wanted, progress = check_name(qualify(new_name or "", project_of(vm)) or vm), Progress()
 
     async def work(client: "Client") -> None:
         errors.say(f"reading {chosen.name}")

@@ -76,7 +76,7 @@ def limits_in(view: Mapping[str, KeyValue], project: str) -> ProjectLimits:
     """Return a project's limits. Raises `ProjectError`."""
     if project != DEFAULT_PROJECT and PROJECTS + project not in view:
         raise ProjectError(
-            f"there is no project {project!r}", hint=f"create it with `plasma iam project add {project}`"
+            f"there is no project {project!r}", hint=f"create it with `plasma iam project put {project}`"
         )
     stored = view.get(LIMITS + project)
     try:

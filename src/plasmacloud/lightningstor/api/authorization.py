@@ -50,11 +50,28 @@ def may(request: S3Request, action: str, bucket: Bucket | None, key: str, versio
         texts.append(bucket.settings["policy"])
     effect = evaluate(texts, request.user, action, resource, facts)
     if caller is not None and caller.iam_since_s is not None:
-        project = DEFAULT_PROJECT if bucket is None else bucket.project
+        project = project_for_new(request, name) if bucket is None else bucket.project
         return effect != "Deny" and _iam_allows(request, caller, action, project, name)
     if effect or bucket is None:
         return effect == "Allow"
     return acl.allows(bucket, () if version is None else version.grants, request.user, action)
+
+
+def project_for_new(request: S3Request, name: str) -> str:
+    """Return the project of a bucket that the caller creates.
+
+    That is ``default``, unless an IAM user may create buckets only in other projects. It is then the one whose name and
+    a hyphen begin the bucket's name, or else the only one.
+    """
+    caller = request.caller
+    if caller is None or caller.iam_since_s is None:
+        return DEFAULT_PROJECT
+    known = {DEFAULT_PROJECT, *request.backend.identities.directory.projects}
+    allowed = [project for project in known if _iam_allows(request, caller, "CreateBucket", project, name)]
+    if DEFAULT_PROJECT in allowed or not allowed:
+        return DEFAULT_PROJECT
+    named = [project for project in allowed if name.startswith(f"{project}-")]
+    return max(named, key=len) if named else allowed[0] if len(allowed) == 1 else DEFAULT_PROJECT
 
 
 def is_world_readable(bucket: Bucket, key: str) -> bool:

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from plasmacloud.common.s3_protocol.documents import Xml, document, escape, fields
 from plasmacloud.lightningstor.api.acls import check_grants
-from plasmacloud.lightningstor.api.authorization import authorize, may
+from plasmacloud.lightningstor.api.authorization import authorize, may, project_for_new
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.listings import person
 from plasmacloud.lightningstor.api.request import S3Request
@@ -54,7 +54,13 @@ async def create_bucket(request: S3Request) -> Response:
         if acl.read_ownership(settings[acl.OWNERSHIP]) == "BucketOwnerEnforced" and grants:
             raise S3Error("InvalidBucketAclWithObjectOwnership", "BucketOwnerEnforced disables ACLs")
     new = Bucket(
-        name=name, owner=request.user, created_ms=now_ms(), settings=settings, versioning=versioning, grants=grants
+        name=name,
+        owner=request.user,
+        project=project_for_new(request, name),
+        created_ms=now_ms(),
+        settings=settings,
+        versioning=versioning,
+        grants=grants,
     )
     if grants:
         authorize(request, "PutBucketAcl", None, "")

@@ -119,7 +119,7 @@ class Recovery:
         if not await wait_for(lambda: self._is_serving(kind), _READY_S):
             raise PlasmaError("its service is not available yet; join all machines first")
         if kind == "vms":
-            restore = VmRestore(client, self._tls, self._say, keep_missing_dependencies=True)
+            restore = VmRestore(client, self._tls, self._say, keep_missing_dependencies=True, exempt=True)
             self._created.append(await restore.run(place, backup, self._key, name, name, start=None))
         elif kind == "metrics":
             async with fetched(place, backup, self._key) as file:

@@ -234,4 +234,5 @@ async def until_known(client: "Client", pool: str, name: str, image: ImageInfo |
 def _describes(pool: PoolRecord, image: ImageInfo) -> bool:
     is_iso = image.format == "iso"
     same_kind = (image.name in pool.isos, image.name in pool.uefi_only) == (is_iso, image.needs_uefi)
-    return same_kind and (is_iso or (image.name in pool.unbootable) == bool(image.problem))
+    has_size = image.name in pool.image_bytes or not pool.image_bytes or bool(image.problem)
+    return same_kind and has_size and (is_iso or (image.name in pool.unbootable) == bool(image.problem))

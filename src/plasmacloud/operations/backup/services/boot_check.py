@@ -12,6 +12,7 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.coverage import BOOT_CHECK_PREFIX
 from plasmacloud.operations.backup.services.vm_restore import delete_images, import_volumes, isolated, wait_for
@@ -35,11 +36,12 @@ class BootedVmSource(VmSource):
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         saved = SavedVm.of(reader.manifest)
         name = BOOT_CHECK_PREFIX + hashlib.sha256(self._name.encode()).hexdigest()[:10]
+        name = qualify(name, project_of(self._name))  # Only the VM's own project may see a copy of its data.
         async with client.lock(f"/plasmacloud/backup/v1/locks/{name}", ttl_s=60, timeout=3600.0):
             await _remove(client, name)  # a crash may have left it
             spec = await import_volumes(client, reader, isolated(saved.spec, name), self._tls)
             try:
-                await vm_service.create(client, spec, saved.seed)
+                await vm_service.create(client, spec, saved.seed, exempt=True)
                 async with asyncio.timeout(self._timeout_s):
                     await self._watch_console(client, name)
             except TimeoutError:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -13,9 +13,11 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.projects import project_of, qualify, short_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.reading import fetched, open_chunks
@@ -25,7 +27,9 @@ from plasmacloud.operations.backup.services.vms import SavedVm, take_settings
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.network_names import mac_address, new_uuid
+from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.references import moved_to
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere, until_known
@@ -36,7 +40,10 @@ _OLD_DISK_S: Final = 15.0
 
 
 class VmRestore:
-    """Restores VMs into one cluster. ``say`` receives remarks, and ``progress`` the bytes uploaded so far."""
+    """Restores VMs into one cluster. ``say`` receives remarks, and ``progress`` the bytes uploaded so far.
+
+    A VM returns to the project that its new name states, within that project's limits unless ``exempt`` is set.
+    """
 
     def __init__(
         self,
@@ -47,7 +54,9 @@ class VmRestore:
         *,
         pool: str | None = None,
         keep_missing_dependencies: bool = False,
+        exempt: bool = False,
     ) -> None:
+        self._exempt = exempt
         self._keep_missing_dependencies = keep_missing_dependencies
         self._client, self._tls, self._say, self._progress, self._pool = client, tls, say, progress, pool
 
@@ -61,6 +70,7 @@ class VmRestore:
             async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
                 saved = SavedVm.of(reader.manifest)
                 spec = await self._new_spec(saved.spec, name, start=start)
+                await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
                 spec = await import_volumes(self._client, reader, spec, self._tls, self._progress)
         else:
             async with fetched(place, backup, key) as file:
@@ -68,28 +78,39 @@ class VmRestore:
                 if saved.spec.name != vm:
                     raise ConfigError(f"{backup.name} is a backup of {saved.spec.name}, not of {vm}")
                 spec = replace(await self._new_spec(saved.spec, name, start=start), image=_image_name(name))
-                request = ImportImage(name=spec.image, must_boot=False)
+                await self._check_limits(spec, {ROOT: spec.disk_bytes})
+                request = ImportImage(name=spec.image, must_boot=False, temporary=True)
                 await _import(self._client, spec.pool, self._tls, request, _parts(file), self._progress)
         try:
             await self._join_groups(saved, name)
-            return await vm_service.create(self._client, spec, saved.seed)
+            return await vm_service.create(self._client, spec, saved.seed, exempt=self._exempt)
         except (vm_service.VmError, ConfigError, NetworkError):
             await delete_images(self._client, spec, self._tls)
             raise
+
+    async def _check_limits(self, spec: VmSpec, sizes: Mapping[str, int]) -> None:
+        """Refuse before the upload what the creation of the VM would refuse after it."""
+        now = await vm_service.read_allocator(self._client, spec.project)
+        volumes = tuple(records.Volume(name=name, size_bytes=size) for name, size in sizes.items() if name != ROOT)
+        sized = replace(spec, disk_bytes=sizes.get(ROOT, 0), volumes=volumes)
+        for refusal in () if self._exempt else allowance_refusals(None, spec, now.limits):
+            raise vm_service.NotAllowedInProject(refusal.problem, hint=refusal.hint)
+        for refusal in () if self._exempt else now.quota_refusals([sized]):
+            raise vm_service.QuotaExceeded(refusal.problem, hint=refusal.hint)
 
     async def _new_spec(self, old: VmSpec, name: str, *, start: bool | None) -> VmSpec:
         """Return the settings of the restored VM. The instance ID stays, so that cloud-init does not run again."""
         vms = (await vm_service.read_inventory(self._client)).vms
         taken = [vm.spec.uuid for vm in vms.values() if vm.spec is not None]
-        spec = _fresh(old, name, running=old.running if start is None else start)
-        after = tuple(each for each in old.after if each in vms or self._keep_missing_dependencies)
+        spec = moved_to(_fresh(old, name, running=old.running if start is None else start), old.project)
+        after = tuple(each for each in spec.after if each in vms or self._keep_missing_dependencies)
         spec = replace(spec, pool=self._pool or old.pool, after=after)
         if name != old.name or mac_address(old.uuid) in map(mac_address, taken):
             if old.segment or old.devices.nics:
                 self._say(
                     f"{name} gets new MAC addresses; a guest that is configured for the old ones must be adjusted"
                 )
-            return replace(spec, uuid=new_uuid(taken), devices=for_clone(old.devices))
+            return replace(spec, uuid=new_uuid(taken), devices=for_clone(spec.devices))
 
         async def is_disk_gone() -> bool:
             return not any([(await self._client.get(records.COPIES + disk)).kvs for disk in (old.disk, spec.disk)])
@@ -106,7 +127,7 @@ class VmRestore:
         """Put the VM into its security groups before it exists, recreating any that were deleted."""
 
         def join(topology: Topology) -> Topology:
-            for called, old in saved.groups.items():
+            for called, old in _groups_in(saved, project_of(name)).items():
                 group = topology.group.get(called, replace(old, members=()))
                 if name not in group.members:
                     topology = topology.with_one("group", called, replace(group, members=(*group.members, name)))
@@ -114,6 +135,18 @@ class VmRestore:
 
         if saved.groups:
             await change(self._client, join, trial_s=0)
+
+
+def _groups_in(saved: SavedVm, project: str) -> dict[str, SecurityGroup]:
+    """Return the VM's security groups under the names that they have in the project to which it is restored."""
+
+    def moved(rules: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(rule.removesuffix(f"@{saved.spec.project}") for rule in rules)
+
+    return {
+        qualify(short_name(name), project): replace(group, allow=moved(group.allow), allow_out=moved(group.allow_out))
+        for name, group in saved.groups.items()
+    }
 
 
 def _fresh(old: VmSpec, name: str, *, running: bool) -> VmSpec:
@@ -148,7 +181,10 @@ async def import_volumes(
 ) -> VmSpec:
     """Upload each volume as an image, and return ``spec`` with these images. Raises `PlasmaError`."""
     files, root = reader.manifest.files, _image_name(spec.name)
-    images = {volume: f"{root}.{number}" if volume else root for number, volume in enumerate(sorted(files))}
+    images = {
+        volume: qualify(f"{short_name(root)}.{number}", spec.project) if volume else root
+        for number, volume in enumerate(sorted(files))
+    }
     known = {each.name: each for each in spec.volumes}
     volumes = [
         replace(known.pop(name, records.Volume(name=name)), image=image, size_bytes=files[name].size_bytes)
@@ -156,6 +192,8 @@ async def import_volumes(
         if name != ROOT
     ]
     spec = replace(spec, image=root, volumes=tuple(each for each in (*volumes, *known.values()) if not each.deleted))
+    if spec.project != DEFAULT_PROJECT:  # A quota needs the size, which the pool may not have reported yet.
+        spec = replace(spec, disk_bytes=max(spec.disk_bytes, files[ROOT].size_bytes))
     done_bytes = 0
 
     def tell(sent_bytes: int) -> None:
@@ -164,7 +202,9 @@ async def import_volumes(
     try:
         for volume, image in images.items():
             if image in restore_images_of(spec):
-                request = ImportImage(name=image, must_boot=False, raw=True, size_bytes=files[volume].size_bytes)
+                request = ImportImage(
+                    name=image, must_boot=False, raw=True, size_bytes=files[volume].size_bytes, temporary=True
+                )
                 await _import(client, spec.pool, tls, request, reader.read(volume), tell)
                 done_bytes += files[volume].size_bytes
     except BaseException:
@@ -175,7 +215,8 @@ async def import_volumes(
 
 def restore_images_of(spec: VmSpec) -> list[str]:
     """Return the temporary images from which a restored VM's volumes are created."""
-    return [spec.image, *(volume.image for volume in spec.volumes if volume.image.startswith(f"{spec.image}."))]
+    stem = f"{short_name(spec.image)}."
+    return [spec.image, *(volume.image for volume in spec.volumes if volume.image.startswith(stem))]
 
 
 async def delete_images(client: Client, spec: VmSpec, tls: TlsFiles | None) -> None:
@@ -209,7 +250,7 @@ async def wait_for(condition: Callable[[], Awaitable[bool]], within_s: float) ->
 
 
 def _image_name(vm: str) -> str:
-    return f"{RESTORE_PREFIX}{vm}-{secrets.token_hex(3)}"
+    return qualify(f"{RESTORE_PREFIX}{short_name(vm)}-{secrets.token_hex(3)}", project_of(vm))
 
 
 async def _import(
@@ -220,8 +261,8 @@ async def _import(
     data: AsyncIterator[bytes],
     progress: Callable[[int], None],
 ) -> None:
-    await import_everywhere((await image_servers(client, pool, tls))[pool], request, data, progress)
-    await until_known(client, pool, request.name)
+    image = await import_everywhere((await image_servers(client, pool, tls))[pool], request, data, progress)
+    await until_known(client, pool, request.name, image)
 
 
 async def _parts(file: Path) -> AsyncIterator[bytes]:

@@ -1,0 +1,76 @@
+"""Refuses to delete a project that owns objects, and removes its settings with it.
+
+The objects belong to other services, which this package may not import, so their keys are repeated here.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from plasmacloud.client import Client, KeyValue, RangeResult, Txn, delete, get, mod_revision
+from plasmacloud.common.authorization.project_limits import ALLOCATIONS, LIMITS
+from plasmacloud.common.authorization.projects import project_of, short_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.common.network_model import records as networks
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import KINDS
+from plasmacloud.iam.plans import IamError
+
+IMAGES: Final = "/plasmacloud/vmc/images/v1/"
+BUCKETS: Final = "/lightningstor/v1/buckets/"
+TENANTS: Final = "/plasmacloud/flaredb/v1/tenants/"
+EC2: Final = "/plasmacloud/ec2/v1/"
+_NAMED: Final = 5
+
+
+class _Stored(msgspec.Struct):
+    """The fields of an image's catalog entry and of a bucket that decide whether a project owns it."""
+
+    version: str = ""
+    project: str = DEFAULT_PROJECT
+
+
+async def release_project(client: Client, project: str) -> Txn:
+    """Return the transaction that must accompany the deletion of a project. Raises `IamError` unless it is empty.
+
+    It fails if the project has been given a VM, an image or a network resource since it was found empty.
+    """
+    marker = ALLOCATIONS + project
+    prefixes = (networks.VMS, networks.TOPOLOGY, networks.TRIAL, IMAGES, BUCKETS, TENANTS, marker)
+    answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes)))
+    found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
+    view = {kv.key.decode(errors="surrogateescape"): kv for kv in found}
+    try:
+        owned = list(dict.fromkeys(_owned(view, project)))
+    except NetworkError as error:
+        raise IamError(f"cannot tell whether the project {project} is empty: {error}", hint=error.hint) from error
+    if owned:
+        more = f" and {len(owned) - _NAMED} more" if len(owned) > _NAMED else ""
+        raise IamError(f"the project {project} still owns {', '.join(owned[:_NAMED])}{more}", hint="delete them first")
+    unchanged = mod_revision(marker) == (view[marker].mod_revision if marker in view else 0)
+    return Txn().when(unchanged).then(delete(marker), delete(LIMITS + project), delete(f"{EC2}{project}/", prefix=True))
+
+
+def _owned(view: dict[str, KeyValue], project: str) -> Iterator[str]:
+    for key, kv in view.items():
+        name = key.rpartition("/")[2]
+        if key.startswith(networks.VMS) and project_of(name) == project:
+            yield f"the VM {short_name(name)}"
+        elif key.startswith(IMAGES) and project_of(name) == project and _decode(kv).version:
+            yield f"the image {short_name(name)}"
+        elif key.startswith(BUCKETS) and _decode(kv).project == project:
+            yield f"the bucket {name}"
+        elif key == TENANTS + project:
+            yield f"the metrics tenant {name}"
+    state = NetworkState(view).of_project(project)
+    for topology in (state.topology, state.confirmed):
+        yield from (f"the {kind} {short_name(name)}" for kind in KINDS for name in topology.of(kind))
+
+
+def _decode(kv: KeyValue) -> _Stored:
+    try:
+        return msgspec.json.decode(kv.value, type=_Stored)
+    except msgspec.MsgspecError:
+        return _Stored()
