@@ -31,6 +31,7 @@ from plasmacloud.vmc.api.image_routes import ImageRoutes
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
 from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
+from plasmacloud.vmc.api.quota_routes import QuotaRoutes
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess, SnapshotRoutes
 from plasmacloud.vmc.api.task_routes import TASK_ROUTES
 from plasmacloud.vmc.api.usage import usage_metrics
@@ -114,6 +115,7 @@ def make_app(
             VmRoutes,
             DeviceRoutes,
             SnapshotRoutes,
+            QuotaRoutes,
             *CONSOLE_ROUTES,
             HostRoutes,
             *NETWORK_ROUTES,
