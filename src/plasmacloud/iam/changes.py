@@ -9,7 +9,7 @@ import asyncio
 import random
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 import msgspec
@@ -35,8 +35,17 @@ async def read_now(client: Client) -> Directory:
     return read_directory(await _read(client))
 
 
-async def change(client: Client, by: str, what: str, plan: Callable[[Directory], Plan]) -> Plan:
-    """Apply a plan and return what was written. ``by`` and ``what`` are logged. Raises `IamError`, `ClientError`."""
+async def change(
+    client: Client,
+    by: str,
+    what: str,
+    plan: Callable[[Directory], Plan],
+    also: Callable[[], Awaitable[Txn]] | None = None,
+) -> Plan:
+    """Apply a plan and return what was written. ``by`` and ``what`` are logged. Raises `IamError`, `ClientError`.
+
+    ``also`` returns further conditions and writes for each attempt.
+    """
     for attempt in range(_ATTEMPTS):
         answer = await client.get(records.PUBLIC, prefix=True)
         found = {kv.key.decode(): kv.value for kv in answer.kvs}
@@ -51,7 +60,7 @@ async def change(client: Client, by: str, what: str, plan: Callable[[Directory],
         number = msgspec.json.decode(last, type=Change).number + 1 if last else 1
         note = Change(id=secrets.token_hex(8), number=number, by=by, what=what, at_s=time.time())
         noted = msgspec.json.encode(note)
-        txn = Txn().when(mod_revision(records.CHANGES) == revisions.get(records.CHANGES, 0))
+        txn = (await also() if also else Txn()).when(mod_revision(records.CHANGES) == revisions.get(records.CHANGES, 0))
         txn = txn.then(put(records.CHANGES, noted), put(f"{records.LOG}{number:012}", noted), *_ops(planned))
         event = Event(at_s=note.at_s, service="iam", who=by, what=what, outcome=AuditOutcome.DONE)
         entry = await prepare(client, [with_origin(event)])

@@ -174,7 +174,7 @@ def put_project(_directory: Directory, name: str, description: str) -> Plan:
 
 
 def delete_project(directory: Directory, name: str) -> Plan:
-    """Plan the deletion of a project and its bindings. Its resources remain accessible through global roles."""
+    """Plan the deletion of a project and its bindings. `project_contents` checks that it is empty."""
     if name not in directory.projects:
         raise NotFound(f"project {name} does not exist")
     bound: Plan = {key: None for key, binding in directory.bindings.items() if binding.project == name}

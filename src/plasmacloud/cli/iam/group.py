@@ -48,7 +48,7 @@ def list_groups(client: IamClient) -> None:
 
 @click.group(cls=LazyGroup, epilog=examples("plasma iam project put shop --description 'the web shop'"))
 def project() -> None:
-    """Create and delete projects, the scopes in which roles are granted."""
+    """Create and delete projects, which own VMs, images, networks and buckets, and in which roles are granted."""
 
 
 @project.command("put", epilog=examples("plasma iam project put shop --description 'the web shop'"))
@@ -64,7 +64,7 @@ def put_project(client: IamClient, name: str, description: str) -> None:
 @click.argument("name")
 @iam_command
 def delete_project(client: IamClient, name: str) -> None:
-    """Delete a project and all its role bindings."""
+    """Delete a project and its role bindings and limits. Refused while it owns VMs, images, networks or buckets."""
     client.call("DELETE", at("projects", name))
     done(client, f"project {name} deleted", {"name": name})
 

@@ -31,6 +31,7 @@ from plasmacloud.common.http_api.problems import (
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.bodies import Described, PolicyText, RoleGiven
 from plasmacloud.iam.changes import change, read_log, read_now
+from plasmacloud.iam.project_contents import release_project
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)
@@ -60,8 +61,9 @@ class ProjectRoutes(Controller):
 
     @delete("/{name:str}", summary="Delete a project", responses=_CHANGES, opt=_CHANGE)
     async def delete_project(self, name: str, client: Client, caller: Caller) -> None:
-        """Delete a project and all its role bindings."""
-        await change(client, caller.name, f"delete project {name}", lambda now: plans.delete_project(now, name))
+        """Delete a project and its role bindings and limits, unless it still owns objects."""
+        what, release = f"delete project {name}", lambda: release_project(client, name)
+        await change(client, caller.name, what, lambda now: plans.delete_project(now, name), release)
 
 
 class BindingRoutes(Controller):
