@@ -6,6 +6,7 @@ import hashlib
 import json
 import random
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import boto3
@@ -255,6 +256,18 @@ def test_an_iam_token_is_exchanged_for_temporary_credentials(objects, bucket):
     session = session_of(objects, eventually("the token is known", lambda: succeeds(lambda: exchange(str(token)))))
     session.put_object(Bucket=bucket, Key="k")
     assert keys(session, bucket) == ["k"]
+
+    short, ends_s = secret_tokens.make_token(secret_tokens.API), int(time.time()) + 600
+    record = {"id": short.id, "user": "eve", "digest": short.digest, "expires_s": ends_s}
+    objects.run("kv", "put", API_TOKENS + short.id, json.dumps(record))
+    objects.run("kv", "put", CHANGES, "{}")
+    answer = eventually("the token is known", lambda: succeeds(lambda: exchange(str(short))))
+    assert answer["Credentials"]["Expiration"].timestamp() == ends_s, "the session must not outlive the token"
+    derived = session_of(objects, answer)
+    assert keys(derived, bucket) == ["k"]
+    objects.run("kv", "del", API_TOKENS + short.id)
+    objects.run("kv", "put", CHANGES, "{}")
+    eventually("the session ends with the token", lambda: succeeds(lambda: keys(derived, bucket)) is None)
 
 
 def test_storage_classes_are_reported_back(s3, bucket):

@@ -18,7 +18,10 @@ _PREFIX: Final = "PLSTS"
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """A session of the access key ``parent``, or else of an IAM user at that ``iam_epoch``. ``policy`` restricts it."""
+    """A session of the access key ``parent``, or else of an IAM user at that ``iam_epoch``.
+
+    ``policy`` restricts it. It ends when ``iam_token``, the API token that it was issued for, is revoked.
+    """
 
     nonce: bytes
     expires_s: int
@@ -26,6 +29,7 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     parent: str = ""
     iam_user: str = ""
     iam_epoch: str = ""
+    iam_token: str = ""
 
 
 def token_of(session: Session) -> str:

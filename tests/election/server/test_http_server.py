@@ -233,7 +233,7 @@ def test_health_metrics_and_the_openapi_document(rig: Rig) -> None:
     document = call("GET", leader.url + "/schema/openapi.json").json()
     assert {"/v1/ha/status", "/v1/ha/quorum", "/v1/ha/failover", "/v1/probe/{key}"} <= set(document["paths"])
     write = document["paths"]["/v1/probe/{key}"]["put"]["responses"]
-    assert {"200", "400", "401", "403", "409", "503"} == set(write)
+    assert {"200", "400", "401", "403", "404", "409", "413", "503"} == set(write)
     assert list(write["409"]["content"]) == ["application/problem+json"]
     assert "stale-epoch" not in write["400"]["description"]
     assert "stale-epoch" in write["409"]["description"]

@@ -22,6 +22,7 @@ from plasmacloud.common.authorization.secret_tokens import without_secrets
 from plasmacloud.common.authorization.verifier import RECENT_LOGIN_S, Caller, Stale, Verifier
 from plasmacloud.common.http_api.authentication import client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
+from plasmacloud.common.http_api.openapi import ACTION_OPT, NO_ACTION
 from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, ProblemKind
 
 STALE: Final = ProblemKind("identities-stale", 503, "The IAM data has been unavailable for too long")
@@ -29,7 +30,6 @@ LOGIN_TOO_OLD: Final = ProblemKind("recent-login-required", 403, "This call need
 
 INTERACTIVE_S: Final = 12 * 3600.0
 
-_ACTION: Final = "action"
 _PROJECT: Final = "project"
 _ANY_PROJECT: Final = "any_project"
 _GRANTS: Final = "grants_access"
@@ -46,7 +46,7 @@ def needs(action: str, *, project: str = "") -> dict[str, Any]:
 
     The project is ``project`` if given, else the path parameter ``project``, else that of the full name in the path.
     """
-    return {_ACTION: action} | ({_PROJECT: project} if project else {})
+    return {ACTION_OPT: action} | ({_PROJECT: project} if project else {})
 
 
 def lists(action: str) -> dict[str, Any]:
@@ -54,10 +54,10 @@ def lists(action: str) -> dict[str, Any]:
 
     The handler must check or filter the objects that it touches with `actor_of`.
     """
-    return {_ACTION: action, _ANY_PROJECT: True}
+    return {ACTION_OPT: action, _ANY_PROJECT: True}
 
 
-OPEN: Final = needs("open")
+OPEN: Final = needs(NO_ACTION)
 """The route ``opt`` value that allows unauthenticated callers."""
 IDENTIFIED: Final = needs("identified")
 """The route ``opt`` value that allows any caller with a valid token."""
@@ -79,7 +79,7 @@ class Requirement(NamedTuple):
 def requirement_of(handler: BaseRouteHandler) -> Requirement:
     """Return what a route requires of its callers."""
     opt = handler.opt
-    return Requirement(opt.get(_ACTION, ""), opt.get(_PROJECT, ""), _ANY_PROJECT in opt, _GRANTS in opt)
+    return Requirement(opt.get(ACTION_OPT, ""), opt.get(_PROJECT, ""), _ANY_PROJECT in opt, _GRANTS in opt)
 
 
 def resource_of(action: str, full_name: str) -> tuple[str, str]:
@@ -132,19 +132,19 @@ class IdentityGuard:
         action = required.action or _UNNAMED
         roster, waived = self._roster(), _UNLESS_CLOSED in handler.opt
         if connection.scope["path"].split("/")[:2] == ["", "schema"]:
-            action, waived = IDENTIFIED[_ACTION], True
-        if action == OPEN[_ACTION] or (waived and not roster.closed):
+            action, waived = IDENTIFIED[ACTION_OPT], True
+        if action == OPEN[ACTION_OPT] or (waived and not roster.closed):
             return
 
         certificate, authorization = client_certificate(connection.scope), connection.headers.get("authorization", "")
         project, name = self._resource(action, required, connection)
-        if action != IDENTIFIED[_ACTION]:
+        if action != IDENTIFIED[ACTION_OPT]:
             state[_ABOUT] = f"{action} {project}" + (f"/{name}" if name else "")
 
         def judge(grace_s: float) -> Caller:
             caller = self._identify(authorization, certificate, grace_s)
             state[_CALLER] = caller  # set before deciding, so that a refusal is attributed too
-            if action != IDENTIFIED[_ACTION]:
+            if action != IDENTIFIED[ACTION_OPT]:
                 decision = self._verifier.decide(caller, action, project, name)
                 if not (decision.allowed or (required.any_project and self._may_somewhere(caller, action))):
                     raise Problem(FORBIDDEN, decision.why)
@@ -217,15 +217,10 @@ def require(scope: Scope, action: str, name: str) -> None:
             raise Problem(FORBIDDEN, f"this request also needs {action} for {name}, but {decision.why}")
 
 
-def may_grant(verifier: Verifier, caller: Caller) -> bool:
-    """Return whether a caller may create credentials or permissions that outlive the caller's own credential."""
-    return not caller.temporary or verifier.decide(caller, CREATE_CREDENTIAL, EVERYWHERE).allowed
-
-
 def require_lasting(scope: Scope) -> None:
     """Raise `Problem` if the request's credential is too short-lived to create credentials or permissions."""
     admission, caller = _admission_of(scope), caller_of(scope)
-    if admission is None or caller is None or may_grant(admission.verifier, caller):
+    if admission is None or caller is None or admission.verifier.may_grant(caller):
         return
     if caller.by_api_token or caller.certified:
         hint = f"use `plasma login`, or have a policy permit {CREATE_CREDENTIAL} for {caller.name}"

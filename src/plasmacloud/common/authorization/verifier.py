@@ -28,7 +28,7 @@ from plasmacloud.common.authorization.access_tokens import (
     check_confirmation,
     read_signed,
 )
-from plasmacloud.common.authorization.decisions import Decision, decide
+from plasmacloud.common.authorization.decisions import CREATE_CREDENTIAL, Decision, decide
 from plasmacloud.common.authorization.directory import Directory, read_directory, read_served
 from plasmacloud.common.authorization.records import PublicKey, User
 
@@ -146,6 +146,10 @@ class Verifier:
     def decide(self, caller: Caller, action: str, project: str, name: str = "") -> Decision:
         """Decide whether the caller may perform an action on the named resource in a project."""
         return decide_for(self.directory, caller, action, project, name)
+
+    def may_grant(self, caller: Caller) -> bool:
+        """Return whether a caller may create credentials or permissions that outlive the caller's own credential."""
+        return not caller.temporary or self.decide(caller, CREATE_CREDENTIAL, records.EVERYWHERE).allowed
 
     def check_fresh(self) -> None:
         """Raise `Stale` if the mirrored records are too old to authenticate anyone."""

@@ -8,10 +8,10 @@ from litestar.di import Provide
 from litestar.exceptions import HTTPException
 from litestar.handlers import HTTPRouteHandler
 from litestar.openapi.config import OpenAPIConfig
-from litestar.openapi.plugins import JsonRenderPlugin, YamlRenderPlugin
 from litestar.types import ControllerRouterHandler, Guard, Method
 
 from plasmacloud import __version__
+from plasmacloud.common.http_api.openapi import ExactJson, ExactYaml
 from plasmacloud.common.http_api.problems import Problem, answer_defect, answer_http_exception, answer_problem
 
 
@@ -38,7 +38,8 @@ def make_application(
         version=__version__,
         description=description,
         path="/schema",
-        render_plugins=[JsonRenderPlugin(path="/openapi.json"), YamlRenderPlugin(path="/openapi.yaml")],
+        use_handler_docstrings=True,
+        render_plugins=[ExactJson(path="/openapi.json"), ExactYaml(path="/openapi.yaml")],
     )
     if operation_id is not None:
         document.operation_id_creator = operation_id

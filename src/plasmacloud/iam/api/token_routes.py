@@ -13,7 +13,7 @@ from plasmacloud.common.authorization.access_tokens import TokenRefused, as_jwk
 from plasmacloud.common.authorization.certificate_callers import user_of
 from plasmacloud.common.authorization.decisions import roles_of
 from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.guard import IDENTIFIED, OPEN, may_grant, needs, require_lasting
+from plasmacloud.common.authorization.guard import IDENTIFIED, OPEN, needs, require_lasting
 from plasmacloud.common.authorization.records import EVERYWHERE, ApiToken, Role, user_name
 from plasmacloud.common.authorization.verifier import Caller, Verifier, decide_for
 from plasmacloud.common.http_api.access import Access
@@ -174,7 +174,7 @@ async def make_api_token(
     can a login that is more than an hour old. A policy that permits ``credential.create`` lifts these limits.
     """
     user = user_name(data.user) or caller.name
-    limited = not may_grant(verifier, caller)
+    limited = not verifier.may_grant(caller)
     if limited and caller.certified:
         hint = "an administrator can create one: plasma token create --user NAME"
         raise Problem(FORBIDDEN, "a certificate-bound token cannot create a token that works without it", hint=hint)

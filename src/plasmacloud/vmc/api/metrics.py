@@ -1,25 +1,37 @@
 """``/metrics``: the state of all VMs, hosts and pools in one scrape, plus this server's request counts."""
 
+import asyncio
 from collections import Counter as Count
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from litestar import Response, get
 from litestar.types import Scope
 from prometheus_client import CollectorRegistry, Counter, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from plasmacloud.client import Client, ClientError
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.guard import actor_of, lists
 from plasmacloud.common.authorization.metrics import render_staleness
 from plasmacloud.common.authorization.verifier import Verifier
-from plasmacloud.common.network_model.health import NetworkHealth
+from plasmacloud.common.network_model.health import judge_networks
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.usage import usage_metrics
+from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.service.host_status import HOST_STATES, host_statuses
 from plasmacloud.vmc.service.vm_state import VM_STATES, state_of
-from plasmacloud.vmc.service.what_if import Outlook
+from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _PREFIX: Final = "plasma_vmc_"
 _MIB: Final = 1 << 20
+_STORE_S: Final = 1.0
+"""How long a scrape waits for a sign of life from the store. Scrapers must not time out first."""
 
 
 class _Once(Collector):
@@ -45,15 +57,43 @@ class Metrics:
         path = str(scope.get("path_template") or "other")
         self._requests.labels(method if path != "other" else "other", path, str(status)).inc()
 
-    def render(self, inventory: Inventory, outlook: Outlook, networks: NetworkHealth) -> bytes:
+    def render(self, cluster: Iterable[Metric]) -> bytes:
+        """Render this server's own metrics after those about the cluster."""
         plane = CollectorRegistry()
-        plane.register(_Once(plane_metrics(inventory, outlook)))
-        safe = GaugeMetricFamily(
-            "plasma_network_safe", "1 if the networks can survive the loss of any one host", networks.safe
-        )
-        plane.register(_Once([safe]))
+        plane.register(_Once(cluster))
         identities = render_staleness(self._verifier) if self._verifier is not None else b""
         return generate_latest(plane) + generate_latest(self._own) + identities
+
+
+@get("/metrics", summary="Prometheus metrics", media_type="text/plain", opt=lists("vm.read"), tags=["process"])
+async def get_metrics(
+    client: Client, metrics: Metrics, pools: PoolAccess, scope: Scope, usage: bool = True
+) -> Response[bytes]:
+    """Return the metrics of the hosts and of the caller's VMs. Scraping any one API server is enough.
+
+    With `usage`, they include the CPU, memory, disk and network usage that the caller may see. While the store is
+    unavailable, ``plasma_vmc_store_up`` is 0 and only this server's own metrics follow.
+    """
+    try:
+        async with asyncio.timeout(_STORE_S):
+            await client.get(records.PREFIX, count_only=True)
+        actor, inventory = actor_of(scope), await read_inventory(client)
+        cluster = await _cluster_metrics(client, actor, inventory)
+        used = await usage_metrics(client, pools.tls, actor, inventory) if usage else b""
+    except (ClientError, TimeoutError):
+        cluster, used = [], b""
+    up = GaugeMetricFamily(_PREFIX + "store_up", "1 if the store answered during this scrape", bool(cluster))
+    return Response(metrics.render([*cluster, up]) + used, media_type=CONTENT_TYPE)
+
+
+async def _cluster_metrics(client: Client, actor: Actor, inventory: Inventory) -> list[Metric]:
+    """Read the metrics. Those that depend on all VMs are left out for a caller who may not see some."""
+    visible = [vm for name, vm in inventory.vms.items() if actor.may("vm.read", name)]
+    if len(visible) < len(inventory.vms):
+        return [_by_state("vms", VM_STATES, (state_of(vm, inventory) for vm in visible))]
+    what, networks = "1 if the networks can survive the loss of any one host", judge_networks(await read_state(client))
+    safe = GaugeMetricFamily("plasma_network_safe", what, networks.safe)
+    return [*plane_metrics(inventory, await simulate_host_loss(client)), safe]
 
 
 def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:
