@@ -113,7 +113,7 @@ def _check(inventory: Inventory, disks: ReplicaStatus, networks: NetworkState, n
         host.name for host in inventory.hosts.values() if host.record and not host.record.failover_settings
     ]:
         raise vms.VmError(f"these hosts run an older release: {', '.join(outdated)}", hint="upgrade them first")
-    if networks.topology != networks.confirmed:
+    if project_of(name) in networks.trials:
         raise vms.Busy("a network change is unconfirmed", hint="run `plasma network confirm` or `revert`")
     topology = networks.topology
     if new_name in (*topology.port, *topology.balancer) or new_name in set(_members(topology)):
@@ -133,7 +133,7 @@ def _members(topology: Topology) -> Iterator[str]:
 def _network_changes(networks: NetworkState, name: str, new_name: str) -> Iterator[Op]:
     """Yield the writes that keep the VM in its groups and load balancers, and keep its floating addresses."""
     yield put(network_records.ALLOCATION, b"")  # Network changes that were checked against the old name must fail.
-    topology = networks.topology
+    topology = networks.confirmed
     if name in set(_members(topology)):
         renamed = replace(
             topology,
