@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import filecmp
 import functools
+import sys
 
 import pytest
 from nbd_client import SECTOR, Failed, Gone, Guest, NbdClient
@@ -238,5 +239,51 @@ def test_the_guest_is_restarted_if_a_sync_of_its_only_replica_fails(store, tmp_p
                 assert (await guest.read(4000)).startswith(b"flushed")
                 await guest.write(5000, b"again")
                 await guest.flush()
+
+    asyncio.run(main())
+
+
+UNREADABLE = """
+import errno, os, runpy, sys
+
+flag, sys.argv = sys.argv[1], sys.argv[4:]
+
+def failing(read):
+    def call(descriptor, *arguments):
+        if os.path.exists(flag) and os.readlink(f"/proc/self/fd/{descriptor}").endswith(".raw"):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return read(descriptor, *arguments)
+    return call
+
+os.pread, os.preadv = failing(os.pread), failing(os.preadv)
+runpy.run_module("plasmacloud", run_name="__main__")
+"""
+
+
+def test_a_primary_that_cannot_read_hands_over_and_returns_once_it_can(store, tmp_path):
+    flag = tmp_path / "unreadable"
+
+    def start_primary(pool):
+        start_inside(pool, [sys.executable, "-c", UNREADABLE, str(flag)])
+
+    async def main() -> None:
+        async with replicated(store, tmp_path, start_primary, lambda pool: pool.process.start()) as (
+            primary,
+            secondary,
+        ):
+            async with NbdClient(primary.address, EXPORT) as guest:
+                await guest.write(5000, b"acknowledged")
+                await guest.flush()
+                flag.touch()
+                with pytest.raises((Failed, Gone)):
+                    await guest.read(5000)
+            moved = await primary.export("web", lambda export: export.address == secondary.address)
+            assert moved.name == EXPORT, "the guest is not restarted"
+            async with NbdClient(secondary.address, EXPORT) as guest:
+                assert (await guest.read(5000)).startswith(b"acknowledged")
+                flag.unlink()
+                await primary.copies("web", lambda copies: copies.in_sync)
+            assert filecmp.cmp(primary.disk("web"), secondary.disk("web"), shallow=False)
+            assert "internal error" not in primary.log() + secondary.log()
 
     asyncio.run(main())
