@@ -4,7 +4,8 @@
 
     guests/VM-UUID.gN.devices    the devices that the guest has; see `agent.plugged_devices`
     guests/VM-UUID.gN.location   where its firmware's volumes are exported; see `firmware.launcher`
-    guests/VM-UUID.gN.log        the output of the process that writes those volumes
+    guests/VM-UUID.gN.lock       locked while the process that writes those volumes runs
+    guests/VM-UUID.gN.log        the output of that process
     guest-tls/VM-UUID.gN.tls-*/  its TLS credentials; see `agent.tls`
     vms/VM-UUID.gN.mon           the monitor of `agent.guest_watch`
     vms/VM-UUID.gN.qga           the channel to the guest agent

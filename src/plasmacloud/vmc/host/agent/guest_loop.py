@@ -48,7 +48,7 @@ from plasmacloud.vmc.host.agent.reconcile import (
 from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
-from plasmacloud.vmc.host.firmware.launcher import StateProcesses
+from plasmacloud.vmc.host.firmware.launcher import STATE_PROCESS_DIED, StateProcesses
 from plasmacloud.vmc.host.guest_files import remove_leftovers
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, qemu_command
@@ -258,7 +258,11 @@ class GuestLoop:
         plugged, watch, hardware = self._plugged.of(guest), self._watches.get(guest.vm), running_hardware(guest)
         if report is not None:
             status = watch.status if watch is not None else GuestStatus()
-            report = msgspec.structs.replace(report, hardware=hardware, plugged=plugged, guest=status)
+            shown = plugged
+            runs = guest.state is GuestState.RUNNING
+            if runs and plugged.devices.state_volumes and self._firmware.has_died(stem_of(guest)):
+                shown = msgspec.structs.replace(plugged, problem=STATE_PROCESS_DIED)
+            report = msgspec.structs.replace(report, hardware=hardware, plugged=shown, guest=status)
         match step, wanted:
             case Step.NOTHING, VmRecords(
                 owner=Owner(phase=Phase.RUNNING), spec=VmSpec() as spec, export=Export() as to

@@ -1,11 +1,13 @@
 """Starts a guest's `state_process`, and tells it where the guest's volumes are."""
 
 import contextlib
+import fcntl
 import shutil
 import socket
 import subprocess
 import sys
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -20,6 +22,12 @@ from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.model.devices import VARIABLES_VOLUMES, Devices
 from plasmacloud.vmc.model.records import Export
+
+STATE_PROCESS_DIED: Final = (
+    "the process that stores its UEFI variables and TPM state has exited, so the guest cannot change them; "
+    "restart the VM"
+)
+"""The process cannot be replaced under a running guest, because the TPM's volatile state has ended with it."""
 
 
 class StateProcesses:
@@ -54,13 +62,15 @@ class StateProcesses:
                     config = self._with_tpm(config, stem, sockets.enter_context(self._listen(stem, "tpm")))
                 if export is not None:
                     self.locate(stem, devices, export)
+                lock = sockets.enter_context(self._private(stem, "lock").open("wb"))
+                fcntl.flock(lock, fcntl.LOCK_SH)  # The process inherits it, which `has_died` relies on.
                 child = subprocess.Popen(
                     [sys.executable, "-m", state_process.__name__, msgspec.json.encode(config).decode()],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
                     cwd=self._data_dir.path,
-                    pass_fds=[fd for fd in (config.variables_fd, config.tpm_fd) if fd >= 0],
+                    pass_fds=[fd for fd in (config.variables_fd, config.tpm_fd, lock.fileno()) if fd >= 0],
                     start_new_session=True,
                 )
         except OSError as error:
@@ -93,6 +103,15 @@ class StateProcesses:
         except OSError:
             return ""
         return next((line for line in reversed(lines) if not line.endswith("client disconnected")), "")
+
+    def has_died(self, stem: str) -> bool:
+        """Return whether the guest had a process that has exited. It may have been started by an earlier agent."""
+        try:
+            with self._private(stem, "lock").open("rb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            return False
+        return True
 
     def reap(self) -> None:
         """Collect the processes that have exited."""
