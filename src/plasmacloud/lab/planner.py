@@ -38,6 +38,8 @@ def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], list[str]]:
     remarks: list[str] = []
     if names or (not request.scenarios and (general or not request.targets)):
         plans += _scenario_plans(request, names or request.preset.scenarios or tuple(SCENARIOS), general, remarks)
+        for target, own_names in request.preset.on_targets.items() if not names and not request.targets else ():
+            plans += _scenario_plans(request, own_names, (target,), remarks)
     elif general:
         raise ConfigError(f"{', '.join(request.scenarios)} cannot run on {', '.join(general)}", hint=_suite_targets())
     first: list[ScenarioPlan] = []

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from plasmacloud.lab.report.report import Report
     from plasmacloud.lab.scenarios.base import Scenario
 
-PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults")
+PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults", "complete")
 
 
 @click.group(

@@ -88,7 +88,8 @@ class Preset(msgspec.Struct, frozen=True):
     """A named set of defaults that determines how thorough a run is.
 
     ``trials`` maps scenario names to trial counts; other scenarios use their own defaults. ``scenarios`` run when the
-    user names none (empty means all). ``suites`` run in addition, each on its own target.
+    user names none (empty means all). ``suites`` run in addition, each on its own target. ``on_targets`` adds
+    scenarios by target.
     """
 
     name: str
@@ -99,6 +100,7 @@ class Preset(msgspec.Struct, frozen=True):
     shortened: str
     scenarios: tuple[str, ...] = ()
     suites: tuple[str, ...] = ()
+    on_targets: dict[str, tuple[str, ...]] = {}
 
 
 BASIC = (
@@ -297,6 +299,44 @@ FAULTS = Preset(
     scenarios=SUSTAINED_FAULTS,
 )
 
+_DATA_FAULTS = ("power-loss", "partition", "disk-full", "fsync-error", "torn-write", "rolling-restart")
+COMPLETE = Preset(
+    "complete",
+    {
+        **dict.fromkeys(FULL.suites, 3),
+        **QUICK.trials,
+        **dict.fromkeys(("vm-disk-full", "vm-disk-unmounted", "vm-disk-trim", "vm-store-lost"), 2),
+        **dict.fromkeys(("vm-disk-placement", "vm-storage-lost", "val13"), 1),
+        **dict.fromkeys(("cluster-shutdown", "disaster-recovery", "cluster-upgrade"), 1),
+        # These inject a different fault in each trial.
+        **dict.fromkeys(("vm-disk-error", "vm-disk-hang", "vm-power-cut-all"), 4),
+        **dict.fromkeys(("service-restart", "prismnet-ovn-leader", "prismnet-partition"), 6),
+        "vm-migration-faults": 14,
+        "vm-lifecycle": 12,
+        "iam-failover": 11,
+        "prismnet-processes": 10,
+        "leader-kill": 20,
+        "vm-power-cut": 10,
+        "vm-migration-under-load": 5,
+    },
+    hold_s=6.0,
+    load_s=3.0,
+    storm_s=20.0,
+    shortened="complete run: every component, with few trials of each fault",
+    suites=FULL.suites,
+    on_targets={
+        "lightningstor": (
+            *("s3-node-failure", "s3-sigv4", "s3-metadata-loss", "s3-store-restore", "s3-missing-mount"),
+            *_DATA_FAULTS,
+        ),
+        "flaredb": (
+            *("flaredb-node-failure", "flaredb-pd-failover", "flaredb-region-split", "flaredb-cross-cluster"),
+            *_DATA_FAULTS,
+        ),
+    },
+)
+"""The run from which the manual's table of measured failures is generated."""
+
 BUDGETED = Preset(
     "budgeted",
     {},
@@ -307,4 +347,4 @@ BUDGETED = Preset(
 )
 """The preset for runs with a time budget: fixed waits are shortened to leave more time for trials."""
 
-PRESETS = {preset.name: preset for preset in (FULL, QUICK, DEMO, RESILIENCE, FAULTS)}
+PRESETS = {preset.name: preset for preset in (FULL, QUICK, DEMO, RESILIENCE, FAULTS, COMPLETE)}

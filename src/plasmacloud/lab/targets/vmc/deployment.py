@@ -15,8 +15,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.target import NodeSpec, Target
 from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
@@ -54,6 +56,8 @@ class Hosts:
         self.replicas = 2
         self.small_disks = False
         """Whether each pool directory is a tmpfs that can be filled. Such a machine must not lose power."""
+        self.tls = False
+        """Whether disks, consoles and migrations use TLS. The store then has a second port, with TLS."""
         self._power_cuts = PowerCuts(logs)
         self._store = store
         self._logs = logs
@@ -107,7 +111,7 @@ class Hosts:
         directory, listen = self.pool_directory(host), f"{self.machines.address(host)}:{names.DISKS_PORT}"
         words = ["pool", "serve", "--name", names.POOL, "--data-dir", str(directory), "--listen", listen]
         words += ["--host", host] * (host in names.HOSTS) + ["--shared"] * self.shared
-        argv = [*PROGRAM, *words, "--replicas", str(self.replicas), "--insecure", "--endpoints", self._inside(host)]
+        argv = [*PROGRAM, *words, "--replicas", str(self.replicas), *self._access(host)]
         self._run(host, POOL, argv, None if self.shared else directory)
 
     async def disk_fault(self, host: str, action: SyncAction, *, delay_ms: float = 0.0) -> Syncs:
@@ -156,13 +160,20 @@ class Hosts:
     def start_keeper(self, host: str) -> None:
         """Start or restart `plasma host run` on a host."""
         listen = f"{self.machines.address(host)}:{names.CONSOLE_PORT}"
-        words = ["host", "run", "--name", host, "--data-dir", str(self.data / host), "--listen", listen, "--insecure"]
-        self._run(host, HOST, [*PROGRAM, *words, "--cpus", "8", "--memory", "2GiB", "--endpoints", self._inside(host)])
+        words = ["host", "run", "--name", host, "--data-dir", str(self.data / host), "--listen", listen]
+        self._run(host, HOST, [*PROGRAM, *words, "--cpus", "8", "--memory", "2GiB", *self._access(host)])
 
     def start_member(self, host: str) -> None:
         """Start or restart the host's store member."""
         spec = next(spec for spec in self._specs if spec.name == host)
-        self._run(host, MEMBER, self._store.argv(spec, self._specs), spec.data_dir)
+        argv = self._store.argv(spec, self._specs)
+        if self.tls:
+            files, urls = (
+                self._certificate(host),
+                f"https://{spec.client.host}:{names.STORE_TLS_PORT},{spec.client.url}",
+            )
+            argv += [f"--listen-client-urls={urls}", f"--cert-file={files.certificate}", f"--key-file={files.key}"]
+        self._run(host, MEMBER, argv, spec.data_dir)
 
     def kill_member(self, host: str) -> int:
         """Send SIGKILL to the host's store member and return its PID."""
@@ -170,6 +181,27 @@ class Hosts:
         pid = process.pid
         process.kill()
         return pid
+
+    def _access(self, host: str) -> list[str]:
+        """Return the flags with which a machine's servers reach the store and protect their own ports."""
+        if not self.tls:
+            return ["--insecure", "--endpoints", self._inside(host)]
+        files = self._certificate(host)
+        endpoints = ",".join(f"{self.machines.address(each)}:{names.STORE_TLS_PORT}" for each in names.HOSTS)
+        return [
+            f"--cacert={files.authority}",
+            f"--cert={files.certificate}",
+            f"--key={files.key}",
+            f"--endpoints={endpoints}",
+        ]
+
+    def _certificate(self, host: str) -> TlsFiles:
+        directory = self.data / "pki"
+        if not directory.exists():
+            pki.init_authority(directory)
+            for machine in self.machines.hosts:
+                pki.issue(directory, machine, [self.machines.address(machine)])
+        return TlsFiles.of(directory, host)
 
     def _inside(self, host: str) -> str:
         """Return the store's endpoints for programs on a host, with the local member first."""

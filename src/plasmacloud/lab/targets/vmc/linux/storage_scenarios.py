@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
-_STORM_TRIAL_S: Final = 40
+_STORM_TRIAL_S: Final = 19
+"""The mean duration of a trial on two idle cores. A slower machine takes longer than ``--minutes``."""
 
 
 class VmDiskError(scenarios.VmPowerCut):
@@ -41,6 +42,7 @@ class VmDiskError(scenarios.VmPowerCut):
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
     replicas = 2
     small_disks = False
+    tls = False
     may_restart = False
 
     def fault(self) -> HostFault:
@@ -65,6 +67,7 @@ class VmDiskError(scenarios.VmPowerCut):
         rig = super().rig(plan, data, recorder)
         assert isinstance(rig, VmRig)
         rig.hosts.replicas, rig.hosts.small_disks = int(plan.options.get("replicas", self.replicas)), self.small_disks
+        rig.hosts.tls = self.tls
         return rig
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
@@ -167,7 +170,8 @@ class VmDiskPlacement(VmDiskError):
     """Launches five more VMs at once."""
 
     name = "vm-disk-placement"
-    must_hold = "six VMs on three equal servers: their resyncs run together, and each server gets its share"
+    must_hold = "six VMs on three equal servers: their resyncs run together over TLS, and each server gets its share"
+    tls = True
     default_trials = 1
 
     def fault(self) -> HostFault:
