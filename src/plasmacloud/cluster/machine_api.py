@@ -36,7 +36,7 @@ from plasmacloud.cluster.supervisor.halt import Halt, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.certificate_callers import NotAllowed, admit_monitor
-from plasmacloud.common.authorization.guard import STALE
+from plasmacloud.common.authorization.guard import OPEN, STALE
 from plasmacloud.common.authorization.verifier import Stale, Verifier, open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
@@ -55,18 +55,17 @@ from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 
 _MAX_BODY_BYTES = 64 * 1024
-_PUBLIC = {"public": True}
 
 log = get_logger("cluster")
 
 
-@get("/livez", summary="Liveness of the process", media_type="text/plain", sync_to_thread=False, opt=_PUBLIC)
+@get("/livez", summary="Liveness of the process", media_type="text/plain", sync_to_thread=False, opt=OPEN)
 def livez() -> str:
     """Return 200 as long as the server answers requests."""
     return "ok\n"
 
 
-@get("/readyz", summary="Readiness of all roles", media_type="text/plain", sync_to_thread=False, opt=_PUBLIC)
+@get("/readyz", summary="Readiness of all roles", media_type="text/plain", sync_to_thread=False, opt=OPEN)
 def readyz(machine: Machine) -> Response[str]:
     """Return 200, or 503 with the problem of each role that is not ready."""
     state = read_state(machine.run_dir)
@@ -85,7 +84,7 @@ async def get_metrics(machine: Machine) -> Response[bytes]:
     summary="Get the CA certificate",
     media_type="application/x-pem-file",
     sync_to_thread=False,
-    opt=_PUBLIC,
+    opt=OPEN,
 )
 def get_authority(machine: Machine) -> bytes:
     """Return the cluster's CA certificate. A joining machine verifies it against the fingerprint in its token."""
@@ -94,7 +93,7 @@ def get_authority(machine: Machine) -> bytes:
     return (machine.pki / "ca.crt").read_bytes()
 
 
-@post("/v1/join", summary="Join the cluster", status_code=200, opt=_PUBLIC)
+@post("/v1/join", summary="Join the cluster", status_code=200, opt=OPEN)
 async def join(data: JoinRequest, gate: JoinService) -> JoinAnswer:
     """Admit a machine. The request is idempotent for the same machine."""
     return await gate.admit(data, time.time())
@@ -142,7 +141,7 @@ def _caller(request: Request[Any, Any, Any]) -> str:
 
 def _admit(connection: Connection, handler: BaseRouteHandler, machine: Machine, verifier: Verifier | None) -> None:
     """Apply the rules of a closed cluster. Raises `Problem`."""
-    if machine.tls is None or _PUBLIC.items() <= handler.opt.items():
+    if machine.tls is None or OPEN.items() <= handler.opt.items():
         return
     reads = connection.scope.get("method") in ("GET", "HEAD")
     roster, certificate = machine.tls.roster, client_certificate(connection.scope)
