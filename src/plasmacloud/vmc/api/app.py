@@ -11,16 +11,14 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.guard import OPEN, actor_of, log_request, needs
+from plasmacloud.common.authorization.guard import OPEN, log_request
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
-from plasmacloud.common.http_api.problems import STORE, answer_store_problem, refusals
+from plasmacloud.common.http_api.problems import answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
-from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.api.auth import Callers
 from plasmacloud.vmc.api.change_routes import CHANGE_ROUTES
 from plasmacloud.vmc.api.console_routes import CONSOLE_ROUTES
@@ -28,19 +26,16 @@ from plasmacloud.vmc.api.device_routes import DeviceRoutes
 from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, what_if_any_host_dies
 from plasmacloud.vmc.api.image_routes import ImageRoutes
-from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
+from plasmacloud.vmc.api.metrics import Metrics, get_metrics
 from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
 from plasmacloud.vmc.api.quota_routes import QuotaRoutes
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess, SnapshotRoutes
 from plasmacloud.vmc.api.task_routes import TASK_ROUTES
-from plasmacloud.vmc.api.usage import usage_metrics
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.service.vms import read_inventory
-from plasmacloud.vmc.service.what_if import simulate_host_loss
 
 MAX_BODY_BYTES = 256 * 1024
 
@@ -68,28 +63,6 @@ async def readyz(client: Client) -> Response[str]:
     except ClientError as error:
         return Response(f"{error}\n", status_code=503, media_type="text/plain")
     return Response("ok\n", media_type="text/plain")
-
-
-@get(
-    "/metrics",
-    summary="Prometheus metrics",
-    media_type="text/plain",
-    responses=refusals(STORE),
-    opt=needs("vm.read"),
-    tags=["process"],
-)
-async def get_metrics(
-    client: Client, metrics: Metrics, pools: PoolAccess, scope: Scope, usage: bool = True
-) -> Response[bytes]:
-    """Return the metrics of all hosts and VMs. Scraping any one API server is enough.
-
-    With `usage`, they include the CPU, memory, disk and network usage that the caller may see.
-    """
-    inventory, outlook = await read_inventory(client), await simulate_host_loss(client)
-    text = metrics.render(inventory, outlook, judge_networks(await read_state(client)))
-    if usage:
-        text += await usage_metrics(client, pools.tls, actor_of(scope), inventory)
-    return Response(text, media_type=CONTENT_TYPE)
 
 
 def make_app(
