@@ -30,6 +30,7 @@ from plasmacloud.vmc.api.metrics import Metrics, get_metrics
 from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
 from plasmacloud.vmc.api.quota_routes import QuotaRoutes
+from plasmacloud.vmc.api.rename_route import rename_vm
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess, SnapshotRoutes
 from plasmacloud.vmc.api.task_routes import TASK_ROUTES
 from plasmacloud.vmc.api.vm_actions import VmActions
@@ -93,6 +94,7 @@ def make_app(
             HostRoutes,
             *NETWORK_ROUTES,
             *CHANGE_ROUTES,
+            rename_vm,
             ImageRoutes,
             what_if_any_host_dies,
             *POOL_ROUTES,
