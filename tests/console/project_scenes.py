@@ -64,7 +64,7 @@ def two_projects() -> Story:
     story.cluster.put(REPORTS + "h1", Report(machine="h1", folder="/secret", others={"vms/vault@secret": 1}))
     for name, vm in story.snapshot().inventory.vms.items():
         assert vm.spec is not None
-        disk = {"uuid": vm.spec.uuid, "disk": vm.spec.disk, "pool": "default", "taker": "s1"}
+        disk = {"uuid": vm.spec.uuid, "disk": f"{name}-00000000", "pool": "default", "taker": "s1"}
         snapshot = Snapshot(id="0" * 16, name=f"of-{name.replace('@', '-')}", sizes={"": 1}, **disk)
         story.cluster.put(snapshot.key, snapshot)
     return story

@@ -159,7 +159,9 @@ def make_app(
     )
 
     def answered(method: str, scope: Scope, status: int, took_s: float) -> None:
-        log_request(log, method, scope, status, took_s)
+        is_read = scope["path"].startswith("/forms/")  # A dialog asks for a new preview after every few keys.
+        if not is_read or status >= 400:
+            log_request(log, method, scope, status, took_s)
 
     recorded = pages if audit is None else AuditedRequests(pages, audit)
     return ConsoleApp(

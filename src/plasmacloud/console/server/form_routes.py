@@ -5,6 +5,7 @@ The identity service is a separate server, so the requests of its forms are pass
 
 import re
 from typing import Final
+from urllib.parse import quote
 
 import msgspec
 from litestar import Response, post, route
@@ -24,9 +25,7 @@ from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.forms.model import ApiRequest, Entry, Form
 from plasmacloud.console.web.page_context import PageContext
 
-_OF_FORMS: Final = re.compile(
-    r"/iam(/v1/(?:users|groups|projects|bindings|api-tokens)(?:/[\w@:*-][\w.@:*-]*){0,2})", re.ASCII
-)
+_OF_FORMS: Final = re.compile(r"/iam(/v1/(?:users|groups|projects|bindings|api-tokens)(?:/[^./][^/]*){0,2})")
 
 
 class FormQuestion(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,7 +126,7 @@ async def forward_to_iam(
         raise Problem(INVALID, "this is not a valid name of a user, group, project or token")
     mark_recorded()
     answer = await identities.forward(
-        request.method, found[1], await request.body(), request.headers.get("authorization", "")
+        request.method, quote(found[1]), await request.body(), request.headers.get("authorization", "")
     )
     return Response(answer.body, status_code=answer.status, media_type="application/json", headers=HEADERS)
 

@@ -108,6 +108,7 @@ def _user_actions(scene: PageContext, user: User) -> Markup:
     return actions(
         button(scene, "iam bind", subject=name),
         button(scene, "iam user passwd", name=name) if has_password else None,
+        button(scene, "iam totp reset", name=name) if has_password else None,
         button(scene, "iam user enable" if user.disabled else "iam user disable", name=name),
         button(scene, "iam user delete", name=name),
     )

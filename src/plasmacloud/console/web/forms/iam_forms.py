@@ -84,6 +84,17 @@ IAM_FORMS: Final = (
         retype="name",
     ),
     Form(
+        command="iam totp reset",
+        button="Reset 2FA",
+        title="Reset the second factor of {name}",
+        warning="The user can then sign in with their password alone. Check their identity first.",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="DELETE /iam/v1/users/{name}/second-factor",
+        fields=(_NAME,),
+        done="Removed the second factor of {name}",
+    ),
+    Form(
         command="iam group put",
         button="Save group",
         title="Set the members of a group",
