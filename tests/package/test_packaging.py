@@ -88,6 +88,10 @@ def test_an_installed_wheel_finds_its_compiled_modules(tmp_path: Path) -> None:
     for name, digest, _ in records[:-1]:
         actual = base64.urlsafe_b64encode(hashlib.sha256((site / name).read_bytes()).digest()).decode().rstrip("=")
         assert digest == f"sha256={actual}"
+    web = ROOT / "src/plasmacloud/console/web"
+    assets = {str(file.relative_to(ROOT / "src")) for file in web.rglob("*") if file.suffix in (".js", ".css")}
+    assert assets
+    assert assets <= set(names), "the build leaves out what .gitignore matches"
     assert (site / installation.LOCK_IN_WHEEL).read_text() == "msgspec==1\n"
     assert (find_binaries(site / "plasmacloud") or {}).keys() == MODULES.keys()
 

@@ -68,7 +68,7 @@ def assemble(root: Path, version: str, directory: Path) -> Path:
     """Add the command, the unit and the control files to ``root``, and pack it into ``directory``."""
     _write(root / systemd.PACKAGED_COMMAND.lstrip("/"), (FILES / "plasma").read_text(), 0o755)
     _write(root / systemd.PACKAGED_UNIT.relative_to("/"), systemd.packaged_unit_text())
-    _write(root / "usr/share/doc/plasmacloud/copyright", (REPOSITORY / "LICENSE").read_text())
+    _write(root / "usr/share/doc/plasmacloud/copyright", _copyright())
     files = sorted(file for file in root.rglob("*") if file.is_file() and not file.is_symlink())
     sums = (f"{hashlib.md5(file.read_bytes()).hexdigest()}  {file.relative_to(root)}\n" for file in files)
     _write(root / "DEBIAN/md5sums", "".join(sums))
@@ -88,6 +88,18 @@ def assemble(root: Path, version: str, directory: Path) -> Path:
     unfinished = package.with_suffix(".unfinished")
     run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z3", "--build", root, unfinished)
     return unfinished.replace(package)
+
+
+def _copyright() -> str:
+    return f"""PlasmaCloud is licensed under the Apache License 2.0, which follows below.
+
+This package also includes other works under their own licences, below {PACKAGED}/lib/*/site-packages:
+
+- Python libraries, each with its licence in its *.dist-info folder.
+- xterm.js and uPlot (MIT) and noVNC (MPL-2.0, parts MIT and BSD), with their licences in
+  plasmacloud/console/web/vendor.
+
+{(REPOSITORY / "LICENSE").read_text()}"""
 
 
 def _dependencies(lock: str, cache: Path) -> Path:

@@ -35,8 +35,19 @@ class Cluster:
         """Return the other two machines."""
         return [each for each in self.machines if each is not machine]
 
+    def wait_until_ready(self) -> None:
+        """Wait until all roles of all machines are ready."""
+
+        def ready() -> bool:
+            members = self.first.read("plasma cluster members")
+            expect(len(re.findall(r"(?m)^n\d +\S+ +ready ", members)) == len(self.machines), members)
+            return True
+
+        wait_for("all roles to be ready", ready, every_s=4.0)
+
     def wait_until_protected(self) -> None:
-        """Wait until any one machine may fail."""
+        """Wait until all roles are ready, and any one machine may fail."""
+        self.wait_until_ready()
         self.first.retry("plasma status", "Any one host may die")
 
     def host_of(self, vm: str) -> Machine:

@@ -28,15 +28,16 @@ def set_up_networks(cluster: Cluster) -> None:
         table = (
             f'[network]\ntunnel-interface = "eth1"\ntunnel-address = "10.1.0.{machine.number}/24"\nuplink = ["eth2"]'
         )
-        if "[network]" not in machine.read("cat /etc/plasma/server.toml"):
-            machine.run(f"cat >>/etc/plasma/server.toml <<END\n\n{table}\nEND\nplasma server --reload")
-    first.retry("plasma network status", "n3")
+        machine.run(f"cat >>/etc/plasma/server.toml <<END\n\n{table}\nEND\nplasma server --reload")
+    first.retry("plasma network status", "any one host may die")
+    cluster.wait_until_ready()
     first.run("plasma image import /mnt/nas/web.img --as web")
     first.run("plasma network create lan --subnet 10.10.0.0/24")
     for vm in ("web1", "web2"):
         first.run(f"plasma vm launch web {vm} --memory 128MiB --network lan --spread web")
     first.run(f"plasma network router create gw --network lan --address {_ROUTER}/24 --via {UPSTREAM_ROUTER}")
-    first.run(f"plasma network group create web --member web1 --allow tcp/80 --allow tcp/{_ECHO_PORT} --allow icmp")
+    allowed = f"--allow tcp/22 --allow tcp/80 --allow tcp/{_ECHO_PORT} --allow icmp"
+    first.run(f"plasma network group create web --member web1 {allowed}")
     first.run(f"plasma network floating create www --address {_FLOATING} --to web1")
     first.run("plasma network list")
 
@@ -44,7 +45,8 @@ def set_up_networks(cluster: Cluster) -> None:
 def check_networks(cluster: Cluster) -> None:
     """Check DHCP, DNS, NAT, the floating address, large packets, and migrations under TCP load."""
     first = cluster.first
-    expect(cluster.host_of("web1") is not cluster.host_of("web2"), "the VMs share a host, so no tunnel is used")
+    if cluster.host_of("web1") is cluster.host_of("web2"):  # Their traffic would use no tunnel.
+        first.run("plasma vm migrate web2 --within 5m")
     for vm, address in (("web1", "10.10.0.2"), ("web2", "10.10.0.3")):
         first.retry(f"plasma vm console {vm} --log | grep 'lease of'", address)
         expect(f"mtu {_MTU}" in first.in_guest(vm, "ip address show eth0"), f"{vm} has not received its MTU")

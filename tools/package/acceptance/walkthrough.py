@@ -34,7 +34,7 @@ def main(directory: str, base: str, names: str, *cgroups: str) -> int:
     cluster = Cluster([Machine(number, Path(directory), Path(base), share, groups) for number in (1, 2, 3)])
     on_each(cluster.machines, Machine.power_on)
     if not names.startswith("install"):
-        cluster.first.retry("plasma cluster members")
+        cluster.wait_until_ready()
     for name in names.split(","):
         print(f"==== {name}: {STEPS[name].__doc__}\n", flush=True)
         started = time.monotonic()
