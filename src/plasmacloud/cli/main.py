@@ -141,9 +141,13 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
     """
     settings = make_settings(**options)
     if ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT:
-        settings.unreachable_hint = default_endpoint_hint()
+        settings.unreachable_hint, settings.endpoints_given = default_endpoint_hint(), False
         if settings.tls is None:
             settings = own_cluster(settings)
+    elif ctx.get_parameter_source("endpoints") is ParameterSource.COMMANDLINE and (
+        ctx.get_parameter_source("api") is not ParameterSource.COMMANDLINE
+    ):
+        settings.api = ""  # A flag overrides the environment and the configuration file.
     ctx.obj = settings
 
 

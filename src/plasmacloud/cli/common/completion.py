@@ -5,12 +5,8 @@ command line.
 """
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
-
-if TYPE_CHECKING:
-    from plasmacloud.vmc.model.inventory import Inventory
 
 _ANSWER_S = 0.5
 
@@ -32,32 +28,36 @@ def targets(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> li
 
 def vms(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete VM names, if the cluster answers quickly."""
-    inventory = _inventory(ctx)
-    return [] if inventory is None else _beginning_with(incomplete, [*inventory.vms])
+    return _beginning_with(incomplete, _names(ctx)[0])
 
 
 def hosts(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete host names, if the cluster answers quickly."""
-    inventory = _inventory(ctx)
-    return [] if inventory is None else _beginning_with(incomplete, [*inventory.hosts])
+    return _beginning_with(incomplete, _names(ctx)[1])
 
 
-def _inventory(ctx: click.Context) -> "Inventory | None":
+def _names(ctx: click.Context) -> tuple[list[str], list[str]]:
+    """Return the names of the VMs, as they are typed in the chosen project, and those of the hosts."""
     from plasmacloud.base.errors import PlasmaError
+    from plasmacloud.cli.common.cloud.command import CloudSettings
     from plasmacloud.cli.common.local_endpoints import own_cluster
     from plasmacloud.cli.common.settings import DEFAULT_ENDPOINTS, make_settings
-    from plasmacloud.vmc.service.vms import read_inventory
+    from plasmacloud.common.authorization.projects import relative_name
 
     said = ctx.find_root().params
-    files = {name: said.get(name) for name in ("cacert", "cert", "key")}
+    shared = ("cacert", "cert", "key", "api", "api_token_file", "project")
+    given = {name: ctx.params.get(name) or said.get(name) for name in shared}
     endpoints = ctx.params.get("endpoints") or said["endpoints"]
     try:
-        settings = make_settings(endpoints=endpoints, timeout=_ANSWER_S, output="table", no_color=True, **files)
+        settings = make_settings(endpoints=endpoints, timeout=_ANSWER_S, output="table", no_color=True, **given)
         if endpoints == DEFAULT_ENDPOINTS:
+            settings.endpoints_given = False
             settings = own_cluster(settings)
-        return settings.run(read_inventory)
+        chosen = CloudSettings(settings)
+        inventory = chosen.run(lambda cloud: cloud.inventory())
     except PlasmaError:
-        return None
+        return [], []
+    return [relative_name(vm, chosen.project or "default") for vm in inventory.vms], [*inventory.hosts]
 
 
 def _beginning_with(incomplete: str, names: list[str]) -> list[str]:

@@ -22,16 +22,11 @@ def own_cluster(settings: Settings) -> Settings:
         machine, _ = read_machine(file, lambda _roles: ())
     except ConfigError:  # `plasma server` reports configuration errors
         return settings
-    return Settings(
-        endpoints=f"@{machine.endpoints_file}",
-        timeout_s=settings.timeout_s,
-        output=settings.output,
-        tls=machine.tls,
-        user=settings.user,
-        password_file=settings.password_file,
-        own_cluster=True,
-        unreachable_hint="check that `plasma server` is running on the store's machines: systemctl status plasma",
-    )
+    own = settings.with_endpoints(f"@{machine.endpoints_file}")
+    own.tls, own.own_cluster = machine.tls, True
+    own.machine_url = f"{machine.scheme}://{f'[{machine.address}]' if ':' in machine.address else machine.address}"
+    own.unreachable_hint = "check that `plasma server` is running on the store's machines: systemctl status plasma"
+    return own
 
 
 def default_endpoint_hint() -> str:
@@ -39,7 +34,7 @@ def default_endpoint_hint() -> str:
     file = _config_file()
     if os.path.exists(file):
         return f"pass --endpoints, or omit the TLS flags and make sure that {file} is valid and readable"
-    return "start a cluster with `plasma up`, or name one with --endpoints"
+    return "start a cluster with `plasma up`, or name one with --endpoints or `plasma login`"
 
 
 def _config_file() -> Path:

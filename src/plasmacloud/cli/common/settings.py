@@ -65,6 +65,12 @@ class Settings:
         self.password_file = password_file
         self.timeout_s = timeout_s
         self.output = output
+        self.endpoints_given = True
+        self.machine_url = ""
+        """This machine's scheme and address, without a port, if ``own_cluster`` is true."""
+        self.api = ""
+        self.api_token_file: Path | None = None
+        self.project = ""
 
     def with_changes(
         self,
@@ -86,16 +92,15 @@ class Settings:
         elsewhere = self.own_cluster and endpoints is not None
         if password_file is not None:
             user = (user or self.user or "").partition(":")[0]
-        return Settings(
-            endpoints=endpoints or self.endpoints,
-            timeout_s=self.timeout_s if timeout is None else timeout,
-            output=output or self.output,
-            tls=_tls_files(cacert, cert, key, None if elsewhere else self.tls),
-            own_cluster=self.own_cluster and not elsewhere,
-            unreachable_hint=_CHECK_ENDPOINTS if endpoints else self.unreachable_hint,
-            user=user or self.user,
-            password_file=password_file or self.password_file,
-        )
+        changed = self.with_endpoints(endpoints)
+        changed.timeout_s = self.timeout_s if timeout is None else timeout
+        changed.output = output or self.output
+        changed.tls = _tls_files(cacert, cert, key, None if elsewhere else self.tls)
+        changed.own_cluster = self.own_cluster and not elsewhere
+        changed.user, changed.password_file = user or self.user, password_file or self.password_file
+        if endpoints:
+            changed.unreachable_hint, changed.endpoints_given, changed.api = _CHECK_ENDPOINTS, True, ""
+        return changed
 
     def with_endpoints(self, endpoints: str | None) -> "Settings":
         """Return a copy with other endpoints, if any are given."""
@@ -200,6 +205,21 @@ def root_options(command: Command) -> Command:
             help="Store members to connect to.",
         ),
         click.option(
+            "--api",
+            metavar="URL,…",
+            show_envvar=True,
+            help="API servers for the VM, image, network, host, task and status commands.  [default: those that "
+            "`plasma login` has found, unless --endpoints is given]",
+        ),
+        click.option(
+            "--api-token-file",
+            type=_FILE,
+            metavar="FILE",
+            show_envvar=True,
+            help="An API token to use instead of a login.",
+        ),
+        click.option("--project", metavar="NAME", show_envvar=True, help="The project of VMs, images and networks."),
+        click.option(
             "--timeout",
             type=Duration(),
             metavar="TIME",
@@ -270,6 +290,9 @@ def make_settings(
     key: Path | None = None,
     user: str | None = None,
     password_file: Path | None = None,
+    api: str | None = None,
+    api_token_file: Path | None = None,
+    project: str | None = None,
 ) -> Settings:
     """Build the settings from the root command's options."""
     errors.use_color(not (no_color or os.environ.get("NO_COLOR")))
@@ -278,9 +301,11 @@ def make_settings(
     ctx = click.get_current_context(silent=True)
     if user and ctx is not None and ctx.get_parameter_source("password_file") is ParameterSource.COMMANDLINE:
         user = user.partition(":")[0]  # only the flag overrides a password in --user, not the variable
-    return Settings(
+    settings = Settings(
         endpoints=endpoints, timeout_s=timeout, output=output, tls=tls, user=user, password_file=password_file
     )
+    settings.api, settings.api_token_file, settings.project = api or "", api_token_file, project or ""
+    return settings
 
 
 def _tls_files(

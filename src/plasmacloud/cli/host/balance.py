@@ -6,9 +6,9 @@ import click
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.progress import WaitTimeout, follow, safe
 
 if TYPE_CHECKING:
@@ -27,21 +27,24 @@ class NotBalanced(PlasmaError):
 
 @click.command(epilog=examples("plasma host balance --dry-run", "plasma host balance"))
 @click.option("--dry-run", is_flag=True, help="Only show which VMs would move, and where.")
-@cluster_command
-def balance(settings: Settings, dry_run: bool) -> None:
+@cloud_command
+def balance(settings: CloudSettings, dry_run: bool) -> None:
     """Live-migrate VMs from loaded hosts to emptier ones until the load is about equal.
 
     VMs move one at a time. A move is skipped if it would leave another VM without failover capacity. After Ctrl-C, VMs
     that have not moved yet stay where they are. The exit code is 9 if a VM could not move.
     """
-    from plasmacloud.vmc.service.vms import read_inventory
+    from plasmacloud.vmc.service.vms import VmError
 
-    before = settings.run(read_inventory)
+    state = settings.run(lambda cloud: cloud.state("inventory"))
+    if not state.complete:
+        raise VmError("balancing needs a role for all projects, because it has to know the load of every host")
+    before = state.inventory
     if dry_run:
         _print_plan(settings, before)
         return
     moved, stayed = _carry_out(settings)
-    after = settings.run(read_inventory)
+    after = settings.run(lambda cloud: cloud.inventory())
     if settings.output != "table":
         emit({"moved": moved, "stayed": stayed, "hosts": _fullness(before, after)}, settings.output)
     else:
@@ -50,7 +53,7 @@ def balance(settings: Settings, dry_run: bool) -> None:
         raise NotBalanced("\n  ".join(["not all VMs could move", *map(safe, stayed.values())]))
 
 
-def _print_plan(settings: Settings, inventory: "Inventory") -> None:
+def _print_plan(settings: CloudSettings, inventory: "Inventory") -> None:
     from plasmacloud.vmc.service.balance import plan
 
     moves, after = plan(inventory)
@@ -67,7 +70,7 @@ def _print_plan(settings: Settings, inventory: "Inventory") -> None:
     _print_load(inventory, after, then="THEN")
 
 
-def _carry_out(settings: Settings) -> tuple[dict[str, str], dict[str, str]]:
+def _carry_out(settings: CloudSettings) -> tuple[dict[str, str], dict[str, str]]:
     """Migrate VMs, planning again after each move. Return the new host of each moved VM, and why the others stayed."""
     from plasmacloud.vmc.service import vms
     from plasmacloud.vmc.service.balance import next_move, vms_in_transition
@@ -75,7 +78,7 @@ def _carry_out(settings: Settings) -> tuple[dict[str, str], dict[str, str]]:
     moved: dict[str, str] = {}
     stayed: dict[str, str] = {}
     while True:
-        inventory = settings.run(vms.read_inventory)
+        inventory = settings.run(lambda cloud: cloud.inventory())
         if others := vms_in_transition(inventory):
             named = ", ".join(map(safe, others[:5]))
             raise NotBalanced(
@@ -92,14 +95,11 @@ def _carry_out(settings: Settings) -> tuple[dict[str, str], dict[str, str]]:
             stayed[move.vm] = str(error)
 
 
-def _move(settings: Settings, vm: str, target: str) -> None:
-    from plasmacloud.vmc.service import vms
+def _move(settings: CloudSettings, vm: str, target: str) -> None:
     from plasmacloud.vmc.service.convergence import has_moved
 
     settings.run(
-        lambda client: follow(
-            client, vm, lambda client: vms.migrate(client, vm, target), _MIGRATION_TIMEOUT_S, has_moved
-        )
+        lambda cloud: follow(cloud, vm, lambda cloud: cloud.migrate(vm, target), _MIGRATION_TIMEOUT_S, has_moved)
     )
 
 

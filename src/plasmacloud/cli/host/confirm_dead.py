@@ -5,9 +5,9 @@ import getpass
 import click
 
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
 def _login_name() -> str:
@@ -26,8 +26,8 @@ def _login_name() -> str:
 @click.argument("name", shell_complete=completion.hosts)
 @click.option("--reason", required=True, metavar="TEXT", help="How you know that it is dead; shown with the host.")
 @click.option("--operator", default=_login_name, metavar="NAME", help="Who confirms it.  [default: your login name]")
-@cluster_command
-def confirm_dead(settings: Settings, name: str, reason: str, operator: str) -> None:
+@cloud_command
+def confirm_dead(settings: CloudSettings, name: str, reason: str, operator: str) -> None:
     """Declare a lost host dead, so that its VMs fail over immediately.
 
     Normally the controller waits before a failover: briefly for a single host, 30 seconds if most hosts are lost, and
@@ -35,11 +35,9 @@ def confirm_dead(settings: Settings, name: str, reason: str, operator: str) -> N
     host first, so a mistaken confirmation loses no data, but it restarts the VMs. The command is refused while the host
     is alive, and the confirmation is cleared when the host returns.
     """
-    from plasmacloud.vmc.service.confirm_dead import confirm_dead
-
     if not operator.strip() or not reason.strip():
         raise click.UsageError("--reason and --operator must not be empty")
-    settings.run(lambda client: confirm_dead(client, name, operator=operator.strip(), reason=reason.strip()))
+    operator = settings.run(lambda cloud: cloud.confirm_dead(name, operator.strip(), reason.strip()))
     if settings.output == "table":
         click.echo(f"{name} confirmed dead by {operator.strip()}; see `plasma vm list --watch`")
     else:

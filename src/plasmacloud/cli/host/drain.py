@@ -8,14 +8,15 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.host.what_if import choice_cells, choices_plain
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.controller.drain import Progress
     from plasmacloud.vmc.model.inventory import Inventory
 
@@ -59,8 +60,8 @@ class _Wait(Duration):
     metavar="SECONDS",
     help="How long to wait for the host to become empty.",
 )
-@cluster_command
-def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run: bool, wait_s: float) -> int:
+@cloud_command
+def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry_run: bool, wait_s: float) -> int:
     """Move all VMs off a host, and place no new VMs on it.
 
     VMs are live-migrated one at a time. A VM that cannot be migrated is shut down and restarted on another host. The
@@ -70,7 +71,7 @@ def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run:
     if dry_run:
         return _print_plan(settings, name, keep_disks=keep_disks)
     if wait_s == 0:
-        settings.run(lambda client: _request_drain(client, name, reason, keep_disks=keep_disks))
+        settings.run(lambda cloud: cloud.drain(name, reason, keep_disks=keep_disks))
         if settings.output == "table":
             click.echo(f"{name}: drain requested")
         else:
@@ -78,7 +79,7 @@ def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run:
         return ExitCode.OK
     following = _DrainWatcher(name)
     try:
-        progress = settings.run(lambda client: following.run(client, reason, wait_s, keep_disks=keep_disks))
+        progress = settings.run(lambda cloud: following.run(cloud, reason, wait_s, keep_disks=keep_disks))
     except KeyboardInterrupt:
         if following.ordered:
             errors.say(f"the drain of {name} continues; cancel it with `plasma host undrain {name}`")
@@ -86,24 +87,21 @@ def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run:
     return _print_result(settings, name, progress, following.passed_s)
 
 
-async def _request_drain(client: "Client", name: str, reason: str, *, keep_disks: bool) -> None:
-    from plasmacloud.vmc.service import hosts
-
-    await hosts.drain(client, name, reason=reason, disks=not keep_disks)
-
-
-def _print_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
+def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
     from plasmacloud.vmc.controller.drain import departures
-    from plasmacloud.vmc.model.replica_status import read_replica_status
+    from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.hosts import no_such_host
-    from plasmacloud.vmc.service.vms import read_inventory
+    from plasmacloud.vmc.service.vms import VmError
     from plasmacloud.vmc.storage.placement import Placement
 
-    inventory = settings.run(read_inventory)
+    state = settings.run(lambda cloud: cloud.state("inventory", "replicas"))
+    if not state.complete:
+        raise VmError("planning a drain needs a role for all projects", hint=f"see `plasma host show {name}`")
+    inventory = state.inventory
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)
     choices = departures(inventory, name)
-    disks = sorted(Placement(inventory, settings.run(read_replica_status)).on_host(name))
+    disks = sorted(Placement(inventory, replica_status_in(state.view)).on_host(name))
     staying = sum(not choice.host for choice in choices.values())
     if settings.output != "table":
         emit({"name": name, "empty": not staying, "vms": choices_plain(choices)}, settings.output)
@@ -116,7 +114,7 @@ def _print_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     return ExitCode.INCOMPLETE if staying else ExitCode.OK
 
 
-def _print_result(settings: Settings, name: str, progress: "Progress", took_s: float) -> int:
+def _print_result(settings: CloudSettings, name: str, progress: "Progress", took_s: float) -> int:
     """Print where the host's VMs ended up, and return the exit code."""
     incomplete = bool(progress.staying or progress.down)
     if settings.output != "table":
@@ -144,21 +142,20 @@ class _DrainWatcher:
         self.ordered = False
         self.passed_s = 0.0
 
-    async def run(self, client: "Client", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
+    async def run(self, cloud: "Cloud", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
         """Return the final progress of the drain. Raises `WaitTimeout` on timeout."""
         from plasmacloud.cli.vm.disk_wait import wait_for_drained_disks
         from plasmacloud.vmc.controller.drain import progress
         from plasmacloud.vmc.model.inventory import InventoryReader
-        from plasmacloud.vmc.service.vms import PREFIXES
 
         clock = asyncio.get_running_loop().time
         began_s = clock()
         reader = InventoryReader()
         in_force = False
-        async with client.mirror(PREFIXES) as mirror:
+        async with cloud.mirror("inventory") as mirror:
             before = reader.read(mirror.view)
             self.ordered = True  # from here on, the request may have been stored
-            await _request_drain(client, self._name, reason, keep_disks=keep_disks)
+            await cloud.drain(self._name, reason, keep_disks=keep_disks)
             while True:
                 revision, now = mirror.revision, reader.read(mirror.view)
                 self.passed_s = clock() - began_s
@@ -172,7 +169,7 @@ class _DrainWatcher:
                     self._say(self._name, f"draining; VMs to move: {', '.join(so_far.leaving) or 'none'}")
                 in_force = drained
                 if in_force and not so_far.leaving:
-                    if needed := await wait_for_drained_disks(client, self._name, wait_s - self.passed_s):
+                    if needed := await wait_for_drained_disks(cloud, self._name, wait_s - self.passed_s):
                         self._say(
                             self._name,
                             f"must stay powered on: it has the only copy of the disks of {', '.join(needed)}",

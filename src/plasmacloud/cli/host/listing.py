@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ _MIB = 1 << 20
 @click.command(
     epilog=examples("plasma host list", "plasma host list -o json | jq -r '.[] | select(.state == \"lost\").name'")
 )
-@cluster_command
-def list_hosts(settings: Settings) -> None:
+@cloud_command
+def list_hosts(settings: CloudSettings) -> None:
     """List the hosts.
 
     \b
@@ -36,10 +36,7 @@ def list_hosts(settings: Settings) -> None:
     """
     import msgspec
 
-    from plasmacloud.vmc.service.host_status import host_statuses
-    from plasmacloud.vmc.service.vms import read_inventory
-
-    hosts = host_statuses(settings.run(read_inventory))
+    hosts = settings.run(lambda cloud: cloud.hosts())
     if settings.output != "table":
         emit(msgspec.to_builtins(hosts), settings.output)
         return

@@ -3,22 +3,21 @@
 import click
 
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
 @click.command(epilog=examples("plasma host drain h1 && ssh h1 systemctl stop plasma-host && plasma host remove h1"))
 @click.argument("name", shell_complete=completion.hosts)
-@cluster_command
-def remove(settings: Settings, name: str) -> None:
+@cloud_command
+def remove(settings: CloudSettings, name: str) -> None:
     """Remove a host permanently, together with its drain.
 
     Refused while the host is alive or still has VMs. A removed host that is started again rejoins the cluster.
     """
-    from plasmacloud.vmc.service import hosts
 
-    settings.run(lambda client: hosts.remove(client, name))
+    settings.run(lambda cloud: cloud.remove_host(name))
     if settings.output == "table":
         click.echo(f"{name} is removed")
     else:

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.host.listing import memory_share, share
 from plasmacloud.cli.vm.progress import safe
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 @click.command(epilog=examples("plasma host show h1", "plasma host show h1 -o json | jq .pools"))
 @click.argument("name", shell_complete=completion.hosts)
-@cluster_command
-def show(settings: Settings, name: str) -> None:
+@cloud_command
+def show(settings: CloudSettings, name: str) -> None:
     """Show a host's capabilities, reachable pools and networks, and VMs.
 
     The accelerator shown is the one with which the host has booted a guest. For each VM, the table shows where it would
@@ -26,9 +26,7 @@ def show(settings: Settings, name: str) -> None:
     """
     import msgspec
 
-    from plasmacloud.vmc.service.host_details import read_host
-
-    host = settings.run(lambda client: read_host(client, name))
+    host = settings.run(lambda cloud: cloud.host(name))
     if settings.output != "table":
         emit(msgspec.to_builtins(host), settings.output)
         return

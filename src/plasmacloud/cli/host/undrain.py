@@ -6,13 +6,13 @@ import click
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.progress import WaitTimeout, follow, safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
 
@@ -29,20 +29,18 @@ class _NotBack(PlasmaError):
 @click.command(epilog=examples("plasma host undrain h1", "plasma host undrain h1 --bring-back"))
 @click.argument("name", shell_complete=completion.hosts)
 @click.option("--bring-back", is_flag=True, help="Live-migrate the VMs back that the drain moved away.")
-@cluster_command
-def undrain(settings: Settings, name: str, bring_back: bool) -> None:
+@cloud_command
+def undrain(settings: CloudSettings, name: str, bring_back: bool) -> None:
     """Let a drained host accept VMs again.
 
     Its former VMs return only with --bring-back, one at a time. After Ctrl-C, VMs that have not moved yet stay where
     they are. The exit code is 9 if a VM could not move.
     """
 
-    async def work(client: "Client") -> tuple[bool, tuple[str, ...]]:
-        from plasmacloud.vmc.service import hosts
-        from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
+    async def work(cloud: "Cloud") -> tuple[bool, tuple[str, ...]]:
 
-        away = await read_evacuated_vms(client, name) if bring_back else ()
-        return await hosts.undrain(client, name), away
+        away = await cloud.evacuated_vms(name) if bring_back else ()
+        return await cloud.undrain(name), away
 
     was_drained, away = settings.run(work)
     if settings.output == "table":
@@ -57,7 +55,7 @@ def undrain(settings: Settings, name: str, bring_back: bool) -> None:
         raise _NotBack("\n  ".join(["not all VMs could move back", *map(safe, stayed.values())]))
 
 
-def _bring_back(settings: Settings, host: str, away: tuple[str, ...]) -> dict[str, str]:
+def _bring_back(settings: CloudSettings, host: str, away: tuple[str, ...]) -> dict[str, str]:
     """Migrate the VMs to ``host`` one at a time. Return the reason for each VM that did not move."""
     from plasmacloud.vmc.service.vms import VmError
 
@@ -71,8 +69,7 @@ def _bring_back(settings: Settings, host: str, away: tuple[str, ...]) -> dict[st
     return stayed
 
 
-def _move(settings: Settings, vm: str, host: str) -> None:
-    from plasmacloud.vmc.service import vms
+def _move(settings: CloudSettings, vm: str, host: str) -> None:
     from plasmacloud.vmc.service.convergence import has_moved, has_stayed
 
     def is_back(now: "Vm | None", ordered: "VmSpec") -> bool:
@@ -80,6 +77,4 @@ def _move(settings: Settings, vm: str, host: str) -> None:
         here = now is not None and now.owner is not None and now.owner.host == host
         return (here and has_stayed(now, ordered)) or has_moved(now, ordered)
 
-    settings.run(
-        lambda client: follow(client, vm, lambda client: vms.migrate(client, vm, host), _MIGRATION_TIMEOUT_S, is_back)
-    )
+    settings.run(lambda cloud: follow(cloud, vm, lambda cloud: cloud.migrate(vm, host), _MIGRATION_TIMEOUT_S, is_back))

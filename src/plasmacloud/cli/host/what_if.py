@@ -7,9 +7,9 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 @click.command(epilog=examples("plasma host what-if", "plasma host what-if h1", "plasma host what-if -o json"))
 @click.argument("name", required=False, shell_complete=completion.hosts)
-@cluster_command
-def what_if(settings: Settings, name: str | None) -> int:
+@cloud_command
+def what_if(settings: CloudSettings, name: str | None) -> int:
     """Show what would happen if the host NAME, or any one host, died now.
 
     Uses the same placement as a real failover. The whole machine counts: the exit code is 1 if a VM could not
@@ -28,9 +28,7 @@ def what_if(settings: Settings, name: str | None) -> int:
     """
     import msgspec
 
-    from plasmacloud.vmc.service.what_if import simulate_host_loss
-
-    outlook = settings.run(lambda client: simulate_host_loss(client, name))
+    outlook = settings.run(lambda cloud: cloud.what_if(name))
     code = ExitCode.OK if outlook.may_die else ExitCode.FAILED
     if settings.output != "table":
         emit(msgspec.to_builtins(outlook), settings.output)
@@ -58,7 +56,7 @@ def _why_not(outlook: "Outlook") -> str:
 
     reasons = []
     for risk in (risk for host in outlook.hosts for risk in host.risks):
-        if risk.kind is Kind.HOST:
+        if risk.kind is Kind.HOST and risk.vms:
             count = len(risk.vms)
             reasons.append(f"{count} VM{'s' if count > 1 else ''} of {risk.machine} would not fit on another host")
         elif risk.kind is Kind.SUSPENDED:

@@ -1,6 +1,7 @@
 """`plasma login`, `plasma logout` and `plasma whoami`."""
 
 import asyncio
+import re
 import sys
 import time
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
+import msgspec
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.cli.common.errors import say
@@ -17,9 +19,21 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Duration, Settings
+from plasmacloud.common.authorization.projects import PROJECT_PATTERN, check_project
+from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.iam.client.discovery import refresh_servers
 from plasmacloud.iam.client.errors import Refused
 from plasmacloud.iam.client.provider_login import log_in_by_browser, log_in_by_device
-from plasmacloud.iam.client.session import Credentials, ask, at, forget_credentials, keep_tokens, read_credentials
+from plasmacloud.iam.client.session import (
+    Credentials,
+    ask,
+    ask_as_user,
+    at,
+    forget_credentials,
+    keep_tokens,
+    read_credentials,
+    write_credentials,
+)
 
 _PROVIDER_S: Final = 20.0
 """The minimum timeout for requests that make the identity server call an OpenID provider, possibly several times."""
@@ -46,6 +60,8 @@ class NotRevoked(PlasmaError):
 @CA_OPTION
 @click.option("--cert", type=FILE, help="Log in as the holder of this certificate (PEM).")
 @click.option("--key", type=FILE, help="The key of --cert.")
+@click.option("--api", metavar="URL,…", help="API servers, if not those that the cluster announces, as behind NAT.")
+@click.option("--project", metavar="NAME", help="The default project.  [default: your only project, if you have one]")
 @click.option("--password-file", type=FILE, metavar="FILE", help="File with the password; - for standard input.")
 @click.option("--code", metavar="CODE", help="The code of your second factor; asked for in a terminal if needed.")
 @click.option("--provider", metavar="NAME", help="Log in through an OpenID provider (plasma iam provider).")
@@ -71,10 +87,14 @@ def login(
     device: bool,
     callback_port: int | None,
     wait: float,
+    api: str | None,
+    project: str | None,
 ) -> None:
     """Log in to the identity service.
 
-    The login is stored on this machine and lasts 30 days, or the lifetime configured for the OpenID provider.
+    The login is stored on this machine and lasts 30 days, or the lifetime configured for the OpenID provider. It
+    learns the addresses of the cluster's API servers, through which the VM, image, network, host, task and status
+    commands then work.
     """
     if [name, provider, cert].count(None) != 2:
         raise click.UsageError("give exactly one of NAME, --provider and --cert")
@@ -82,7 +102,9 @@ def login(
         raise click.UsageError("--cert and --key must be given together")
     if provider is None and (device or callback_port):
         raise click.UsageError("--device and --callback-port require --provider")
-    servers = split_servers(server)
+    servers, ca = split_servers(server), ca or (settings.tls.authority if settings.tls else None)
+    pinned = tuple(parse_url(url, what="--api").text for url in split_servers(api or settings.api))
+    project = check_project(chosen) if (chosen := project or settings.project) not in ("", "*") else chosen
     authority = str(ca.absolute()) if ca else ""
 
     async def post(path: str, body: object, *, timeout_s: float = settings.timeout_s, twice: bool = False) -> Any:
@@ -103,6 +125,27 @@ def login(
         said = asyncio.run(log_in_by_browser(post_about_provider, callback_port or 0, wait, say))
     own = keep_tokens(servers, authority, said)
     click.echo(f"logged in as {own.user}")
+    write_credentials(msgspec.structs.replace(own, api_servers=pinned, api_pinned=bool(pinned), project=project))
+    own = asyncio.run(_learn_cluster(settings.timeout_s))
+    if own.api_servers:
+        say(f"API servers: {', '.join(own.api_servers)}")
+    if own.project:
+        say(f"default project: {own.project}")
+
+
+async def _learn_cluster(timeout_s: float) -> Credentials:
+    """Add the cluster's servers and the user's only project to the stored login, as far as the server tells them."""
+    try:
+        own = await refresh_servers(timeout_s)
+        roles = list((await ask_as_user("GET", "/v1/whoami", timeout_s=timeout_s))["roles"])
+    except PlasmaError as error:
+        if not (isinstance(error, Refused) and error.kind == "not-found"):  # Release 0.2.0 announces no servers.
+            say(f"cannot learn the API servers: {error}; log in again, or pass --api")
+        return read_credentials()
+    if not own.project and len(roles) == 1 and re.fullmatch(PROJECT_PATTERN, roles[0]):
+        own = msgspec.structs.replace(own, project=roles[0])
+        write_credentials(own)
+    return own
 
 
 def _with_code(log_in: Callable[[dict[str, str]], Any], code: str | None) -> Any:
@@ -153,10 +196,10 @@ def logout(settings: Settings, everywhere: bool) -> None:
 
 
 async def _end_login(own: Credentials, timeout_s: float) -> None:
-    each_s = timeout_s / max(len(own.servers), 1)  # so that a hung server leaves time for the next
+    each_s = timeout_s / max(len(own.identity_servers), 1)  # so that a hung server leaves time for the next
     async with asyncio.timeout(timeout_s):
         request = {"refresh_token": own.refresh_token}
-        await ask(own.servers, own.ca, "POST", "/v1/logout", request, timeout_s=each_s, twice=True)
+        await ask(own.identity_servers, own.ca, "POST", "/v1/logout", request, timeout_s=each_s, twice=True)
 
 
 def what_stays_good(own: Credentials, why: str, now_s: float) -> str:

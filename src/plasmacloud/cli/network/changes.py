@@ -8,21 +8,33 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Duration
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.common.network_model.changes import Change
+    from plasmacloud.common.network_model.state import NetworkState
     from plasmacloud.common.network_model.topology import Topology
 
 Edit = Callable[["Topology"], "Topology"]
 _WAIT_S = 10.0
 
 
+def read_networks(settings: CloudSettings) -> "NetworkState":
+    """Read the networks that the user may see, of the chosen project or else of all."""
+    from plasmacloud.common.authorization.actor import UNRESTRICTED
+    from plasmacloud.common.network_model.state import NetworkState
+    from plasmacloud.common.network_model.visibility import visible_state
+
+    state = settings.run(lambda cloud: cloud.state("networks"))
+    return visible_state(NetworkState(state.view), UNRESTRICTED, settings.project)
+
+
 def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
-    """Turn a function that builds an `Edit` from its arguments into a command."""
+    """Turn a function that builds an `Edit` from the settings and its arguments into a command."""
 
     @click.option("--dry-run", is_flag=True, help="Only show what would change.")
     @click.option(
@@ -36,24 +48,25 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
     )
     @click.option("--confirm", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
     @click.option("--no-wait", is_flag=True, help="Do not wait for the hosts to apply the change.")
-    @cluster_command
-    def command(settings: Settings, *, dry_run: bool, trial_s: float, confirm: bool, no_wait: bool, **own: Any) -> None:
-        from plasmacloud.common.network_model.changes import change
+    @project_command()
+    def command(
+        settings: CloudSettings, *, dry_run: bool, trial_s: float, confirm: bool, no_wait: bool, **own: Any
+    ) -> None:
 
-        edit, seconds = make_edit(**own), 0 if confirm else math.ceil(trial_s)
-        carry_out(settings, lambda client: change(client, edit, trial_s=seconds, dry_run=dry_run), wait=not no_wait)
+        edit, seconds = make_edit(settings, **own), 0 if confirm else math.ceil(trial_s)
+        carry_out(
+            settings, lambda cloud: cloud.change_networks(edit, trial_s=seconds, dry_run=dry_run), wait=not no_wait
+        )
 
     return functools.update_wrapper(command, make_edit, updated=())
 
 
-def carry_out(settings: Settings, make: "Callable[[Client], Awaitable[Change]]", *, wait: bool = True) -> None:
+def carry_out(settings: CloudSettings, make: "Callable[[Cloud], Awaitable[Change]]", *, wait: bool = True) -> None:
     """Make a change and print it. Exit with `ExitCode.INCOMPLETE` if it is stored but a host has not applied it."""
     import msgspec
 
-    from plasmacloud.common.network_model.changes import hosts_behind
-
-    async def work(client: "Client") -> "tuple[Change, list[str]]":
-        made = await make(client)
+    async def work(cloud: "Cloud") -> "tuple[Change, list[str]]":
+        made = await make(cloud)
         if settings.output == "table":
             for line in made.differences:
                 click.echo(line if made.revision else line.replace(": ", ": would be ", 1))
@@ -65,7 +78,7 @@ def carry_out(settings: Settings, make: "Callable[[Client], Awaitable[Change]]",
             say(f"this may lock you out: {line}", color="yellow")
         if made.trial_s:
             say(f"rolling back in {made.trial_s} s unless you run `plasma network confirm`", color="yellow")
-        return made, await hosts_behind(client, made.revision, _WAIT_S) if wait and made.revision else []
+        return made, await cloud.hosts_behind(made.revision, _WAIT_S) if wait and made.revision else []
 
     made, behind = settings.run(work)
     if settings.output != "table":

@@ -5,10 +5,10 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.network.changes import Edit, carry_out, changes_networks
+from plasmacloud.cli.network.changes import Edit, carry_out, changes_networks, read_networks
 from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show_kinds
 
 
@@ -34,20 +34,19 @@ def network() -> None:
 
 
 @network.command("list", epilog=examples("plasma network list"))
-@cluster_command
-def list_all(settings: Settings) -> None:
+@project_command()
+def list_all(settings: CloudSettings) -> None:
     """List networks and all related resources."""
     show_kinds(settings, [*KINDS])
 
 
 @network.command(epilog=examples("plasma network show lan"))
 @click.argument("name")
-@cluster_command
-def show(settings: Settings, name: str) -> None:
+@project_command()
+def show(settings: CloudSettings, name: str) -> None:
     """Show the members of a network and their addresses."""
-    from plasmacloud.common.network_model.state import read_state
 
-    state = settings.run(read_state)
+    state, name = read_networks(settings), settings.qualify(name)
     found = state.topology.find("network", name)
     members = {
         called: {
@@ -73,9 +72,9 @@ def show(settings: Settings, name: str) -> None:
 
 @network.command(epilog=examples("plasma network apply shop.toml --dry-run"))
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--prune", is_flag=True, help="Delete every resource that is not in the file.")
+@click.option("--prune", is_flag=True, help="Delete every resource of the project that is not in the file.")
 @changes_networks
-def apply(file: Path, *, prune: bool) -> Edit:
+def apply(settings: CloudSettings, file: Path, *, prune: bool) -> Edit:
     """Apply a TOML topology file atomically. `export` shows the file format."""
     from plasmacloud.common.network_model.topology_file import read_topology
 
@@ -85,35 +84,33 @@ def apply(file: Path, *, prune: bool) -> Edit:
             f"{file} describes nothing, so --prune would delete every network resource",
             hint="check the file; to remove resources, use their delete commands",
         )
-    return lambda topology: described if prune else topology.with_all(described)
+    project = settings.project or "default"
+    return lambda now: now.replacing(described, project) if prune else now.with_all(described.qualified(project))
 
 
 @network.command(epilog=examples("plasma network export > shop.toml"))
-@cluster_command
-def export(settings: Settings) -> None:
+@project_command()
+def export(settings: CloudSettings) -> None:
     """Print the whole topology as a file for `apply`."""
-    from plasmacloud.common.network_model.state import read_state
     from plasmacloud.common.network_model.topology_file import format_topology
 
     if settings.output == "table":
-        click.echo(format_topology(settings.run(read_state).topology), nl=False)
+        click.echo(format_topology(read_networks(settings).topology), nl=False)
     else:
         show_kinds(settings, [*KINDS])
 
 
 @network.command(epilog=examples("ssh 192.0.2.20 true && plasma network confirm"))
-@cluster_command
-def confirm(settings: Settings) -> None:
+@project_command()
+def confirm(settings: CloudSettings) -> None:
     """Confirm the pending change, so that it is not rolled back."""
-    from plasmacloud.common.network_model.changes import end_trial
 
-    carry_out(settings, lambda client: end_trial(client, keep=True), wait=False)
+    carry_out(settings, lambda cloud: cloud.end_trial(settings.project, keep=True), wait=False)
 
 
 @network.command(epilog=examples("plasma network revert"))
-@cluster_command
-def revert(settings: Settings) -> None:
+@project_command()
+def revert(settings: CloudSettings) -> None:
     """Roll back the unconfirmed change now."""
-    from plasmacloud.common.network_model.changes import end_trial
 
-    carry_out(settings, lambda client: end_trial(client, keep=False))
+    carry_out(settings, lambda cloud: cloud.end_trial(settings.project, keep=False))

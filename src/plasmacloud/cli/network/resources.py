@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.network.changes import Edit, changes_networks
+from plasmacloud.cli.network.changes import Edit, changes_networks, read_networks
 
 if TYPE_CHECKING:
     from plasmacloud.common.network_model.topology import Topology
@@ -121,6 +121,10 @@ def _edited(topology: "Topology", kind: str, name: str, given: dict[str, Any], *
     from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
     from plasmacloud.common.network_model.rules import normalized
 
+    def plain(value: str) -> str:
+        """Remove the resource's own project from a reference, which is stored as a full name."""
+        return value.removesuffix(f"@{name.partition('@')[2]}") if "@" in name else value
+
     if new and name in topology.of(kind):
         raise NetworkError(f"{KINDS[kind].noun} {name} already exists", hint="use `set` to change it")
     before = {} if new else msgspec.structs.asdict(topology.find(kind, name))
@@ -130,11 +134,14 @@ def _edited(topology: "Topology", kind: str, name: str, given: dict[str, Any], *
         if not field.many:
             values |= {} if given[option] is None else {field.flag: given[option]}
             continue
-        there, removed = values.get(field.many, ()), {*map(normalized, given.get(f"remove_{option}", ()))}
+        there = [*map(plain, values.get(field.many, ()))]
+        removed = {plain(normalized(each)) for each in given.get(f"remove_{option}", ())}
         if absent := removed.difference(there):
             raise NetworkError(f"{name} has no {min(absent)!r}", hint=f"current values: {', '.join(there) or 'none'}")
         if given[option] or removed:
-            values[field.many] = [each for each in dict.fromkeys((*there, *given[option])) if each not in removed]
+            values[field.many] = [
+                each for each in dict.fromkeys((*there, *map(plain, given[option]))) if each not in removed
+            ]
     try:
         return topology.with_one(kind, name, msgspec.convert(values, described.KINDS[kind], strict=False))
     except msgspec.ValidationError as error:
@@ -147,8 +154,8 @@ def _entered(kind: str) -> str:
 
 
 def _editing(kind: str, *, new: bool) -> click.Command:
-    def edit(name: str, **given: Any) -> Edit:
-        return lambda topology: _edited(topology, kind, name, given, new=new)
+    def edit(settings: CloudSettings, name: str, **given: Any) -> Edit:
+        return lambda topology: _edited(topology, kind, settings.qualify(name), given, new=new)
 
     said, verb = KINDS[kind], "create" if new else "set"
     options: list[click.Parameter] = [click.Argument(["name"])]
@@ -170,8 +177,8 @@ def commands_of(kind: str) -> list[click.Command]:
     @click.command(help=f"Delete a {KINDS[kind].noun} that is not in use.", epilog=examples(example))
     @click.argument("name")
     @changes_networks
-    def delete(name: str) -> Edit:
-        return lambda topology: topology.without(kind, name)
+    def delete(settings: CloudSettings, name: str) -> Edit:
+        return lambda topology: topology.without(kind, settings.qualify(name))
 
     return [_editing(kind, new=True), _editing(kind, new=False), delete]
 
@@ -180,22 +187,21 @@ def group_of(kind: str) -> click.Group:
     """Build the command group for a kind of resource, including ``list``."""
 
     @click.command("list", help=f"List each {KINDS[kind].noun}.", epilog=examples(f"{_entered(kind)} list -o json"))
-    @cluster_command
-    def listing(settings: Settings) -> None:
+    @project_command()
+    def listing(settings: CloudSettings) -> None:
         show_kinds(settings, [kind])
 
     epilog = examples(f"{_entered(kind)} create {KINDS[kind].create}")
     return LazyGroup(kind, lazy={}, commands=[*commands_of(kind), listing], help=KINDS[kind].about, epilog=epilog)
 
 
-def show_kinds(settings: Settings, kinds: Sequence[str]) -> None:
+def show_kinds(settings: CloudSettings, kinds: Sequence[str]) -> None:
     """Print a table for the first kind, and for each other kind that has any resources."""
     import msgspec
 
-    from plasmacloud.common.network_model.state import read_state
     from plasmacloud.common.network_model.tables import topology_tables
 
-    state = settings.run(read_state)
+    state = read_networks(settings)
     if settings.output == "table":
         tables = topology_tables(state)
         for at, shown in enumerate(tables[kind] for kind in kinds if tables[kind].rows or kind == kinds[0]):

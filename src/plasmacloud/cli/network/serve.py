@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.server_options import FOLDER, run_service
@@ -97,32 +98,30 @@ def serve(
 
 @click.command("remove-host", epilog=examples("plasma network remove-host h3"))
 @click.argument("name")
-@cluster_command
-def remove_host(settings: Settings, name: str) -> None:
+@cloud_command
+def remove_host(settings: CloudSettings, name: str) -> None:
     """Remove a host from OVN permanently.
 
     If it ran OVN's databases, another host takes its place.
     """
-    from plasmacloud.common.network_model import changes
 
-    settings.run(lambda client: changes.remove_host(client, name))
+    settings.run(lambda cloud: cloud.remove_network_host(name))
     click.echo(f"{name} was removed from OVN")
 
 
 @click.command(epilog=examples("plasma network rebuild --yes"))
 @click.option("--yes", is_flag=True, help="Accept that traffic may stop for a few seconds.")
-@cluster_command
-def rebuild(settings: Settings, *, yes: bool) -> None:
+@cloud_command
+def rebuild(settings: CloudSettings, *, yes: bool) -> None:
     """Rebuild OVN's databases from the store.
 
     Use this when two of the three database replicas are lost, or after upgrading OVN on all hosts. Rows that you
     created with ovn-nbctl are lost.
     """
-    from plasmacloud.common.network_model.records import CENTRAL
 
     if not yes:
         raise click.UsageError(
             "a rebuild stops traffic for a few seconds and may break connections: confirm with --yes"
         )
-    settings.run(lambda client: client.delete(CENTRAL))
+    settings.run(lambda cloud: cloud.rebuild_networks())
     click.echo("the hosts are rebuilding OVN's databases: see `plasma network status`")

@@ -1,18 +1,19 @@
 """`plasma status`: show whether the cluster can survive the loss of any one machine."""
 
-from datetime import UTC, datetime
+import contextlib
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, json_text, on_terminal
-from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
-    from plasmacloud.operations.health.overview import Overview
+    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.operations.api.status import StatusReport
 
 _CLOCK_S: Final = 0.2
 """The redraw interval while a failover timer is running."""
@@ -30,45 +31,76 @@ _TOP, _REST_OF_LINE, _REST = "\x1b[H", "\x1b[K", "\x1b[J"
     )
 )
 @click.option("--watch", is_flag=True, help="Keep showing changes until Ctrl-C.")
-@cluster_command
-def status(settings: Settings, watch: bool) -> int:
+@cloud_command
+def status(settings: CloudSettings, watch: bool) -> int:
     """Show whether the cluster can survive the loss of any one machine, and what to do if not.
 
-    The exit code is 0 only if any single host, storage server or store member may fail.
+    The exit code is 0 only if any single host, storage server or store member may fail. A user who has roles in
+    some projects only gets the status of their VMs.
     """
     if watch:
-        settings.run(lambda client: _watch(client, settings.output))
+        settings.run(lambda cloud: _watch(cloud, settings.output))
         return ExitCode.OK
-    now = settings.run(_read)
-    _show(now, settings.output)
-    return ExitCode.OK if now.verdict.may_die else ExitCode.FAILED
+    return ExitCode.OK if settings.run(lambda cloud: _show(cloud, settings.output)) else ExitCode.FAILED
 
 
-async def _read(client: "Client") -> "Overview":
+async def _show(cloud: "Cloud", output: str) -> bool:
+    """Print the status, and return whether any one machine may fail."""
+    from plasmacloud.cli.status.screen import report_lines, screen
     from plasmacloud.operations.health.overview import build_overview
-    from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 
-    return build_overview(await read_snapshot(client))
+    snapshot = await cloud.snapshot() if output == "table" else None
+    if snapshot is not None:
+        now = build_overview(snapshot)
+        click.echo("\n".join(screen(now)))
+        return now.verdict.may_die
+    report = await cloud.status()
+    if output == "table":
+        click.echo("\n".join(report_lines(report)))
+    else:
+        emit(_plain(report), output)
+    return report.may_die
 
 
-async def _watch(client: "Client", output: str) -> None:
+async def _watch_projects(cloud: "Cloud", output: str) -> None:
+    """Print the status of the user's VMs whenever it changes."""
+    import asyncio
+
+    from plasmacloud.client import ClientError
+
+    said: object = None
+    async with cloud.mirror("inventory", "replicas") as mirror:
+        while True:
+            revision = mirror.revision
+            with contextlib.suppress(ClientError):  # The mirror has reported it.
+                report = await cloud.status()
+                if (news := (report.sentence, report.advice)) != said:
+                    said = news
+                    _tell(report, output)
+            await asyncio.sleep(_CLOCK_S)
+            await mirror.changed(revision, _CALM_S)
+
+
+async def _watch(cloud: "Cloud", output: str) -> None:
     """Redraw the screen on a terminal; otherwise print a line or document whenever the verdict changes."""
     from plasmacloud.cli.status.screen import screen
+    from plasmacloud.operations.api.status import cluster_report
     from plasmacloud.operations.health.overview import build_overview
-    from plasmacloud.operations.health.snapshot_watcher import follow
 
+    if not (await cloud.state("replicas")).complete:
+        return await _watch_projects(cloud, output)
     said: object = None
     drawn = output == "table" and on_terminal()
     if drawn:
         click.echo(_CLEAR, nl=False)
-    async with follow(client) as follower:
+    async with cloud.follow_health() as follower:
         while True:
             now = build_overview(follower.current())
             if drawn:
                 draw(screen(now))
             elif (news := (now.verdict.headline, now.verdict.why)) != said:
                 said = news
-                _tell(now, output)
+                _tell(cluster_report(now), output)
             await follower.changed(_CLOCK_S if now.verdict.since_ns and drawn else _CALM_S)
 
 
@@ -77,47 +109,19 @@ def draw(lines: list[str]) -> None:
     click.echo(_TOP + "".join(f"{line}{_REST_OF_LINE}\n" for line in lines) + _REST, nl=False)
 
 
-def _show(now: "Overview", output: str) -> None:
-    if output == "table":
-        from plasmacloud.cli.status.screen import screen
-
-        click.echo("\n".join(screen(now)))
-    else:
-        emit(plain(now), output)
-
-
-def _tell(now: "Overview", output: str) -> None:
+def _tell(report: "StatusReport", output: str) -> None:
     from plasmacloud.cli.vm.progress import safe
 
     if output == "table":
-        verdict = now.verdict
-        click.echo(f"{datetime.now():%H:%M:%S}  {verdict.level.sign} {safe(verdict.sentence(now.now_ns))}")
+        click.echo(f"{datetime.now():%H:%M:%S}  {report.level.sign} {safe(report.sentence)}")
     elif output == "json":
-        click.echo(json_text(plain(now)))
+        click.echo(json_text(_plain(report)))
     else:
         click.echo("---")
-        emit(plain(now), output)
+        emit(_plain(report), output)
 
 
-def plain(now: "Overview") -> dict[str, Any]:
-    """Convert an overview to plain values for JSON and YAML. ``time`` is when it was observed."""
+def _plain(report: "StatusReport") -> Any:
     import msgspec
 
-    verdict = now.verdict
-    return {
-        "time": datetime.fromtimestamp(now.now_ns / 1e9, UTC).isoformat(),
-        "may_die": verdict.may_die,
-        "sentence": verdict.sentence(now.now_ns),
-        "level": verdict.level.value,
-        "vms_up": verdict.up,
-        "vms_wanted": verdict.wanted,
-        "figures": msgspec.to_builtins(verdict.figures),
-        "last_tried": now.last_tried,
-        "must_not_die": msgspec.to_builtins(now.dangers),
-        "advice": msgspec.to_builtins(now.advice),
-        "hosts": [
-            {"name": line.status.name, "state": line.status.state, "may_die": line.may_die, "why": line.says}
-            for line in now.hosts
-        ],
-        "store": msgspec.to_builtins(now.store),
-    }
+    return msgspec.to_builtins(report)

@@ -8,6 +8,7 @@ import click
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.vm.progress import safe
+from plasmacloud.operations.api.status import StatusReport
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import steps
 from plasmacloud.operations.health.overview import HostLine, Overview
@@ -28,6 +29,12 @@ def screen(now: Overview) -> list[str]:
     for part in filter(None, parts):
         lines += [*([""] if lines else []), *part]
     return lines
+
+
+def report_lines(report: StatusReport) -> list[str]:
+    """Render the status of a user's own VMs."""
+    advice = ["", *advice_lines(report.advice)] if report.advice else []
+    return [f"{report.level.sign} {safe(report.sentence)}", *advice]
 
 
 def _verdict(now: Overview) -> Iterator[str]:

@@ -16,15 +16,16 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
-    from plasmacloud.vmc.service.images import Imported
+    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.vmc.service.requests.image_requests import UploadedImages
     from plasmacloud.vmc.storage.images.ova import Appliance
     from plasmacloud.vmc.storage.images.protocol import ImageInfo
 
@@ -33,7 +34,7 @@ _SHA256: Final = re.compile(r"[0-9A-Fa-f]{64}")
 
 
 class _NotSent(PlasmaError):
-    """An import or deletion was refused or aborted."""
+    """The source of an import cannot be read."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
@@ -64,9 +65,16 @@ def image() -> None:
 @click.option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
 @click.option("--max-size", type=Size(), default="100GiB", show_default=True, metavar="SIZE", help="Size limit.")
 @click.option("--data-disk", is_flag=True, help="Accept an image that cannot boot, for use as a further disk.")
-@cluster_command
+@project_command("name")
 def import_image(
-    settings: Settings, source: str, name: str, pool: str, sha256: str, replace: bool, max_size: int, data_disk: bool
+    settings: CloudSettings,
+    source: str,
+    name: str,
+    pool: str,
+    sha256: str,
+    replace: bool,
+    max_size: int,
+    data_disk: bool,
 ) -> None:
     """Import an image into a pool: raw, qcow2, vmdk, vhdx, vdi, vhd, an ISO file or an OVA.
 
@@ -79,22 +87,24 @@ def import_image(
     if sha256 and not _SHA256.fullmatch(sha256):
         raise click.UsageError("--sha256 takes 64 hexadecimal digits")
 
-    async def work(client: "Client") -> "Imported":
-        from plasmacloud.vmc.service.images import image_servers, import_file, until_known
-        from plasmacloud.vmc.storage.images.protocol import ImportImage
+    async def work(cloud: "Cloud") -> "UploadedImages":
+        from plasmacloud.vmc.service.requests.image_requests import ImageUpload
 
-        places = (await image_servers(client, pool, settings.tls))[pool]
         async with _opened(source) as (size_bytes, data):
-            request = ImportImage(
-                name=name, size_bytes=size_bytes, sha256=sha256, replace=replace, must_boot=not data_disk
+            upload = ImageUpload(
+                name=name,
+                pool=pool,
+                size_bytes=size_bytes,
+                sha256=sha256,
+                replace=replace,
+                data_disk=data_disk,
+                max_bytes=max_size,
             )
-            imported = await import_file(places, request, _with_progress(data, size_bytes), max_size)
-        for each in imported.images:
-            await until_known(client, pool, each.name, each)
-        return imported
+            return await cloud.upload_image(upload, _with_progress(data, size_bytes))
 
     began_s = time.monotonic()
-    images, appliance = settings.run(work)
+    uploaded = settings.run(work)
+    images, appliance = uploaded.images, uploaded.appliance
     took = format_duration(time.monotonic() - began_s)
     if settings.output != "table":
         first, *others = (_document(each, pool) for each in images)
@@ -145,20 +155,16 @@ async def _with_progress(data: AsyncIterator[bytes], size_bytes: int) -> AsyncIt
 @click.option("--snapshot", default="", metavar="NAME", help="Copy this snapshot instead of the current state.")
 @click.option("--disk", default="root", show_default=True, metavar="NAME", help="The disk to copy.")
 @click.option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
-@cluster_command
-def create(settings: Settings, name: str, vm: str, snapshot: str, disk: str, replace: bool) -> None:
+@project_command("vm")
+def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str, replace: bool) -> None:
     """Make an image from a VM's disk, in the VM's pool. The VM may keep running.
 
     The image contains everything on that disk, including SSH host keys and other secrets.
     """
-    from plasmacloud.vmc.service.snapshots.copies import save_image
 
+    name = settings.qualify(name, beside=vm)
     began_s, tell = time.monotonic(), TransferProgress().tell
-    pool, done = settings.run(
-        lambda client: save_image(
-            client, vm, name, settings.tls, snapshot=snapshot, disk=disk, replace=replace, progress=tell
-        )
-    )
+    pool, done = settings.run(lambda cloud: cloud.save_image(vm, name, snapshot, disk, tell, replace=replace))
     if settings.output != "table":
         emit(_document(done, pool), settings.output)
         return
@@ -168,17 +174,13 @@ def create(settings: Settings, name: str, vm: str, snapshot: str, disk: str, rep
 
 @image.command("list", epilog=examples("plasma image list", "plasma image list --pool fast -o json"))
 @click.option("--pool", default="", help="List only this pool.")
-@cluster_command
-def list_images(settings: Settings, pool: str) -> None:
-    """List the images of all pools, with the size of their files."""
+@project_command()
+def list_images(settings: CloudSettings, pool: str) -> None:
+    """List the images of all pools. All projects can use those of the project default."""
+    import msgspec
 
-    async def work(client: "Client") -> "dict[str, Mapping[str, tuple[ImageInfo, ...]]]":
-        from plasmacloud.vmc.service.images import image_servers, list_everywhere
-
-        servers = await image_servers(client, pool, settings.tls)
-        return {name: await list_everywhere(places) for name, places in servers.items()}
-
-    rows = [row for name, there in settings.run(work).items() for row in _rows(name, there)]
+    found = settings.run(lambda cloud: cloud.images(pool))
+    rows = msgspec.to_builtins([it for it in found if "@" not in it.name or settings.selects(it.name)])
     if settings.output != "table":
         emit(rows, settings.output)
         return
@@ -193,44 +195,14 @@ def list_images(settings: Settings, pool: str) -> None:
 @click.argument("name")
 @click.option("--pool", default="default", show_default=True, help="Pool that holds the image.")
 @click.option("--force", is_flag=True, help="Delete even if a VM that was never started needs it.")
-@cluster_command
-def delete(settings: Settings, name: str, pool: str, force: bool) -> None:
+@project_command("name")
+def delete(settings: CloudSettings, name: str, pool: str, force: bool) -> None:
     """Delete an image. Disks created from it are unaffected."""
-
-    async def work(client: "Client") -> None:
-        from plasmacloud.vmc.service.images import delete_everywhere, image_servers
-        from plasmacloud.vmc.service.vms import read_inventory
-
-        places = (await image_servers(client, pool, settings.tls))[pool]
-        needing = [
-            vm.name
-            for vm in (await read_inventory(client)).vms.values()
-            if vm.spec
-            and vm.spec.pool == pool
-            and not vm.highest_generation
-            and name in (vm.spec.image, *(volume.image for volume in vm.spec.volumes))
-        ]
-        if needing and not force:
-            said = f"VM {needing[0]} still needs image {name} to create its disk"
-            raise _NotSent(said, hint="start or delete the VM first, or use --force")
-        await delete_everywhere(places, name)
-
-    settings.run(work)
+    settings.run(lambda cloud: cloud.delete_image(name, pool, force=force))
     if settings.output != "table":
         emit({"name": name, "pool": pool, "state": "deleted"}, settings.output)
         return
     click.echo(f"{name}: deleted")
-
-
-def _rows(pool: str, there: "Mapping[str, tuple[ImageInfo, ...]]") -> list[dict[str, Any]]:
-    """Return one row per image, merged across the pool's servers."""
-    rows: dict[str, dict[str, Any]] = {}
-    for address, images in there.items():
-        for each in images:
-            new = _document(each, pool)
-            row = rows.setdefault(each.name, {**new, "problem": each.problem or None, "missing_at": [*there]})
-            row["missing_at"].remove(address)
-    return [rows[name] for name in sorted(rows)]
 
 
 def _note(row: Mapping[str, Any]) -> str:

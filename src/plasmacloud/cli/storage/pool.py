@@ -1,15 +1,20 @@
 """`plasma pool`: run a storage server for VM disks, and list and rebalance pools."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.storage.promote import promote
+
+if TYPE_CHECKING:
+    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.vmc.storage.placement import Placement
 
 
 @click.group(
@@ -131,8 +136,8 @@ def serve(
 
 
 @pool.command("list", epilog=examples("plasma pool list", "plasma pool list -o json"))
-@cluster_command
-def list_pools(settings: Settings) -> None:
+@cloud_command
+def list_pools(settings: CloudSettings) -> None:
     """List pools with their servers and images, and any disks that lack a replica.
 
     \b
@@ -141,9 +146,8 @@ def list_pools(settings: Settings) -> None:
     PROMISED  the sum of the sizes to which a server's thin disks may grow
     """
     from plasmacloud.cli.storage.pool_listing import pools_plain, print_pools
-    from plasmacloud.vmc.storage.placement_rebalance import read_placement
 
-    placement = settings.run(read_placement)
+    placement = settings.run(_read_placement)
     if settings.output == "table":
         print_pools(placement)
     else:
@@ -154,8 +158,8 @@ def list_pools(settings: Settings) -> None:
 @click.argument("name", default="default")
 @click.option("--dry-run", is_flag=True, help="Only show which replicas would move.")
 @click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Follow the task for up to this long.")
-@cluster_command
-def rebalance(settings: Settings, name: str, dry_run: bool, wait_s: float | None) -> None:
+@cloud_command
+def rebalance(settings: CloudSettings, name: str, dry_run: bool, wait_s: float | None) -> None:
     """Move replicas so that each server of the pool NAME holds a share that matches its capacity.
 
     Run this after adding a server. Disks move one at a time while their VMs run, and an old replica is dropped only
@@ -163,23 +167,21 @@ def rebalance(settings: Settings, name: str, dry_run: bool, wait_s: float | None
     """
     from plasmacloud.cli.storage.pool_listing import print_moves
     from plasmacloud.cli.vm.disk_wait import wait_for_disks
-    from plasmacloud.vmc.service.pool_capacity import start_rebalance
-    from plasmacloud.vmc.service.vms import NoSuchPool
-    from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance, read_placement
 
-    placement = settings.run(read_placement)
-    if name not in placement.inventory.pools:
-        raise NoSuchPool(f"the pool {name!r} is offline or does not exist", hint="see `plasma pool list`")
-    if any(server.protocol < 2 for server in placement.places.active(name).values()):
-        raise PlasmaError(f"a server of the pool {name!r} runs release 0.2.0", hint="finish the upgrade first")
-    running = placement.pending_moves(name)
-    moves = running or plan_rebalance(placement, name)
-    if moves and not running and not dry_run:
-        settings.run(lambda client: start_rebalance(client, name, moves))
+    plan = settings.run(lambda cloud: cloud.rebalance(name, dry_run=dry_run))
+    placement, moves, running = settings.run(_read_placement), plan.moves, plan.already_running
     print_moves(placement, name, moves, settings.output)
     if not moves or dry_run:
         return
     say(f"the rebalance {'is already running' if running else 'has started'} as the task rebalance/{name}")
     if wait_s is not None:
-        settings.run(lambda client: wait_for_disks(client, lambda now: now.pending_moves(name), wait_s))
+        settings.run(lambda cloud: wait_for_disks(cloud, lambda now: now.pending_moves(name), wait_s))
         say("the rebalance is finished")
+
+
+async def _read_placement(cloud: "Cloud") -> "Placement":
+    from plasmacloud.vmc.model.replica_status import replica_status_in
+    from plasmacloud.vmc.storage.placement import Placement
+
+    state = await cloud.state("inventory", "replicas")
+    return Placement(state.inventory, replica_status_in(state.view))

@@ -6,13 +6,13 @@ import click
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.progress import safe, warn_of_risk
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
     from plasmacloud.vmc.service.apply import Step
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 )
 @click.argument("file", type=click.File("rb"))
 @click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-@cluster_command
-def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
+@project_command()
+def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
     """Create the VMs that FILE describes, and update existing VMs that differ from it.
 
     VMs that are not in FILE are left alone. FILE is TOML, or YAML with the same keys if its name ends in .yaml:
@@ -63,21 +63,21 @@ def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
     from plasmacloud.base.files.text_file import decode_text
     from plasmacloud.vmc.service.spec_file import read_descriptions
 
-    described = read_descriptions(decode_text(file.read()), "stdin" if file.name == "<stdin>" else str(file.name))
+    in_file = read_descriptions(decode_text(file.read()), "stdin" if file.name == "<stdin>" else str(file.name))
+    described = {settings.qualify(name): wanted for name, wanted in in_file.items()}
 
-    async def work(client: "Client") -> "list[Step]":
-        from plasmacloud.vmc.service.apply import Action, carry_out, check, plan
-        from plasmacloud.vmc.service.vms import read_inventory
+    async def work(cloud: "Cloud") -> "list[Step]":
+        from plasmacloud.vmc.service.apply import Action, plan
 
-        steps = list(plan(described, await read_inventory(client)))
-        await check(client, steps, errors.say)
+        steps = list(plan(described, await cloud.inventory()))
+        await cloud.check_steps(steps, errors.say)
         for step in steps:
             if not dry_run:
-                await carry_out(client, step)
+                await cloud.apply_step(step)
             if settings.output == "table":
                 click.echo(_in_words(step, dry_run=dry_run))
         if not dry_run and any(step.action is not Action.NOTHING for step in steps):
-            warn_of_risk(await read_inventory(client))
+            await warn_of_risk(cloud)
         return steps
 
     steps = settings.run(work)

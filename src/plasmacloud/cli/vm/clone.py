@@ -9,14 +9,15 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.progress import follow, warn_of_risk
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
 
 _FORMATS: Final = {"qcow2": "qcow2", "raw": "raw", "vmdk": "vmdk", "vhdx": "vhdx", "vdi": "vdi", "vhd": "vpc"}
@@ -34,34 +35,26 @@ _snapshot_option = click.option(
 @click.option("--stopped", is_flag=True, help="Create the clone without starting it.")
 @click.option("--wait/--no-wait", default=True, help="Wait until the clone runs, or return once it is requested.")
 @click.option("--within", type=Duration(), default="30m", show_default=True, metavar="TIME", help="How long to wait.")
-@cluster_command
-def clone(settings: Settings, vm: str, name: str, snapshot: str, stopped: bool, wait: bool, within: float) -> None:
+@project_command("vm")
+def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: bool, wait: bool, within: float) -> None:
     """Create a VM called NAME as a copy of VM, which may keep running, and start it.
 
     The clone has the same settings and data, but its own MAC addresses and cloud-init instance ID. It does not depend
     on the original or on the snapshot, and has no snapshots of its own.
     """
-    from plasmacloud.vmc.service.snapshots.copies import clone_vm
 
-    async def work(client: "Client") -> str | None:
-        ordered = await clone_vm(
-            client,
-            vm,
-            name,
-            settings.tls,
-            snapshot=snapshot,
-            running=not stopped,
-            warn=errors.say,
-            progress=TransferProgress().tell,
-        )
+    name = settings.qualify(name, beside=vm)
+
+    async def work(cloud: "Cloud") -> str | None:
+        ordered = await cloud.clone(vm, name, snapshot, errors.say, TransferProgress().tell, running=not stopped)
         if stopped or not wait:
             return None
 
-        async def already_ordered(_client: "Client") -> "VmSpec":
+        async def already_ordered(_cloud: "Cloud") -> "VmSpec":
             return ordered
 
-        inventory, _ = await follow(client, name, already_ordered, within, None)
-        warn_of_risk(inventory)
+        inventory, _ = await follow(cloud, name, already_ordered, within, None)
+        await warn_of_risk(cloud)
         owner = inventory.vms[name].owner
         return None if owner is None else owner.host
 
@@ -86,15 +79,15 @@ def clone(settings: Settings, vm: str, name: str, snapshot: str, stopped: bool, 
 @_snapshot_option
 @click.option("--format", "kind", type=click.Choice(list(_FORMATS)), help="Default: by the suffix of FILE.")
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
-@cluster_command
+@project_command("vm")
 def export_disk(
-    settings: Settings, vm: str, file: Path, disk: str, snapshot: str, kind: str | None, force: bool
+    settings: CloudSettings, vm: str, file: Path, disk: str, snapshot: str, kind: str | None, force: bool
 ) -> None:
     """Write a disk of a VM to FILE on this machine, as of one moment. The VM may keep running.
 
     Formats other than raw need qemu-img, and space for a temporary raw copy beside FILE. Ctrl-C leaves no file.
     """
-    from plasmacloud.vmc.service.snapshots.copies import export_volume, open_volume
+    from plasmacloud.vmc.service.snapshots.copies import export_volume
 
     file, suffix = file.expanduser(), file.suffix.lower().removeprefix(".")
     kind = kind or ("raw" if suffix == "img" else suffix)
@@ -105,8 +98,8 @@ def export_disk(
     if file.exists() and not force:
         raise ConfigError(f"{file} already exists", hint="pass --force to overwrite it")
 
-    async def work(client: "Client") -> int:
-        async with open_volume(client, vm, settings.tls, snapshot=snapshot, disk=disk) as (volumes, volume):
+    async def work(cloud: "Cloud") -> int:
+        async with cloud.open_disk(vm, snapshot, disk) as (volumes, volume):
             await export_volume(volumes, volume, file, _FORMATS[kind], TransferProgress().tell)
             return volumes.sizes[volume]
 

@@ -10,9 +10,10 @@ from click.core import ParameterSource
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.vm.device_options import (
     SSH_KEY_HELP,
     DiskOption,
@@ -36,9 +37,9 @@ from plasmacloud.cli.vm.options import (
 from plasmacloud.cli.vm.progress import follow, warn_of_risk
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.configuration import WantedDisk
-    from plasmacloud.vmc.model.inventory import Vm
+    from plasmacloud.vmc.model.inventory import Inventory, Vm
     from plasmacloud.vmc.model.records import VmSpec
 
 _MIB = 1 << 20
@@ -50,8 +51,8 @@ class _VmGroup(LazyGroup):
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List the commands, except `destroy` and the aliases of `stop` and `pause`."""
         order = ["launch", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
-        order += ["restart", "pause", "resume", "migrate", "set", "disk", "nic", "cdrom"]
-        order += ["snapshot", "clone", "export-disk", "delete", "serve"]
+        order += ["restart", "pause", "resume", "migrate", "set", "rename", "disk", "nic", "cdrom"]
+        order += ["snapshot", "backup", "clone", "export-disk", "delete", "serve"]
         return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
 
 
@@ -68,6 +69,7 @@ class _VmGroup(LazyGroup):
         "nic": Lazy("plasmacloud.cli.vm.devices:nic", "Add and remove a VM's NICs."),
         "cdrom": Lazy("plasmacloud.cli.vm.devices:cdrom", "Change the CD in a VM's drive."),
         "snapshot": Lazy("plasmacloud.cli.vm.snapshot:snapshot", "Take snapshots, and roll back to them."),
+        "backup": Lazy("plasmacloud.cli.vm.backup:backup", "Back up a VM, and restore its backups."),
         "clone": Lazy("plasmacloud.cli.vm.clone:clone", "Create a VM as a copy of another."),
         "export-disk": Lazy("plasmacloud.cli.vm.clone:export_disk", "Write a VM's disk to a file."),
         "serve": Lazy("plasmacloud.cli.vm.serve:serve", "Serve the HTTP API."),
@@ -144,9 +146,9 @@ def vm() -> None:
 @click.option("--ssh-key", multiple=True, metavar="KEY", help=SSH_KEY_HELP)
 @shared_options
 @wait_options
-@cluster_command
+@project_command("name")
 def launch(
-    settings: Settings,
+    settings: CloudSettings,
     image: str,
     name: str,
     cpus: int,
@@ -181,14 +183,15 @@ def launch(
     seed = with_ssh_keys(seed, read_ssh_keys(ssh_key)) if ssh_key else seed
     configuration = with_nics(with_disks(configuration_from(**shared), disk), network)
 
-    async def order(client: "Client") -> "VmSpec":
-        from plasmacloud.vmc.model.hardware import NEWEST, VERSIONS
-        from plasmacloud.vmc.service import vms
+    async def order(cloud: "Cloud") -> "VmSpec":
+        from msgspec.structs import asdict
 
-        spec = await vms.launch(
-            client,
-            image,
-            name,
+        from plasmacloud.vmc.model.hardware import NEWEST, VERSIONS
+        from plasmacloud.vmc.service.requests.vm_requests import NewVm
+
+        new = NewVm(
+            name=name,
+            image=image,
             cpus=cpus,
             memory_mib=-(-memory // _MIB) if memory_given else None,
             disk_bytes=disk[0][1].size_bytes if disk else 0,
@@ -202,9 +205,9 @@ def launch(
             hardware=hardware,
             cpu_model=cpu_model,
             cloud_init=seed,
-            configuration=configuration,
-            warn=errors.say,
+            **asdict(configuration),
         )
+        spec = await cloud.launch(new, errors.say)
         if hardware is None and spec.hardware < NEWEST:
             errors.say(
                 f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}"
@@ -222,24 +225,22 @@ def launch(
 @vm.command(epilog=examples("plasma vm start web1"))
 @click.argument("name", shell_complete=completion.vms)
 @wait_options
-@cluster_command
-def start(settings: Settings, name: str, within: float, wait: bool) -> None:
+@project_command("name")
+def start(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Start a VM that is stopped, or that has failed too often."""
-    from plasmacloud.vmc.service import vms
 
-    _carry_out(settings, name, lambda client: vms.start(client, name), within, wait=wait, takes_room=True)
+    _carry_out(settings, name, lambda cloud: cloud.power(name, "start"), within, wait=wait, takes_room=True)
 
 
 @vm.command(epilog=examples("plasma vm stop web1", "plasma vm stop web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power off without a guest shutdown.")
 @wait_options
-@cluster_command
-def stop(settings: Settings, name: str, force: bool, within: float, wait: bool) -> None:
+@project_command("name")
+def stop(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
     """Ask a VM's guest to shut down, and wait until it has."""
-    from plasmacloud.vmc.service import vms
 
-    _carry_out(settings, name, lambda client: vms.stop(client, name, force=force), within, wait=wait)
+    _carry_out(settings, name, lambda cloud: cloud.power(name, "stop", force=force), within, wait=wait)
 
 
 vm.add_command(stop, "shutdown")
@@ -248,30 +249,28 @@ vm.add_command(stop, "shutdown")
 @vm.command(epilog=examples("plasma vm restart web1"))
 @click.argument("name", shell_complete=completion.vms)
 @wait_options
-@cluster_command
-def restart(settings: Settings, name: str, within: float, wait: bool) -> None:
+@project_command("name")
+def restart(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Shut a VM's guest down and start it again.
 
     The VM stays on its host if it still fits there. A guest that does not shut down is powered off after the host's
     --stop-timeout.
     """
-    from plasmacloud.vmc.service import vms
 
-    _carry_out(settings, name, lambda client: vms.restart(client, name), within, wait=wait)
+    _carry_out(settings, name, lambda cloud: cloud.power(name, "restart"), within, wait=wait)
 
 
 @vm.command(epilog=examples("plasma vm pause web1", "plasma vm resume web1"))
 @click.argument("name", shell_complete=completion.vms)
 @wait_options
-@cluster_command
-def pause(settings: Settings, name: str, within: float, wait: bool) -> None:
+@project_command("name")
+def pause(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Pause a VM's CPUs until `plasma vm resume`. The VM keeps its memory and its host.
 
     Alias: `plasma vm suspend`. If its host dies, the VM boots on another host and is paused there immediately.
     """
-    from plasmacloud.vmc.service import vms
 
-    _carry_out(settings, name, lambda client: vms.pause(client, name), within, wait=wait)
+    _carry_out(settings, name, lambda cloud: cloud.power(name, "pause"), within, wait=wait)
 
 
 vm.add_command(pause, "suspend")
@@ -280,24 +279,22 @@ vm.add_command(pause, "suspend")
 @vm.command(epilog=examples("plasma vm resume web1"))
 @click.argument("name", shell_complete=completion.vms)
 @wait_options
-@cluster_command
-def resume(settings: Settings, name: str, within: float, wait: bool) -> None:
+@project_command("name")
+def resume(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Resume a paused VM."""
-    from plasmacloud.vmc.service import vms
 
-    _carry_out(settings, name, lambda client: vms.pause(client, name, paused=False), within, wait=wait)
+    _carry_out(settings, name, lambda cloud: cloud.power(name, "resume"), within, wait=wait)
 
 
 @vm.command(epilog=examples("plasma vm delete web1", "plasma vm delete web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power the VM off first if it is running.")
 @wait_options
-@cluster_command
-def delete(settings: Settings, name: str, force: bool, within: float, wait: bool) -> None:
+@project_command("name")
+def delete(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
     """Permanently delete a stopped VM and its disk."""
-    from plasmacloud.vmc.service import vms
 
-    _carry_out(settings, name, lambda client: vms.delete(client, name, force=force), within, wait=wait)
+    _carry_out(settings, name, lambda cloud: cloud.delete(name, force=force), within, wait=wait)
 
 
 @vm.command(
@@ -312,25 +309,26 @@ def delete(settings: Settings, name: str, force: bool, within: float, wait: bool
 @click.option("--with-disk", is_flag=True, help="From now on, move the disk along if hosts serve disks.")
 @click.option("--cancel", is_flag=True, help="Cancel the migration in progress.")
 @wait_options
-@cluster_command
-def migrate(settings: Settings, name: str, to: str, with_disk: bool, cancel: bool, within: float, wait: bool) -> None:
+@project_command("name")
+def migrate(
+    settings: CloudSettings, name: str, to: str, with_disk: bool, cancel: bool, within: float, wait: bool
+) -> None:
     """Live-migrate a VM to another host.
 
     Its memory is copied, then the guest is paused briefly and resumes on the target. If anything fails before the
     switchover, the VM keeps running on the source. Ctrl-C ends the command but not the migration.
     """
-    from plasmacloud.vmc.service import vms
     from plasmacloud.vmc.service.convergence import has_moved, has_stayed
 
     if cancel and to:
         raise click.UsageError("--to and --cancel cannot be used together")
     if cancel:
-        _carry_out(settings, name, lambda client: vms.stay(client, name), within, wait=wait, arrived=has_stayed)
+        _carry_out(settings, name, lambda cloud: cloud.cancel_migration(name), within, wait=wait, arrived=has_stayed)
         return
     _carry_out(
         settings,
         name,
-        lambda client: vms.migrate(client, name, to, with_disk=with_disk),
+        lambda cloud: cloud.migrate(name, to, with_disk=with_disk),
         within,
         wait=wait,
         arrived=has_moved,
@@ -338,7 +336,23 @@ def migrate(settings: Settings, name: str, to: str, with_disk: bool, cancel: boo
     if with_disk and wait:
         from plasmacloud.cli.vm.disk_wait import follow_disk
 
-        settings.run(lambda client: follow_disk(client, name, within))
+        settings.run(lambda cloud: follow_disk(cloud, name, within))
+
+
+@vm.command(epilog=examples("plasma vm stop web1 && plasma vm rename web1 shop1"))
+@click.argument("name", shell_complete=completion.vms)
+@click.argument("new_name", metavar="NEW")
+@project_command("name")
+def rename(settings: CloudSettings, name: str, new_name: str) -> None:
+    """Rename a stopped VM. It keeps its disks, snapshots and addresses."""
+    from plasmacloud.common.authorization.projects import project_of, qualify
+
+    new_name = qualify(new_name, project_of(name))
+    settings.run(lambda cloud: cloud.rename(name, new_name))
+    if settings.output == "table":
+        click.echo(f"{name} is now called {new_name}")
+    else:
+        emit({"name": new_name, "renamed_from": name}, settings.output)
 
 
 @vm.command(hidden=True, context_settings={"ignore_unknown_options": True, "help_option_names": []})
@@ -358,9 +372,9 @@ class _Ambiguous(PlasmaError):
 
 
 def _carry_out(
-    settings: Settings,
+    settings: CloudSettings,
     name: str,
-    order: "Callable[[Client], Awaitable[VmSpec]]",
+    order: "Callable[[Cloud], Awaitable[VmSpec]]",
     within_s: float,
     *,
     wait: bool,
@@ -373,14 +387,13 @@ def _carry_out(
     cluster can no longer survive the loss of a host.
     """
     from plasmacloud.vmc.service.vm_state import state_of
-    from plasmacloud.vmc.service.vms import read_inventory
 
     if not wait:
 
-        async def only_order(client: "Client") -> "VmSpec":
-            ordered = await order(client)
+        async def only_order(cloud: "Cloud") -> "VmSpec":
+            ordered = await order(cloud)
             if takes_room:
-                warn_of_risk(await read_inventory(client))
+                await warn_of_risk(cloud)
             return ordered
 
         spec = settings.run(only_order)
@@ -389,9 +402,14 @@ def _carry_out(
         else:
             emit({"name": name, "uuid": spec.uuid, "state": "ordered"}, settings.output)
         return
-    inventory, took_s = settings.run(lambda client: follow(client, name, order, within_s, arrived))
-    if takes_room:
-        warn_of_risk(inventory)
+
+    async def order_and_follow(cloud: "Cloud") -> "tuple[Inventory, float]":
+        followed = await follow(cloud, name, order, within_s, arrived)
+        if takes_room:
+            await warn_of_risk(cloud)
+        return followed
+
+    inventory, took_s = settings.run(order_and_follow)
     vm = inventory.vms.get(name)
     state = "deleted" if vm is None else state_of(vm, inventory)
     host = vm.owner.host if vm is not None and vm.owner is not None else ""

@@ -11,26 +11,24 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import click
-from websockets.asyncio.client import connect
-from websockets.exceptions import InvalidStatus, WebSocketException
+from websockets.exceptions import ConnectionClosed
 
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import raw
-from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.client import ClientError
-from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection
 
-    from plasmacloud.base.tls import TlsFiles
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
 
 ESCAPE = b"\x1d"  # Ctrl-]
 _AGAIN_AFTER_S = 0.3
-_CONNECT_S = 3.0
 
 
 @click.command(
@@ -46,21 +44,20 @@ _CONNECT_S = 3.0
 @click.option(
     "--last", type=Size(), default="4KiB", show_default=True, help="Saved output to replay first; ignored with --log."
 )
-@cluster_command
-def console(settings: Settings, name: str, only_log: bool, last: int) -> None:
+@project_command("name")
+def console(settings: CloudSettings, name: str, only_log: bool, last: int) -> None:
     """Connect to a VM's serial console. Press Ctrl-] to exit.
 
     The connection follows the VM when it moves to another host, and ends when the VM stops.
     """
-    settings.run(lambda client: _Session(client, name, only_log, last, settings.tls).run())
+    settings.run(lambda cloud: _Session(cloud, name, only_log, last).run())
 
 
 class _Session:
     """A console session that follows its VM from host to host."""
 
-    def __init__(self, client: "Client", name: str, only_log: bool, last: int, tls: "TlsFiles | None") -> None:
-        self._client = client
-        self._tls = tls
+    def __init__(self, cloud: "Cloud", name: str, only_log: bool, last: int) -> None:
+        self._cloud = cloud
         self._name = name
         self._only_log = only_log
         self._last = 0 if only_log else last
@@ -112,7 +109,7 @@ class _Session:
                 await self._pause()
 
     async def _find(self) -> VmLocation:
-        return await locate_vm(self._client, self._name, last=self._only_log)
+        return await self._cloud.locate(self._name, last=self._only_log)
 
     async def _show(self, place: VmLocation) -> None:
         """Relay one connection until it closes, the VM moves, or the user exits."""
@@ -121,16 +118,9 @@ class _Session:
         seen = self._seen.get(place.host)
         query = f"from={seen}" if seen is not None else "run=1" if self._seen else f"last={self._last}"
         once = "&once=1" if self._only_log else ""
-        url = place.url(f"/v1/vms/{self._name}/console?{query}{once}")
-        secure = place.context(self._tls)
         try:
-            async with connect(
-                url,
-                ssl=secure,
-                compression=None,
-                proxy=None,
-                open_timeout=_CONNECT_S,
-                close_timeout=0.5,
+            async with await self._cloud.open_socket(
+                self._name, place, f"console?{query}{once}&host={place.host}"
             ) as console:
                 work = (
                     self._print(console, place.host),
@@ -145,19 +135,15 @@ class _Session:
                 for problem in await asyncio.gather(*tasks, return_exceptions=True):
                     if isinstance(problem, BrokenPipeError):  # standard output was closed
                         raise problem
-        except InvalidStatus as error:
+                    if self._only_log and isinstance(problem, ConnectionClosed):
+                        raise NoConsole(f"the console log of {self._name} is incomplete: the connection broke")
+        except (NoConsole, ClientError):
             if self._only_log:
-                raise NoConsole(f"{place.host} has no console for {self._name}: {error}") from error
-        except (OSError, WebSocketException) as error:
-            if isinstance(error, BrokenPipeError):
                 raise
-            if self._only_log:
-                raise NoConsole(
-                    f"cannot reach the console server of {place.host} at {place.address}: {error}"
-                ) from error
 
     async def _print(self, console: "ClientConnection", host: str) -> None:
         assert console.response is not None
+        host = console.response.headers.get("console-host", host)
         self._seen[host] = int(console.response.headers["console-position"])
         async for data in console:
             raw(data.encode() if isinstance(data, str) else data)

@@ -7,15 +7,16 @@ import click
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC_MODEL, VLAN, GivenNic, NicOption
 from plasmacloud.cli.vm.options import wait_options
 from plasmacloud.cli.vm.progress import change_devices, safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
 
 _vm_argument = click.argument("vm", shell_complete=completion.vms)
@@ -38,14 +39,12 @@ def disk() -> None:
 
 @disk.command("list", epilog=examples("plasma vm disk list db1"))
 @_vm_argument
-@cluster_command
-def list_disks(settings: Settings, vm: str) -> None:
+@project_command("vm")
+def list_disks(settings: CloudSettings, vm: str) -> None:
     """List a VM's disks."""
     import msgspec
 
-    from plasmacloud.vmc.service.vm_devices import read_disks
-
-    disks = settings.run(lambda client: read_disks(client, vm))
+    disks = settings.run(lambda cloud: cloud.disks(vm))
     if settings.output != "table":
         emit(msgspec.to_builtins(disks), settings.output)
         return
@@ -71,22 +70,25 @@ def list_disks(settings: Settings, vm: str) -> None:
 @click.option("--image", default="", help="Fill it from this image. SIZE then defaults to the image's.")
 @click.option("--bus", type=BUS, default="virtio", show_default=True, help=BUS_HELP)
 @wait_options
-@cluster_command
-def add_disk(settings: Settings, vm: str, size: int | None, name: str, image: str, bus: Any, **waiting: Any) -> None:
+@project_command("vm")
+def add_disk(
+    settings: CloudSettings, vm: str, size: int | None, name: str, image: str, bus: Any, **waiting: Any
+) -> None:
     """Add a blank disk of SIZE to a VM."""
-    from plasmacloud.vmc.model.configuration import WantedDisk
-    from plasmacloud.vmc.service import vm_devices
+    from plasmacloud.vmc.service.requests.vm_requests import NewDisk
 
     if size is None and not image:
         raise click.UsageError("give the disk's SIZE, such as 20GiB, or an --image")
-    wanted = WantedDisk(size_bytes=size or 0, image=image, bus=bus)
-    _run(
-        settings,
-        vm,
-        lambda client: vm_devices.add_disk(client, vm, name, wanted, errors.say),
-        lambda spec: f"added the disk {spec.volumes[-1].name}",
-        **waiting,
-    )
+    names: list[str] = []
+
+    async def order(cloud: "Cloud") -> "VmSpec":
+        spec, added = await cloud.add_disk(
+            vm, NewDisk(name=name, size_bytes=size or 0, image=image, bus=bus), errors.say
+        )
+        names.append(added)
+        return spec
+
+    _run(settings, vm, order, lambda _: f"added the disk {names[-1]}", **waiting)
 
 
 @disk.command("grow", epilog=examples("plasma vm disk grow db1 root 40GiB", "plasma vm disk grow db1 data +10GiB"))
@@ -94,13 +96,12 @@ def add_disk(settings: Settings, vm: str, size: int | None, name: str, image: st
 @click.argument("name")
 @click.argument("size")
 @wait_options
-@cluster_command
-def grow_disk(settings: Settings, vm: str, name: str, size: str, **waiting: Any) -> None:
+@project_command("vm")
+def grow_disk(settings: CloudSettings, vm: str, name: str, size: str, **waiting: Any) -> None:
     """Grow the disk NAME to SIZE, or by +SIZE. The first disk is called root.
 
     A running guest sees the new size at once. Its partitions and file systems are for you to grow.
     """
-    from plasmacloud.vmc.service import vm_devices
 
     size_bytes = Size().convert(size.removeprefix("+"), None, click.get_current_context())
     if not size_bytes:
@@ -110,8 +111,10 @@ def grow_disk(settings: Settings, vm: str, name: str, size: str, **waiting: Any)
         now_bytes = next((volume.size_bytes for volume in spec.volumes if volume.name == name), spec.disk_bytes)
         return f"the disk {name} has {format_size(now_bytes)}"
 
-    async def order(client: "Client") -> "VmSpec":
-        return await vm_devices.grow_disk(client, vm, name, size_bytes, by=size.startswith("+"), warn=errors.say)
+    async def order(cloud: "Cloud") -> "VmSpec":
+        return await _patch_disk(
+            cloud, vm, name, **{"grow_bytes" if size.startswith("+") else "size_bytes": size_bytes}
+        )
 
     _run(settings, vm, order, result, **waiting)
 
@@ -121,35 +124,38 @@ def grow_disk(settings: Settings, vm: str, name: str, size: str, **waiting: Any)
 @click.argument("name")
 @click.option("--bus", type=BUS, help=f"Default: virtio. {BUS_HELP}")
 @wait_options
-@cluster_command
-def attach_disk(settings: Settings, vm: str, name: str, bus: Any, **waiting: Any) -> None:
+@project_command("vm")
+def attach_disk(settings: CloudSettings, vm: str, name: str, bus: Any, **waiting: Any) -> None:
     """Give a detached disk back to the guest."""
-    from plasmacloud.vmc.service import vm_devices
 
-    _run(settings, vm, lambda it: vm_devices.attach_disk(it, vm, name, bus), lambda _: f"attached {name}", **waiting)
+    _run(
+        settings,
+        vm,
+        lambda it: _patch_disk(it, vm, name, attached=True, bus=bus),
+        lambda _: f"attached {name}",
+        **waiting,
+    )
 
 
 @disk.command("detach", epilog=examples("plasma vm disk detach db1 data"))
 @_vm_argument
 @click.argument("name")
 @wait_options
-@cluster_command
-def detach_disk(settings: Settings, vm: str, name: str, **waiting: Any) -> None:
+@project_command("vm")
+def detach_disk(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> None:
     """Take a disk from the guest, and keep its data. Unmount it in the guest first."""
-    from plasmacloud.vmc.service import vm_devices
 
-    _run(settings, vm, lambda it: vm_devices.detach_disk(it, vm, name), lambda _: f"detached {name}", **waiting)
+    _run(settings, vm, lambda it: _patch_disk(it, vm, name, attached=False), lambda _: f"detached {name}", **waiting)
 
 
 @disk.command("delete", epilog=examples("plasma vm disk delete db1 data"))
 @_vm_argument
 @click.argument("name")
-@cluster_command
-def delete_disk(settings: Settings, vm: str, name: str) -> None:
+@project_command("vm")
+def delete_disk(settings: CloudSettings, vm: str, name: str) -> None:
     """Permanently delete a detached disk. A stopped VM frees the space at its next start."""
-    from plasmacloud.vmc.service import vm_devices
 
-    settings.run(lambda client: vm_devices.delete_disk(client, vm, name))
+    settings.run(lambda cloud: cloud.delete_disk(vm, name))
     _print(settings, vm, f"deleted the disk {name}", [])
 
 
@@ -163,14 +169,18 @@ def nic() -> None:
 
 @nic.command("list", epilog=examples("plasma vm nic list web1"))
 @_vm_argument
-@cluster_command
-def list_nics(settings: Settings, vm: str) -> None:
+@project_command("vm")
+def list_nics(settings: CloudSettings, vm: str) -> None:
     """List a VM's NICs."""
     import msgspec
 
     from plasmacloud.vmc.service import vm_devices
+    from plasmacloud.vmc.service.vms import no_such_vm
 
-    nics = vm_devices.list_nics(settings.run(lambda client: vm_devices.find_vm(client, vm)))
+    found = {name: it for name, it in settings.run(lambda cloud: cloud.inventory()).vms.items() if it.spec is not None}
+    if vm not in found:
+        raise no_such_vm(vm, found)
+    nics = vm_devices.list_nics(found[vm])
     if settings.output != "table":
         emit(msgspec.to_builtins(nics), settings.output)
         return
@@ -190,33 +200,36 @@ def list_nics(settings: Settings, vm: str) -> None:
 @click.option("--vlan", type=VLAN, help="Put the NIC into this VLAN of a VLAN-aware bridge.")
 @click.option("--model", type=NIC_MODEL, help="Default: virtio. e1000 is for guests without virtio drivers.")
 @wait_options
-@cluster_command
+@project_command("vm")
 def add_nic(
-    settings: Settings, vm: str, network: GivenNic, mac: str | None, vlan: int | None, model: Any, **waiting: Any
+    settings: CloudSettings, vm: str, network: GivenNic, mac: str | None, vlan: int | None, model: Any, **waiting: Any
 ) -> None:
     """Add a NIC on NETWORK: a VM network, bridge:NAME or user."""
-    from plasmacloud.vmc.service import vm_devices
 
     wanted = GivenNic(network.network, mac or network.mac, vlan or network.vlan, model or network.model).wanted()
     names: list[str] = []
+
+    async def order(cloud: "Cloud") -> "VmSpec":
+        spec, name = await cloud.add_nic(vm, wanted)
+        names.append(name)
+        return spec
 
     def result(spec: "VmSpec") -> str:
         (added,) = (each for each in spec.devices.nics if each.name == names[-1])
         return f"added {added.name} with the MAC address {added.mac_address(spec.uuid)}"
 
-    _run(settings, vm, lambda client: vm_devices.add_nic(client, vm, wanted, names.append), result, **waiting)
+    _run(settings, vm, order, result, **waiting)
 
 
 @nic.command("remove", epilog=examples("plasma vm nic remove web1 nic1"))
 @_vm_argument
 @click.argument("name")
 @wait_options
-@cluster_command
-def remove_nic(settings: Settings, vm: str, name: str, **waiting: Any) -> None:
+@project_command("vm")
+def remove_nic(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> None:
     """Remove a NIC, such as nic1."""
-    from plasmacloud.vmc.service import vm_devices
 
-    _run(settings, vm, lambda client: vm_devices.remove_nic(client, vm, name), lambda _: f"removed {name}", **waiting)
+    _run(settings, vm, lambda cloud: cloud.remove_nic(vm, name), lambda _: f"removed {name}", **waiting)
 
 
 @click.group(epilog=examples("plasma vm cdrom insert win1 virtio-win", "plasma vm cdrom eject win1"))
@@ -231,42 +244,47 @@ def cdrom() -> None:
 @_vm_argument
 @click.argument("image")
 @wait_options
-@cluster_command
-def insert(settings: Settings, vm: str, image: str, **waiting: Any) -> None:
+@project_command("vm")
+def insert(settings: CloudSettings, vm: str, image: str, **waiting: Any) -> None:
     """Put IMAGE into the CD drive, in place of any other."""
-    _run(settings, vm, lambda client: _change_cd(client, vm, image), lambda _: f"inserted {image}", **waiting)
+    _run(settings, vm, lambda cloud: _change_cd(cloud, vm, image), lambda _: f"inserted {image}", **waiting)
 
 
 @cdrom.command(epilog=examples("plasma vm cdrom eject win1"))
 @_vm_argument
 @wait_options
-@cluster_command
-def eject(settings: Settings, vm: str, **waiting: Any) -> None:
+@project_command("vm")
+def eject(settings: CloudSettings, vm: str, **waiting: Any) -> None:
     """Empty the CD drive, even if the guest has locked it."""
-    _run(settings, vm, lambda client: _change_cd(client, vm, ""), lambda _: "the CD drive is empty", **waiting)
+    _run(settings, vm, lambda cloud: _change_cd(cloud, vm, ""), lambda _: "the CD drive is empty", **waiting)
 
 
-async def _change_cd(client: "Client", vm: str, image: str) -> "VmSpec":
-    from plasmacloud.vmc.model.configuration import Configuration
-    from plasmacloud.vmc.service import vms
+async def _change_cd(cloud: "Cloud", vm: str, image: str) -> "VmSpec":
+    from plasmacloud.vmc.service.requests.vm_requests import VmPatch
 
-    return await vms.change(client, vm, configuration=Configuration(cdrom=image), warn=errors.say)
+    return await cloud.patch(vm, VmPatch(cdrom=image), errors.say)
+
+
+async def _patch_disk(cloud: "Cloud", vm: str, name: str, **changes: Any) -> "VmSpec":
+    from plasmacloud.vmc.service.requests.vm_requests import DiskPatch
+
+    return await cloud.patch_disk(vm, name, DiskPatch(**changes), errors.say)
 
 
 def _run(
-    settings: Settings,
+    settings: CloudSettings,
     vm: str,
-    order: "Callable[[Client], Awaitable[VmSpec]]",
+    order: "Callable[[Cloud], Awaitable[VmSpec]]",
     result: "Callable[[VmSpec], str]",
     *,
     wait: bool,
     within: float,
 ) -> None:
-    spec, later = settings.run(lambda client: change_devices(client, vm, order, within if wait else None))
+    spec, later = settings.run(lambda cloud: change_devices(cloud, vm, order, within if wait else None))
     _print(settings, vm, result(spec) if wait else "requested", later)
 
 
-def _print(settings: Settings, vm: str, result: str, later: list[str]) -> None:
+def _print(settings: CloudSettings, vm: str, result: str, later: list[str]) -> None:
     if settings.output != "table":
         emit({"name": vm, "result": result, "needs_restart": later}, settings.output)
     else:

@@ -4,13 +4,12 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.cli.common.cloud.interface import Cloud
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
-from plasmacloud.client import Client
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import EXPORTS
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.storage.placement import PREFIXES, Placement
+from plasmacloud.vmc.storage.placement import Placement
 
 
 class DiskStays(PlasmaError):
@@ -19,11 +18,11 @@ class DiskStays(PlasmaError):
     exit_code = ExitCode.INCOMPLETE
 
 
-async def wait_for_disks(client: Client, which: Callable[[Placement], Iterable[str]], within_s: float) -> Placement:
+async def wait_for_disks(cloud: Cloud, which: Callable[[Placement], Iterable[str]], within_s: float) -> Placement:
     """Wait until the selected disks have moved and are replicated again. Raises `WaitTimeout` on timeout."""
     reader, said = InventoryReader(), dict[str, str]()
     deadline_s = asyncio.get_running_loop().time() + within_s
-    async with client.mirror([*PREFIXES, EXPORTS]) as mirror:
+    async with cloud.mirror("inventory", "replicas") as mirror:
         while True:
             moves, left = Placement(reader.read(mirror.view), replica_status_in(mirror.view)), []
             for disk in sorted({*which(moves), *said} & moves.places.copies.keys()):
@@ -43,13 +42,13 @@ async def wait_for_disks(client: Client, which: Callable[[Placement], Iterable[s
                 )
 
 
-async def follow_disk(client: Client, vm: str, within_s: float) -> None:
+async def follow_disk(cloud: Cloud, vm: str, within_s: float) -> None:
     """Wait until a VM's disk is on the VM's host. Raises `WaitTimeout` or `DiskStays`."""
 
     def own(moves: Placement) -> list[str]:
         return [disk for disk, copies in moves.places.copies.items() if copies.vm == vm]
 
-    moves = await wait_for_disks(client, own, within_s)
+    moves = await wait_for_disks(cloud, own, within_s)
     for copies in (moves.places.copies[disk] for disk in own(moves)):
         owner = moves.inventory.vms[vm].owner if vm in moves.inventory.vms else None
         if owner is not None and moves.machines.get(copies.server) != owner.host:
@@ -60,12 +59,12 @@ async def follow_disk(client: Client, vm: str, within_s: float) -> None:
             raise DiskStays(f"{vm} has moved, but its disk has not: the new host has no server for its pool", hint=hint)
 
 
-async def wait_for_drained_disks(client: Client, host: str, within_s: float) -> list[str]:
+async def wait_for_drained_disks(cloud: Cloud, host: str, within_s: float) -> list[str]:
     """Wait until the disks have left a drained host. Return the VMs whose disks only that host can serve.
 
     Raises `WaitTimeout` on timeout.
     """
-    moves = await wait_for_disks(client, lambda moves: moves.on_host(host), within_s)
+    moves = await wait_for_disks(cloud, lambda moves: moves.on_host(host), within_s)
     return sorted(
         copies.vm
         for copies in moves.on_host(host).values()

@@ -6,21 +6,21 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
-from websockets.asyncio.client import connect
+from websockets.asyncio.client import ClientConnection
 
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.param_type import ParamType
-from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.port_forwarder import connect_to, forward_connections, listen
+from plasmacloud.cli.vm.port_forwarder import forward_connections, listen
 from plasmacloud.cli.vm.progress import safe
-from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 
 if TYPE_CHECKING:
     import socket
 
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
 
 
 class Ports(NamedTuple):
@@ -50,8 +50,8 @@ class _PortsType(ParamType[Ports]):
 )
 @click.argument("name", shell_complete=completion.vms)
 @click.argument("ports", type=_PortsType(), nargs=-1, required=True, metavar="[HERE:]PORT…")
-@cluster_command
-def forward(settings: Settings, name: str, ports: tuple[Ports, ...]) -> None:
+@project_command("name")
+def forward(settings: CloudSettings, name: str, ports: tuple[Ports, ...]) -> None:
     """Forward local TCP ports to a VM on a VM network, until Ctrl-C.
 
     Any user of this machine can connect to the ports. Open connections break when the VM moves; new connections reach
@@ -59,12 +59,12 @@ def forward(settings: Settings, name: str, ports: tuple[Ports, ...]) -> None:
     """
     with ExitStack() as open_ports:
         listeners = {pair: open_ports.enter_context(listen([pair.here])) for pair in ports}
-        settings.run(lambda client: _forward(client, name, listeners, settings))
+        settings.run(lambda cloud: _forward(cloud, name, listeners, settings))
 
 
-async def _find(client: "Client", name: str) -> VmLocation:
+async def _find(cloud: "Cloud", name: str) -> VmLocation:
     """Locate the VM. Raises `NoConsole` unless it is running on a network that supports forwarding."""
-    place = await locate_vm(client, name)
+    place = await cloud.locate(name)
     if place.over or not place.address:
         raise NoConsole(f"{name} {place.over or 'is not running on any host'}", hint=f"plasma vm show {name}")
     if not place.network:
@@ -73,9 +73,9 @@ async def _find(client: "Client", name: str) -> VmLocation:
     return place
 
 
-async def _forward(client: "Client", name: str, listeners: "dict[Ports, socket.socket]", settings: Settings) -> None:
+async def _forward(cloud: "Cloud", name: str, listeners: "dict[Ports, socket.socket]", settings: CloudSettings) -> None:
     """Forward connections until cancelled."""
-    place = await _find(client, name)
+    place = await _find(cloud, name)
     ways = [{"here": f"127.0.0.1:{pair.here}", "there": pair.there} for pair in listeners]
     if settings.output == "table":
         for way in ways:
@@ -83,8 +83,8 @@ async def _forward(client: "Client", name: str, listeners: "dict[Ports, socket.s
     else:
         emit({"name": name, "host": place.host, "ports": ways}, settings.output)
 
-    async def reach(port: int) -> connect:
-        return connect_to(await _find(client, name), name, f"ports/{port}", settings.tls)
+    async def reach(port: int) -> ClientConnection:
+        return await cloud.open_socket(name, await _find(cloud, name), f"ports/{port}")
 
     await asyncio.gather(
         *(forward_connections(listener, functools.partial(reach, pair.there)) for pair, listener in listeners.items())

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.service.events import InventoryEvent
@@ -34,8 +34,8 @@ _OPTIONAL = ("HEALTH", "TAGS")
 @click.option("--host", help="List only the VMs on this host.")
 @click.option("--tag", "tags", multiple=True, metavar="TAG", help="List only the VMs that have this tag. Repeatable.")
 @click.option("--watch", is_flag=True, help="After the list, print host and VM events until Ctrl-C.")
-@cluster_command
-def list_vms(settings: Settings, host: str | None, tags: tuple[str, ...], watch: bool) -> None:
+@project_command()
+def list_vms(settings: CloudSettings, host: str | None, tags: tuple[str, ...], watch: bool) -> None:
     """List the VMs.
 
     \b
@@ -45,22 +45,21 @@ def list_vms(settings: Settings, host: str | None, tags: tuple[str, ...], watch:
     GEN        generation: incremented on every start and every change of host
     PROTECTED  whether the VM would restart elsewhere if its host died; `show` says why not
     """
-    from plasmacloud.vmc.service.protection import read_protections
 
     if watch:
-        settings.run(lambda client: _watch(client, settings.output, host, tags))
+        settings.run(lambda cloud: _watch(cloud, settings, host, tags))
         return
-    _show(settings.run(read_protections), settings.output, host, tags)
+    _show(settings.run(lambda cloud: cloud.protections()), settings, host, tags)
 
 
-def _show(protections: "Protections", output: str, host: str | None, tags: tuple[str, ...]) -> None:
+def _show(protections: "Protections", settings: CloudSettings, host: str | None, tags: tuple[str, ...]) -> None:
     from plasmacloud.vmc.service.vms import no_such_host
 
-    inventory = protections.inventory
+    inventory, output = protections.inventory, settings.output
     vms = [vm for vm in inventory.vms.values() if host is None or (vm.owner is not None and vm.owner.host == host)]
     if host is not None and not vms and host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
-    vms = [vm for vm in vms if vm.has_tags(tags)]
+    vms = [vm for vm in vms if vm.has_tags(tags) and settings.selects(vm.name)]
     if output != "table":
         emit([vm_plain(vm, protections) for vm in vms], output)
         return
@@ -138,24 +137,22 @@ def _wanted(spec: "VmSpec") -> str:
     return "stopped" if not spec.running else "paused" if spec.paused else "running"
 
 
-async def _watch(client: "Client", output: str, host: str | None, tags: tuple[str, ...]) -> None:
+async def _watch(cloud: "Cloud", settings: CloudSettings, host: str | None, tags: tuple[str, ...]) -> None:
     """Print the list, then one line per event."""
     from plasmacloud.vmc.model.inventory import InventoryReader
     from plasmacloud.vmc.service.events import events_between
-    from plasmacloud.vmc.service.protection import read_protections
-    from plasmacloud.vmc.service.vms import PREFIXES
 
-    reader = InventoryReader()
-    async with client.mirror(PREFIXES) as mirror:
+    reader, output = InventoryReader(), settings.output
+    async with cloud.mirror("inventory") as mirror:
         before = reader.read(mirror.view)
         if output == "table":
-            _show(await read_protections(client), output, host, tags)
+            _show(await cloud.protections(), settings, host, tags)
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)
             for each in events_between(before, now):
                 vm = now.vms.get(each.name) or before.vms.get(each.name)
-                if each.kind != "vm" or vm is None or vm.has_tags(tags):
+                if each.kind != "vm" or (settings.selects(each.name) and (vm is None or vm.has_tags(tags))):
                     _tell(each, output)
             before = now
             await mirror.changed(revision)

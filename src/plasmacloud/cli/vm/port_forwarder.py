@@ -1,25 +1,18 @@
-"""Forward a local port to a WebSocket on a VM's host, for `plasma vm screen` and `forward`."""
+"""Forward a local port to a WebSocket of a VM, for `plasma vm screen` and `forward`."""
 
 import asyncio
 import contextlib
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Final
 
-from websockets.asyncio.client import connect
+from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed, WebSocketException
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.host.agent.websocket_relay import relay
-from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
-
-if TYPE_CHECKING:
-    from plasmacloud.base.tls import TlsFiles
-
-_CONNECT_S: Final = 3.0
 
 
 def listen(ports: Iterable[int]) -> socket.socket:
@@ -33,20 +26,12 @@ def listen(ports: Iterable[int]) -> socket.socket:
     raise ConfigError(f"cannot listen on {problem}", hint="choose another port")
 
 
-def connect_to(place: VmLocation, name: str, what: str, tls: "TlsFiles | None") -> connect:
-    """Connect to a VM's endpoint ``what`` on its host, such as ``screen``. Raises `NoConsole`."""
-    url, secure = place.url(f"/v1/vms/{name}/{what}"), place.context(tls)
-    return connect(
-        url, ssl=secure, compression=None, proxy=None, open_timeout=_CONNECT_S, close_timeout=0.5, max_size=None
-    )
-
-
 def why_closed(error: ConnectionClosed) -> str:
     """Return the reason that the host gave for closing the connection."""
     return safe(error.rcvd.reason) if error.rcvd is not None and error.rcvd.reason else "the connection broke"
 
 
-async def forward_connections(listener: socket.socket, reach: Callable[[], Awaitable[connect]]) -> None:
+async def forward_connections(listener: socket.socket, reach: Callable[[], Awaitable[ClientConnection]]) -> None:
     """Relay connections from ``listener`` until cancelled. Each one locates the VM again, as it may have moved."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -55,7 +40,7 @@ async def forward_connections(listener: socket.socket, reach: Callable[[], Await
                 await relay(host, reader, writer)
                 if host.close_code not in (None, 1000, 1001):
                     errors.say(f"forwarded connection closed: {safe(host.close_reason or 'connection lost')}")
-        except (NoConsole, OSError, WebSocketException) as error:
+        except (PlasmaError, OSError, WebSocketException) as error:
             errors.say(f"cannot forward a connection: {safe(str(error))}")
         finally:
             writer.close()

@@ -10,7 +10,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.output import printable
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client, Mirror
+    from plasmacloud.cli.common.cloud.interface import Cloud, LiveState
     from plasmacloud.vmc.model.inventory import Inventory, Vm
     from plasmacloud.vmc.model.records import VmSpec
 
@@ -26,18 +26,22 @@ def safe(text: str) -> str:
     return printable(text.encode(errors="surrogateescape"))
 
 
-def warn_of_risk(inventory: "Inventory") -> None:
-    """Print a warning if the loss of some host would leave VMs without capacity."""
+async def warn_of_risk(cloud: "Cloud") -> None:
+    """Print a warning if the loss of some host would leave VMs without capacity, as far as the user sees all VMs."""
     from plasmacloud.vmc.service.protection import warning
 
-    if text := warning(inventory):
+    try:
+        state = await cloud.state("inventory")
+    except PlasmaError:  # The request itself has succeeded.
+        return
+    if state.complete and (text := warning(state.inventory)):
         errors.say(f"{safe(text)} (see `plasma host what-if`)")
 
 
 async def follow(
-    client: "Client",
+    cloud: "Cloud",
     name: str,
-    order: "Callable[[Client], Awaitable[VmSpec]]",
+    order: "Callable[[Cloud], Awaitable[VmSpec]]",
     within_s: float,
     arrived: "Callable[[Vm | None, VmSpec], bool] | None",
     unfinished: str = "",
@@ -47,15 +51,14 @@ async def follow(
     Raises `WaitTimeout` on timeout, or if the request can no longer complete. ``unfinished`` then describes the VM.
     """
     from plasmacloud.vmc.service.convergence import NotConverging, has_converged
-    from plasmacloud.vmc.service.vms import PREFIXES
 
     has_ended = arrived or has_converged
-    async with client.mirror(PREFIXES) as mirror:
+    async with cloud.mirror("inventory") as mirror:
         progress = _Progress(mirror, name)
         telling = asyncio.create_task(progress.run())
         ordered = None
         try:
-            ordered = await order(client)
+            ordered = await order(cloud)
             while True:
                 revision, now = mirror.revision, progress.tell()
                 if has_ended(now.vms.get(name), ordered):
@@ -72,11 +75,11 @@ async def follow(
             raise
         finally:
             telling.cancel()
-            await asyncio.wait([telling])
+            await asyncio.gather(telling, return_exceptions=True)
 
 
 async def change_devices(
-    client: "Client", name: str, order: "Callable[[Client], Awaitable[VmSpec]]", within_s: float | None
+    cloud: "Cloud", name: str, order: "Callable[[Cloud], Awaitable[VmSpec]]", within_s: float | None
 ) -> "tuple[VmSpec, list[str]]":
     """Submit a change, and wait until a running guest has it, unless ``within_s`` is None.
 
@@ -84,20 +87,19 @@ async def change_devices(
     """
     from plasmacloud.vmc.service.convergence import has_devices
     from plasmacloud.vmc.service.vm_state import needs_restart
-    from plasmacloud.vmc.service.vms import read_inventory
 
     written = []
 
-    async def remembered(client: "Client") -> "VmSpec":
-        written.append(await order(client))
+    async def remembered(cloud: "Cloud") -> "VmSpec":
+        written.append(await order(cloud))
         return written[0]
 
     if within_s is None:
-        await remembered(client)
-        inventory = await read_inventory(client)
+        await remembered(cloud)
+        inventory = await cloud.inventory()
     else:
         try:
-            inventory, _ = await follow(client, name, remembered, within_s, has_devices, "is still being changed")
+            inventory, _ = await follow(cloud, name, remembered, within_s, has_devices, "is still being changed")
         except WaitTimeout as error:
             raise WaitTimeout(str(error), hint=f"the change is stored and is being retried; {_see(name)}") from error
     return written[0], needs_restart(inventory.vms[name]) if name in inventory.vms else []
@@ -106,7 +108,7 @@ async def change_devices(
 class _Progress:
     """Prints a VM's events as they happen, even while the request is still being submitted."""
 
-    def __init__(self, mirror: "Mirror", name: str) -> None:
+    def __init__(self, mirror: "LiveState", name: str) -> None:
         from plasmacloud.vmc.model.inventory import InventoryReader
 
         self._mirror = mirror

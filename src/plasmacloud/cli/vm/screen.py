@@ -6,21 +6,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
-from websockets.asyncio.client import connect
-from websockets.exceptions import ConnectionClosed, WebSocketException
+from websockets.asyncio.client import ClientConnection
+from websockets.exceptions import ConnectionClosed
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.vm.port_forwarder import connect_to, forward_connections, listen, why_closed
+from plasmacloud.cli.vm.port_forwarder import forward_connections, listen, why_closed
 from plasmacloud.cli.vm.progress import safe
-from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
+from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 
 if TYPE_CHECKING:
-    from plasmacloud.base.tls import TlsFiles
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
 
 _FIRST_PORT: Final = 5900  # of VNC
 _PORTS: Final = 100
@@ -42,27 +41,27 @@ _PICTURE_S: Final = 15.0
     metavar="FILE",
     help="Save a PNG screenshot and exit.",
 )
-@cluster_command
-def screen(settings: Settings, name: str, port: int | None, screenshot: Path | None) -> None:
+@project_command("name")
+def screen(settings: CloudSettings, name: str, port: int | None, screenshot: Path | None) -> None:
     """Forward a local port to the VM's screen for a VNC viewer, until Ctrl-C.
 
     Any user of this machine can connect to the port. The viewer is disconnected when the VM moves; reconnect to reach
     the VM on its new host. Only VMs started with --screen have a screen.
     """
     if screenshot is not None:
-        picture = settings.run(lambda client: _take_picture(client, name, settings.tls))
+        picture = settings.run(lambda cloud: _take_picture(cloud, name))
         try:
             screenshot.write_bytes(picture)
         except OSError as error:
             raise ConfigError(f"cannot write {screenshot}: {error.strerror}") from error
         return
     with listen([port] if port else range(_FIRST_PORT, _FIRST_PORT + _PORTS)) as listener:
-        settings.run(lambda client: _show(client, name, listener, settings))
+        settings.run(lambda cloud: _show(cloud, name, listener, settings))
 
 
-async def _find(client: "Client", name: str) -> VmLocation:
+async def _find(cloud: "Cloud", name: str) -> VmLocation:
     """Locate the VM. Raises `NoConsole` unless it is running with a screen."""
-    place = await locate_vm(client, name)
+    place = await cloud.locate(name)
     if place.over or not place.address:
         raise NoConsole(f"{name} {place.over or 'is not running'}, so it has no screen", hint=f"plasma vm show {name}")
     if not place.screen:
@@ -70,29 +69,29 @@ async def _find(client: "Client", name: str) -> VmLocation:
     return place
 
 
-async def _take_picture(client: "Client", name: str, tls: "TlsFiles | None") -> bytes:
-    place = await _find(client, name)
+async def _take_picture(cloud: "Cloud", name: str) -> bytes:
+    place = await _find(cloud, name)
     try:
-        async with connect_to(place, name, "screenshot", tls) as host, asyncio.timeout(_PICTURE_S):
+        async with await cloud.open_socket(name, place, "screenshot") as host, asyncio.timeout(_PICTURE_S):
             picture = await host.recv()
     except ConnectionClosed as error:
         raise NoConsole(f"{place.host} could not take a screenshot of {name}: {why_closed(error)}") from error
-    except (OSError, WebSocketException) as error:  # TimeoutError is an OSError
-        raise NoConsole(f"{place.host} cannot be reached at {place.address}: {error}") from error
+    except TimeoutError as error:
+        raise NoConsole(f"{place.host} has sent no screenshot of {name} within {_PICTURE_S:g} s") from error
     assert isinstance(picture, bytes)
     return picture
 
 
-async def _show(client: "Client", name: str, listener: socket.socket, settings: Settings) -> None:
+async def _show(cloud: "Cloud", name: str, listener: socket.socket, settings: CloudSettings) -> None:
     """Forward VNC connections until cancelled."""
-    place = await _find(client, name)
+    place = await _find(cloud, name)
     address = "{}:{}".format(*listener.getsockname()[:2])
     if settings.output == "table":
         click.echo(f"{name} on {safe(place.host)}: point a VNC viewer at {address}; press Ctrl-C to stop")
     else:
         emit({"name": name, "host": place.host, "vnc": address}, settings.output)
 
-    async def reach() -> connect:
-        return connect_to(await _find(client, name), name, "screen", settings.tls)
+    async def reach() -> ClientConnection:
+        return await cloud.open_socket(name, await _find(cloud, name), "screen")
 
     await forward_connections(listener, reach)

@@ -1,5 +1,6 @@
 """`plasma vm show`: a VM's state, the reason for its placement, and the timing of its recent moves."""
 
+import contextlib
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -7,15 +8,15 @@ import click
 
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.listing import MIB, vm_plain
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
-    from plasmacloud.vmc.model.inventory import Inventory, Vm
+    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.vmc.model.inventory import Inventory, View, Vm
     from plasmacloud.vmc.model.records import Move, VmSpec
     from plasmacloud.vmc.service.protection import Protections
 
@@ -43,8 +44,8 @@ _LIVE_STEPS = (
     )
 )
 @click.argument("name", shell_complete=completion.vms)
-@cluster_command
-def show(settings: Settings, name: str) -> None:
+@project_command("name")
+def show(settings: CloudSettings, name: str) -> None:
     """Show a VM's state, host, placement reason, disk and recent moves.
 
     \b
@@ -57,7 +58,7 @@ def show(settings: Settings, name: str) -> None:
       STILL  downtime of a live migration; PLACE is then the memory copy
       WHOLE  total time from the cause to the running guest
     """
-    protections, moves, copies = settings.run(lambda client: _read(client, name))
+    protections, moves, copies = settings.run(lambda cloud: _read(cloud, name))
     vm = protections.inventory.vms[name]
     if settings.output != "table":
         emit({**_plain(vm, protections, moves), "copies": copies}, settings.output)
@@ -76,20 +77,33 @@ def show(settings: Settings, name: str) -> None:
         )
 
 
-async def _read(client: "Client", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
+async def _read(cloud: "Cloud", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
     """Read the protection status, the VM's moves, and its disk's replica status (None if it has no disk yet)."""
-    from plasmacloud.vmc.model.records import disk_name
-    from plasmacloud.vmc.model.replica_status import read_replica_status
-    from plasmacloud.vmc.service.protection import read_protections
-    from plasmacloud.vmc.service.vms import no_such_vm, read_moves
+    from plasmacloud.vmc.model.replica_status import replica_status_in
+    from plasmacloud.vmc.service.vms import no_such_vm
 
-    protections = await read_protections(client)
+    protections = await cloud.protections()
     vms = protections.inventory.vms
     if name not in vms:
         raise no_such_vm(name, vms)
-    owner, places = vms[name].owner, await read_replica_status(client)
-    copies = places.copies.get(disk_name(name, owner.uuid)) if owner is not None else None
-    return protections, await read_moves(client, name), None if copies is None else places.plain(copies)
+    state, owner = await cloud.state("replicas", "moves"), vms[name].owner
+    places = replica_status_in(state.view)
+    copies = next((it for it in places.copies.values() if owner is not None and it.uuid == owner.uuid), None)
+    return protections, _moves_in(state.view, name), None if copies is None else places.plain(copies)
+
+
+def _moves_in(view: "View", name: str) -> "tuple[Move, ...]":
+    """Return a VM's moves, newest last, skipping any that cannot be decoded."""
+    import msgspec
+
+    from plasmacloud.vmc.model.records import MOVES, Move, decode_record
+
+    moves = []
+    for key, kv in view.items():
+        if key.startswith(f"{MOVES}{name}/"):
+            with contextlib.suppress(msgspec.MsgspecError):
+                moves.append(decode_record(kv.value, Move))
+    return tuple(moves)
 
 
 def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> list[tuple[str, str]]:

@@ -9,14 +9,15 @@ import msgspec
 
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.progress import follow, safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
 
 _vm_argument = click.argument("vm", shell_complete=completion.vms)
@@ -38,19 +39,17 @@ def snapshot() -> None:
 @_vm_argument
 @click.argument("name")
 @click.option("--description", default="", metavar="TEXT", help="A note that `list` shows.")
-@cluster_command
-def create(settings: Settings, vm: str, name: str, description: str) -> None:
+@project_command("vm")
+def create(settings: CloudSettings, vm: str, name: str, description: str) -> None:
     """Take a snapshot of a running or stopped VM.
 
     A guest with the QEMU guest agent has its file systems frozen for a moment. On XFS and Btrfs pools no data is
-    copied. Elsewhere it is, while the guest keeps running; Ctrl-C then discards the snapshot.
+    copied. Elsewhere it is, while the guest keeps running; with direct access to the store, Ctrl-C then discards the
+    snapshot.
     """
-    from plasmacloud.vmc.service.snapshots.operations import create_snapshot
 
     began_s, tell = time.monotonic(), TransferProgress().tell
-    done = settings.run(
-        lambda client: create_snapshot(client, vm, name, settings.tls, description=description, progress=tell)
-    )
+    done = settings.run(lambda cloud: cloud.create_snapshot(vm, name, description, tell))
     took_s = time.monotonic() - began_s
     if done.state != "ready":
         errors.say(f"a replica does not have the snapshot yet; see `plasma vm snapshot list {vm}`")
@@ -65,12 +64,11 @@ def create(settings: Settings, vm: str, name: str, description: str) -> None:
 
 @snapshot.command("list", epilog=examples("plasma vm snapshot list web1", "plasma vm snapshot list web1 -o json"))
 @_vm_argument
-@cluster_command
-def list_snapshots(settings: Settings, vm: str) -> None:
+@project_command("vm")
+def list_snapshots(settings: CloudSettings, vm: str) -> None:
     """List a VM's snapshots, oldest first."""
-    from plasmacloud.vmc.service.snapshots import operations
 
-    found = settings.run(lambda client: operations.list_snapshots(client, vm))
+    found = settings.run(lambda cloud: cloud.snapshots(vm))
     if settings.output != "table":
         emit(msgspec.to_builtins(found), settings.output)
         return
@@ -101,24 +99,24 @@ def list_snapshots(settings: Settings, vm: str) -> None:
 @click.option(
     "--within", type=Duration(), default="5m", show_default=True, metavar="TIME", help="How long to wait for progress."
 )
-@cluster_command
-def rollback(settings: Settings, vm: str, name: str, force: bool, start: bool, within: float) -> None:
+@project_command("vm")
+def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bool, within: float) -> None:
     """Return a stopped VM's disks to a snapshot. Everything written since then is permanently lost.
 
     All snapshots are kept, including later ones. Disks keep their current size, and a disk that was added later keeps
     its data. Once requested, a rollback is finished even if this command or a storage server dies.
     """
-    from plasmacloud.vmc.service.snapshots.rollback import await_rollback, request_rollback
 
-    async def work(client: "Client") -> bool:
-        ordered = await request_rollback(client, vm, name, settings.tls, force=force, start=start)
+    async def work(cloud: "Cloud") -> bool:
+        ordered = await cloud.roll_back(
+            vm, name, within, lambda message: errors.say(safe(message)), force=force, start=start
+        )
 
-        async def already_ordered(_client: "Client") -> "VmSpec":
+        async def already_ordered(_cloud: "Cloud") -> "VmSpec":
             return ordered
 
-        await await_rollback(client, ordered, within, lambda message: errors.say(safe(message)))
         if ordered.running:
-            await follow(client, vm, already_ordered, within, None)
+            await follow(cloud, vm, already_ordered, within, None)
         return ordered.running
 
     began_s = time.monotonic()
@@ -133,12 +131,11 @@ def rollback(settings: Settings, vm: str, name: str, force: bool, start: bool, w
 @snapshot.command(epilog=examples("plasma vm snapshot delete web1 before-upgrade"))
 @_vm_argument
 @click.argument("name")
-@cluster_command
-def delete(settings: Settings, vm: str, name: str) -> None:
+@project_command("vm")
+def delete(settings: CloudSettings, vm: str, name: str) -> None:
     """Permanently delete a snapshot. The VM, its other snapshots and its clones are unaffected."""
-    from plasmacloud.vmc.service.snapshots.operations import delete_snapshot
 
-    settings.run(lambda client: delete_snapshot(client, vm, name))
+    settings.run(lambda cloud: cloud.delete_snapshot(vm, name))
     if settings.output != "table":
         emit({"vm": vm, "name": name, "state": "deleted"}, settings.output)
         return

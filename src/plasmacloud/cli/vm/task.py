@@ -7,13 +7,17 @@ import click
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.interface import Cloud
+
+_OF_CLUSTER = ("drain", "rebalance")
+"""The kinds of task whose subject is a host or a pool, and so is in no project."""
 
 
 @click.group(
@@ -24,14 +28,14 @@ def task() -> None:
 
 
 @task.command("list")
-@cluster_command
-def list_tasks(settings: Settings) -> None:
+@project_command()
+def list_tasks(settings: CloudSettings) -> None:
     """List running tasks and their progress."""
     import msgspec
 
-    from plasmacloud.vmc.service.tasks import read_tasks
-
-    found = settings.run(read_tasks)
+    found = [
+        it for it in settings.run(lambda cloud: cloud.tasks()) if it.kind in _OF_CLUSTER or settings.selects(it.subject)
+    ]
     if settings.output != "table":
         emit(msgspec.to_builtins(found), settings.output)
     elif found:
@@ -43,23 +47,27 @@ def list_tasks(settings: Settings) -> None:
 @task.command()
 @click.argument("name", metavar="TASK")
 @click.option("--wait", "wait_s", type=Duration(), default="1h", show_default=True, metavar="TIME", help="Timeout.")
-@cluster_command
-def watch(settings: Settings, name: str, wait_s: float) -> None:
+@project_command()
+def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
     """Follow TASK until it ends, whether it succeeds or fails. Ctrl-C does not cancel the task."""
-    from plasmacloud.operations.health.snapshot_watcher import follow
+    from plasmacloud.vmc.model.inventory import InventoryReader
+    from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.tasks import find_tasks
 
-    async def work(client: "Client") -> None:
+    name = _full_id(settings, name)
+
+    async def work(cloud: "Cloud") -> None:
         said, deadline_s = "", time.monotonic() + wait_s
-        async with follow(client) as follower:
+        reader = InventoryReader()
+        async with cloud.mirror("inventory", "replicas") as mirror:
             while True:
-                now = follower.current()
-                says = next((each.says for each in find_tasks(now.inventory, now.disks) if each.id == name), "")
+                revision, found = mirror.revision, find_tasks(reader.read(mirror.view), replica_status_in(mirror.view))
+                says = next((each.says for each in found if each.id == name), "")
                 if not says:
                     break
                 if says != said:
                     errors.say(safe(said := says))
-                if not await follower.changed(deadline_s - time.monotonic()):
+                if not await mirror.changed(revision, deadline_s - time.monotonic()):
                     raise WaitTimeout(f"{safe(name)} is still running after {wait_s:g} s")
         if not said:
             raise _no_such_task(name)
@@ -70,26 +78,31 @@ def watch(settings: Settings, name: str, wait_s: float) -> None:
 
 @task.command()
 @click.argument("name", metavar="TASK")
-@cluster_command
-def cancel(settings: Settings, name: str) -> None:
+@project_command()
+def cancel(settings: CloudSettings, name: str) -> None:
     """Cancel TASK: stop a starting VM, abort a migration, undrain a host, or stop a rebalance."""
-    from plasmacloud.vmc.service import tasks
+    name = _full_id(settings, name)
 
-    async def work(client: "Client") -> None:
-        found = next((each for each in await tasks.read_tasks(client) if each.id == name), None)
+    async def work(cloud: "Cloud") -> None:
+        found = next((each for each in await cloud.tasks() if each.id == name), None)
         if found is None:
             raise _no_such_task(name)
-        await tasks.cancel(client, found)
+        await cloud.cancel_task(found)
 
     settings.run(work)
     _say(settings, name, "cancelled")
+
+
+def _full_id(settings: CloudSettings, task_id: str) -> str:
+    kind, _, subject = task_id.partition("/")
+    return task_id if kind in _OF_CLUSTER or not subject else f"{kind}/{settings.qualify(subject)}"
 
 
 def _no_such_task(name: str) -> PlasmaError:
     return PlasmaError(f"no task {name!r} is running", hint="it may have finished; see `plasma task list`")
 
 
-def _say(settings: Settings, name: str, state: str) -> None:
+def _say(settings: CloudSettings, name: str, state: str) -> None:
     if settings.output == "table":
         click.echo(f"{safe(name)} is {state}")
     else:

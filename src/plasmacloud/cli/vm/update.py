@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.vm.device_options import SSH_KEY_HELP, GivenNic, NicOption, configuration_from, shared_options
 from plasmacloud.cli.vm.listing import MIB
 from plasmacloud.cli.vm.options import (
@@ -24,8 +25,8 @@ from plasmacloud.cli.vm.options import (
 from plasmacloud.cli.vm.progress import change_devices, warn_of_risk
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
-    from plasmacloud.vmc.model.records import CloudInit, VmSpec
+    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.vmc.model.records import VmSpec
 
 
 @click.command(
@@ -60,9 +61,9 @@ if TYPE_CHECKING:
 )
 @click.option("--ssh-key", multiple=True, metavar="KEY", help=f"{SSH_KEY_HELP} Replaces the stored keys.")
 @wait_options
-@cluster_command
+@project_command("name")
 def set_vm(
-    settings: Settings,
+    settings: CloudSettings,
     name: str,
     cpus: int | None,
     memory: int | None,
@@ -88,11 +89,11 @@ def set_vm(
     start, for example after `plasma vm restart`. So does new cloud-init data, for which the guest repeats its
     first-boot steps; by default these include new SSH host keys.
     """
-    from msgspec.structs import replace
+    from msgspec.structs import asdict, replace
 
-    from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys, with_ssh_keys
+    from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys
     from plasmacloud.vmc.model.configuration import Configuration
-    from plasmacloud.vmc.service import vms
+    from plasmacloud.vmc.service.requests.vm_requests import VmPatch
 
     if memory is not None and memory < MIB:
         raise click.UsageError("--memory must be at least 1MiB")
@@ -111,36 +112,32 @@ def set_vm(
     ):
         raise click.UsageError("nothing to change; pass an option such as --memory 4GiB")
 
-    def configuration(spec: "VmSpec") -> Configuration:
-        return replace(given, tags=tuple({*spec.tags, *(given.tags or ())} - {*untag}))
+    patch = VmPatch(
+        cpus=cpus,
+        memory_mib=None if memory is None else -(-memory // MIB),
+        priority=priority,
+        after=after if after or no_after else None,
+        spread=spread,
+        network=network.network if network else None,
+        screen=screen,
+        hardware=hardware,
+        cpu_model=cpu_model,
+        disk_bytes=disk,
+        cloud_init=files,
+        ssh_keys=tuple(keys),
+        add_tags=given.tags or (),
+        remove_tags=untag,
+        **asdict(replace(given, tags=None)),
+    )
 
-    def seed(before: "CloudInit | None") -> "CloudInit":
-        return with_ssh_keys(files or before, keys or (before and before.ssh_keys) or ())
-
-    async def change(client: "Client") -> "VmSpec":
-        changed = await vms.change(
-            client,
-            name,
-            cpus=cpus,
-            memory_mib=None if memory is None else -(-memory // MIB),
-            priority=priority,
-            after=after if after or no_after else None,
-            spread=spread,
-            network=network.network if network else None,
-            screen=screen,
-            hardware=hardware,
-            cpu_model=cpu_model,
-            disk_bytes=disk,
-            cloud_init=seed if files or keys else None,
-            configuration=configuration,
-            warn=errors.say,
-        )
+    async def change(cloud: "Cloud") -> "VmSpec":
+        changed = await cloud.patch(name, patch, errors.say)
         if changed.running and (cpus or memory):
-            warn_of_risk(await vms.read_inventory(client))
+            await warn_of_risk(cloud)
         return changed
 
     waits = wait and (disk or given.cdrom is not None)
-    spec, devices = settings.run(lambda client: change_devices(client, name, change, within if waits else None))
+    spec, devices = settings.run(lambda cloud: change_devices(cloud, name, change, within if waits else None))
     later = [*later, *devices] if spec.running else []
     if settings.output == "table":
         click.echo(f"{name}: changed" + (f" (at the next start: {', '.join(later)})" if later else ""))

@@ -1,12 +1,10 @@
-"""The stored login of `plasma login`, and authenticated requests to identity servers.
+"""Requests to identity servers, and the renewal of the stored login.
 
-The credentials file is readable only by its owner. When several commands run at once, one renews the tokens under a
-file lock and the others wait for it.
+When several commands run at once, one renews the tokens under a file lock and the others wait for it.
 """
 
 import asyncio
 import fcntl
-import os
 import random
 import time
 from collections.abc import Iterator
@@ -17,15 +15,22 @@ from urllib.parse import quote
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.authorization.records import BadName
 from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
 from plasmacloud.common.http_api.http_client import HttpFailed, client_tls, fetch, parse_url
+from plasmacloud.iam.client.credentials import (
+    Credentials,
+    credentials_path,
+    forget_credentials,
+    read_credentials,
+    write_credentials,
+)
 from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
 
 __all__ = [
     "Credentials",
     "NotLoggedIn",
+    "alone",
     "ask",
     "ask_as_user",
     "at",
@@ -52,60 +57,6 @@ _STORE_AWAY: Final = "store-unavailable"
 
 _ANSWER_S: Final = 1.0
 """Extra time for a server that waits for the store as long as the client does to report its timeout."""
-
-
-class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """A stored login.
-
-    Any one of ``servers`` is enough. ``ca`` is a file path, or empty for the system CAs. ``expires_s`` is the expiry of
-    the access token, and ``ends_s`` that of the whole session (0 if unknown).
-    """
-
-    servers: tuple[str, ...]
-    ca: str
-    user: str
-    access_token: str
-    refresh_token: str
-    expires_s: float
-    ends_s: float = 0.0
-
-    def __repr__(self) -> str:
-        return f"Credentials({self.user})"
-
-
-def credentials_path() -> Path:
-    """Return the path of the credentials file in the user's configuration directory."""
-    folder = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
-    return Path(folder) / "plasma" / "credentials.json"
-
-
-def read_credentials() -> Credentials:
-    """Read the stored login. Raises `NotLoggedIn` if it is missing or unreadable."""
-    try:
-        return msgspec.json.decode(credentials_path().read_bytes(), type=Credentials)
-    except FileNotFoundError:
-        raise NotLoggedIn("not logged in", hint="plasma login NAME") from None
-    except (OSError, msgspec.MsgspecError) as error:
-        raise NotLoggedIn(f"{credentials_path()} cannot be read: {error}", hint="plasma login NAME") from None
-
-
-def write_credentials(credentials: Credentials) -> None:
-    """Store the login atomically, readable only by the user. Raises `ConfigError`."""
-    path = credentials_path()
-    new = path.with_suffix(f".{os.getpid()}")
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        new.unlink(missing_ok=True)
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(msgspec.json.encode(credentials))
-        new.replace(path)
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}") from None
-
-
-def forget_credentials() -> None:
-    """Delete the stored login, if any."""
-    credentials_path().unlink(missing_ok=True)
 
 
 async def ask(
@@ -160,8 +111,8 @@ async def ask(
     raise Unanswered(f"no identity server answers: {problem}", unknown=False, hint=hint)
 
 
-def keep_tokens(servers: tuple[str, ...], ca: str, said: Any) -> Credentials:
-    """Store the tokens from a login response and return the credentials."""
+def keep_tokens(servers: tuple[str, ...], ca: str, said: Any, *, before: Credentials | None = None) -> Credentials:
+    """Store the tokens from a login response and return the credentials. A renewal keeps the rest of ``before``."""
     now_s = time.time()
     credentials = Credentials(
         servers=servers,
@@ -172,6 +123,9 @@ def keep_tokens(servers: tuple[str, ...], ca: str, said: Any) -> Credentials:
         expires_s=now_s + said["expires_in"],
         ends_s=now_s + said["refresh_expires_in"] if "refresh_expires_in" in said else 0.0,
     )
+    if before is not None:
+        kept = {field: getattr(before, field) for field in ("api_servers", "api_pinned", "other_servers", "project")}
+        credentials = msgspec.structs.replace(credentials, **kept)
     write_credentials(credentials)
     return credentials
 
@@ -190,22 +144,25 @@ async def good_credentials(timeout_s: float, *, refused: str = "") -> Credential
     found = read_credentials()
     if is_good(found):
         return found
-    with _alone():
+    with alone():
         found = read_credentials()  # another process may have renewed them
         if is_good(found):
             return found
         request = {"grant_type": "refresh_token", "refresh_token": found.refresh_token}
         try:
-            said = await ask(found.servers, found.ca, "POST", "/v1/token", request, timeout_s=timeout_s, twice=True)
+            said = await ask(
+                found.identity_servers, found.ca, "POST", "/v1/token", request, timeout_s=timeout_s, twice=True
+            )
         except Unanswered:
             return found
         if not credentials_path().exists():
             raise NotLoggedIn("logged out while the token was being renewed", hint="plasma login NAME")
-        return keep_tokens(found.servers, found.ca, said)
+        return keep_tokens(found.servers, found.ca, said, before=found)
 
 
 @contextmanager
-def _alone() -> Iterator[None]:
+def alone() -> Iterator[None]:
+    """Hold the lock that serialises changes to the stored login."""
     with open(credentials_path().with_suffix(".lock"), "w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
@@ -223,7 +180,7 @@ async def ask_as_user(method: str, path: str, body: object = None, *, timeout_s:
     """Send a request with the stored login and return the JSON response. Raises `PlasmaError`."""
 
     async def ask_with(own: Credentials) -> Any:
-        return await ask(own.servers, own.ca, method, path, body, token=own.access_token, timeout_s=timeout_s)
+        return await ask(own.identity_servers, own.ca, method, path, body, token=own.access_token, timeout_s=timeout_s)
 
     own = await good_credentials(timeout_s)
     try:

@@ -9,6 +9,7 @@ from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.operations.api.backup_routes import BackupRoutes, Backups, BackupTarget
+from plasmacloud.operations.api.network_routes import TopologyToolRoutes
 from plasmacloud.operations.api.state_routes import STATE_ROUTES
 from plasmacloud.operations.api.status_routes import STATUS_ROUTES
 from plasmacloud.vmc.api.app import make_app as make_vm_api
@@ -26,6 +27,6 @@ def make_app(
     backups: BackupTarget | None = None,
 ) -> IdentifiedRequests:
     """Build the application. Without ``backups``, the backup routes refuse and say how to configure a destination."""
-    routes: list[ControllerRouterHandler] = [*STATE_ROUTES, *STATUS_ROUTES, BackupRoutes]
+    routes: list[ControllerRouterHandler] = [*STATE_ROUTES, *STATUS_ROUTES, BackupRoutes, TopologyToolRoutes]
     values = {"backups": Backups(backups)}
     return make_vm_api(client, waits, access, verifier, audit, pool_tls, routes=routes, values=values)

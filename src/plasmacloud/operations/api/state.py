@@ -62,6 +62,16 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     age_s: float = 0.0
 
 
+class ConsoleLocation(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a VM's console is. ``over`` says why the VM will not run by itself, and is otherwise empty."""
+
+    host: str
+    reachable: bool
+    over: str
+    screen: bool
+    network: bool
+
+
 def changes_between(before: View, now: View) -> tuple[list[StateRecord], list[str]]:
     """Return the records that are new or different, and the keys that are gone."""
     changed = [

@@ -14,7 +14,7 @@ from litestar.types import Scope
 from plasmacloud.client import Client, ClientError, Mirror
 from plasmacloud.common.authorization.guard import actor_of, lists, needs, still_admitted
 from plasmacloud.common.http_api.problems import NOT_FOUND, STORE, Problem, refusals
-from plasmacloud.operations.api.state import ClusterState, Part, changes_between, prefixes_of
+from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part, changes_between, prefixes_of
 from plasmacloud.operations.api.state_reader import read_parts
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import View
@@ -29,16 +29,6 @@ _TICK_S: Final = 1.0
 _Parts = Annotated[list[Part] | None, QueryParameter(name="part", description="Default: inventory.")]
 _Protections = Annotated[bool, QueryParameter(name="protections", description="Say which VMs are protected.")]
 _Last = Annotated[bool, QueryParameter(name="last", description="If the VM has no host now, return its last one.")]
-
-
-class ConsoleLocation(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a VM's console is. ``over`` says why the VM will not run by itself, and is otherwise empty."""
-
-    host: str
-    reachable: bool
-    over: str
-    screen: bool
-    network: bool
 
 
 @get("/v1/state", summary="Read the state", responses=refusals(STORE), opt=lists("vm.read"), tags=["state"])

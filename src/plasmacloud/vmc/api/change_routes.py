@@ -86,6 +86,7 @@ async def cancel_migration(name: str, client: Client) -> VmChange:
     "/v1/vm-checks",
     status_code=200,
     summary="Check a set of VMs",
+    request_max_body_size=16 << 20,
     responses=_REFUSALS,
     tags=["vms"],
     opt=lists("vm.put"),

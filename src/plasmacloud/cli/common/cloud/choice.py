@@ -1,0 +1,106 @@
+"""Decides whether a command reaches the cluster through its API or through its store.
+
+1. ``--api`` selects the API.
+2. A person's certificate selects the API of the machines in ``--endpoints`` if their store refuses it.
+3. ``--endpoints`` selects the store, and so does a readable key on a machine of the cluster.
+4. A login that knows API servers selects them.
+5. Otherwise the store is expected at its default address.
+"""
+
+import asyncio
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.cli.common.settings import Settings
+
+if TYPE_CHECKING:
+    from plasmacloud.cli.common.cloud.api_target import ApiTarget
+    from plasmacloud.iam.client.credentials import Credentials
+
+
+def choose_api(settings: Settings) -> "ApiTarget | None":
+    """Return the API servers that a command should call, or None if it should use the store. Raises `PlasmaError`."""
+    if settings.api:
+        return _target(settings, tuple(filter(None, map(str.strip, settings.api.split(",")))), _login())
+    tls = settings.tls
+    if settings.own_cluster and (tls is None or tls.key is None or os.access(tls.key, os.R_OK)):
+        return None
+    if not settings.endpoints_given and (login := _login()) is not None and login.api_servers:
+        return _target(settings, login.api_servers, login, discovered=not login.api_pinned)
+    if not settings.own_cluster and _is_refused_person(settings):
+        return _target(settings, _api_beside(settings.endpoint_list), None)
+    return None
+
+
+def own_api(settings: Settings) -> "ApiTarget | None":
+    """Return the API server of this machine, if it belongs to a cluster."""
+    from plasmacloud.cli.common.cloud.api_target import API_PORT
+
+    return _target(settings, (f"{settings.machine_url}:{API_PORT}",), None) if settings.own_cluster else None
+
+
+def _login() -> "Credentials | None":
+    from plasmacloud.iam.client.credentials import credentials_path, read_credentials
+
+    return read_credentials() if os.path.exists(credentials_path()) else None
+
+
+def _target(
+    settings: Settings, servers: tuple[str, ...], login: "Credentials | None", *, discovered: bool = False
+) -> "ApiTarget":
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.cli.common.cloud.api_target import ApiTarget
+    from plasmacloud.common.http_api.token_file import read_token
+
+    if not servers:
+        raise ConfigError("--api names no server", hint="for example: --api https://10.0.0.1:7380")
+    tls = settings.tls or TlsFiles()
+    own = not settings.own_cluster or (tls.key is not None and os.access(tls.key, os.R_OK))
+    return ApiTarget(
+        servers,
+        timeout_s=settings.timeout_s,
+        ca=(tls.authority if own else None) or (Path(login.ca) if login and login.ca else None),
+        cert=tls.certificate if own else None,
+        key=tls.key if own else None,
+        token=read_token(settings.api_token_file) if settings.api_token_file else "",
+        login=login is not None,
+        discovered=discovered,
+        project=login.project if login and not settings.api_token_file and not (own and tls.certificate) else "",
+    )
+
+
+def _is_refused_person(settings: Settings) -> bool:
+    """Return whether the certificate is a person's, and the store does not serve it. Older clusters do serve it."""
+    if settings.tls is None or settings.tls.certificate is None or settings.user:
+        return False
+    from plasmacloud.base.pki import read_certificate
+    from plasmacloud.vmc.model.records import PREFIX
+
+    if read_certificate(settings.tls.certificate).server:
+        return False
+
+    async def is_refused() -> bool:
+        from plasmacloud.cli.common.cloud.api_target import answers
+
+        asking = asyncio.create_task(answers(_target(settings, _api_beside(settings.endpoint_list), None)))
+        try:
+            async with settings.client_maker()() as client:
+                await client.get(PREFIX, count_only=True, serializable=True)
+        except PlasmaError:
+            return await asking  # Without an API either, the store's error says more.
+        asking.cancel()
+        return False
+
+    return asyncio.run(is_refused())
+
+
+def _api_beside(endpoints: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the URLs at which the machines of the store serve the API by default."""
+    from plasmacloud.cli.common.cloud.api_target import API_PORT
+
+    hosts = (endpoint.rpartition("://")[2].rpartition(":")[0] for endpoint in endpoints if endpoint[0] != "@")
+    return tuple(dict.fromkeys(f"https://{host or '127.0.0.1'}:{API_PORT}" for host in hosts)) or (
+        f"https://127.0.0.1:{API_PORT}",
+    )

@@ -1,0 +1,108 @@
+"""The decorators of the commands that work both through the API and with direct access to the store."""
+
+import functools
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.settings import Command, Settings, cluster_command
+
+if TYPE_CHECKING:
+    from plasmacloud.cli.common.cloud.api_connection import ApiConnection
+    from plasmacloud.cli.common.cloud.api_target import ApiTarget
+    from plasmacloud.cli.common.cloud.interface import Cloud
+
+T = TypeVar("T")
+THROUGH_API: Final = "works_through_api"
+"""The attribute that marks the function of such a command."""
+
+
+class CloudSettings:
+    """The settings of one invocation. ``project`` is empty unless the user has chosen one."""
+
+    def __init__(self, settings: Settings, project: str | None = None) -> None:
+        self._settings = settings
+        self._given_project = project or settings.project
+        self.output = settings.output
+
+    @functools.cached_property
+    def _api(self) -> "ApiTarget | None":
+        from plasmacloud.cli.common.cloud.choice import choose_api
+
+        return choose_api(self._settings)
+
+    @functools.cached_property
+    def project(self) -> str:
+        from plasmacloud.common.authorization.projects import check_project
+
+        project = self._given_project or (self._api.project if self._api is not None else "")
+        return "" if project in ("", "*") else check_project(project)
+
+    def qualify(self, name: str, *, beside: str = "") -> str:
+        """Return the full name of an object that the user has named. A copy defaults to the project of ``beside``."""
+        from plasmacloud.common.authorization.projects import project_of, qualify
+
+        return qualify(name, self.project or project_of(beside))
+
+    def selects(self, full_name: str) -> bool:
+        """Return whether a list should show an object. Without a project, it shows all that the user may see."""
+        from plasmacloud.common.authorization.projects import project_of
+
+        return self.project in ("", project_of(full_name))
+
+    def run(self, work: "Callable[[Cloud], Awaitable[T]]") -> T:
+        """Run ``work`` on a new event loop, and return its result."""
+        if self._api is None:
+            from plasmacloud.cli.common.cloud.direct import DirectCloud
+
+            return self._settings.run(lambda client: work(DirectCloud(client, self._settings.tls)))
+        from plasmacloud.cli.common.cloud.remote import RemoteCloud
+
+        return self.run_api(lambda api: work(RemoteCloud(api)))
+
+    def run_api(self, work: "Callable[[ApiConnection], Awaitable[T]]", *, hint: str | None = None) -> T:
+        """Run ``work`` with the API, which on a cluster machine is that machine's. Without any, raise `ConfigError`."""
+        import asyncio
+
+        from plasmacloud.cli.common.cloud.api_connection import ApiConnection
+        from plasmacloud.cli.common.cloud.choice import own_api
+        from plasmacloud.common.http_api.http_session import open_session
+
+        target = self._api or own_api(self._settings)
+        if target is None:
+            raise ConfigError("this command works only through the API", hint=hint)
+
+        async def main() -> T:
+            async with open_session() as session:
+                return await work(ApiConnection(target, session))
+
+        return asyncio.run(main())
+
+
+def cloud_command(command: Command) -> Command:
+    """Pass `CloudSettings` to a command as its first argument, and let it accept the shared options."""
+
+    @functools.wraps(command)
+    def with_cloud(settings: Settings, *args: Any, api: str | None, project: str | None = None, **kwargs: Any) -> Any:
+        settings.api = api or settings.api
+        return command(CloudSettings(settings, project), *args, **kwargs)
+
+    setattr(with_cloud, THROUGH_API, True)
+    option = click.option("--api", metavar="URL,…", help="API servers to connect to.", allow_from_autoenv=False)
+    return option(cluster_command(with_cloud))  # type: ignore[return-value]
+
+
+def project_command(*names: str) -> Callable[[Command], Command]:
+    """Like `cloud_command`, but add ``--project``, and turn the arguments ``names`` into full names."""
+
+    def decorate(command: Command) -> Command:
+        @functools.wraps(command)
+        def with_full_names(settings: CloudSettings, *args: Any, **kwargs: Any) -> Any:
+            return command(settings, *args, **kwargs | {name: settings.qualify(kwargs[name]) for name in names})
+
+        option = click.option("--project", metavar="NAME", help="The project to work in.", allow_from_autoenv=False)
+        return option(cloud_command(with_full_names))  # type: ignore[return-value]
+
+    return decorate
