@@ -30,6 +30,11 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
         machine = msgspec.structs.replace(machine, endpoints=(own,))
     if "key-file" in given.get("backup", {}):
         given = {**given, "backup": {"machine-config": str(file.absolute()), **given["backup"]}}
+    if "to" in given.get("backup", {}):  # Users back up and restore their VMs in the destination of the schedule.
+        shared = {
+            f"backup-{key}": it for key, it in given["backup"].items() if key in ("to", "key-file", "s3-credentials")
+        }
+        given = {name: {**shared, **it} if name in ("api", "console") else it for name, it in given.items()}
     return machine, make_roles(machine, {ON_EVERY_MACHINE: {}, **given})
 
 
