@@ -31,7 +31,7 @@ from plasmacloud.vmc.service.snapshots.operations import (
 from plasmacloud.vmc.storage.images.connection import Connection, RemoteVolumes
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, SaveImage, check_image_name
 from plasmacloud.vmc.storage.images.provisioning import write_image
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, copy_volume, sync_path
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, VolumeSource, copy_volume, sync_path
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -135,7 +135,7 @@ async def open_volume(
         yield volumes, volume_named(volumes.sizes, disk, vm)
 
 
-async def export_volume(volumes: RemoteVolumes, volume: str, target: Path, kind: str, progress: Progress) -> None:
+async def export_volume(volumes: VolumeSource, volume: str, target: Path, kind: str, progress: Progress) -> None:
     """Write a volume to a file in the QEMU format ``kind``, or leave no file. Raises `PlasmaError`."""
     qemu = None if kind == "raw" else find_qemu()
     raw, converted = (target.with_name(f".{target.name}.{secrets.token_hex(4)}.part") for _ in range(2))
