@@ -40,7 +40,7 @@ def with_image_sizes(spec: VmSpec, pool: PoolRecord | None, keep: VmSpec | None 
 
     The disks that the spec ``keep`` has too are left as they are.
     """
-    sizes, kept = getattr(pool, "image_bytes", {}), {volume.name for volume in keep.volumes} if keep else set()
+    sizes, kept = pool.image_bytes if pool else {}, {volume.name for volume in keep.volumes} if keep else set()
     volumes = tuple(
         it if it.size_bytes or it.name in kept else replace(it, size_bytes=sizes.get(it.image, 0))
         for it in spec.volumes
@@ -52,7 +52,7 @@ def with_image_sizes(spec: VmSpec, pool: PoolRecord | None, keep: VmSpec | None 
 def disk_bytes_of(spec: VmSpec, copies: Copies | None, pool: PoolRecord | None) -> int:
     """Return the size of all volumes of a VM. A deleted volume counts until the pool has removed it."""
     sizes = {name: size for name, size in ({"": copies.size_bytes, **copies.volumes} if copies else {}).items() if size}
-    of_images = getattr(pool, "image_bytes", {})
+    of_images = pool.image_bytes if pool else {}
     asked = [
         ("", spec.disk_bytes, spec.image),
         *((it.name, it.size_bytes, it.image) for it in spec.volumes if not it.deleted),

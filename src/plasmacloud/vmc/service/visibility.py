@@ -70,6 +70,7 @@ def visible_pool(pool: PoolRecord, actor: Actor, project: str | None = None) -> 
         isos=tuple(filter(sees, pool.isos)),
         uefi_only=tuple(filter(sees, pool.uefi_only)),
         unbootable={name: why for name, why in pool.unbootable.items() if sees(name)},
+        image_bytes={name: size for name, size in pool.image_bytes.items() if sees(name)},
         min_memory_mib={name: mib for name, mib in pool.min_memory_mib.items() if sees(name)},
         default_memory_mib={name: mib for name, mib in pool.default_memory_mib.items() if sees(name)},
     )

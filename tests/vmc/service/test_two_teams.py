@@ -1,0 +1,371 @@
+"""Two teams share one cluster through the public API, and neither can see or affect the other's objects.
+
+Everything that belongs to the second team has the word ``zebra`` in its name, so a leak is a substring of a response.
+"""
+
+import asyncio
+import contextlib
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+from running_plane import Store
+from scripted_plane import ScriptedPlane
+
+from plasmacloud.base.address import Address
+from plasmacloud.client import Client
+from plasmacloud.common.authorization import records as iam
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.secret_tokens import API, make_token
+from plasmacloud.common.authorization.verifier import open_verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.iam import plans
+from plasmacloud.iam.changes import change as change_iam
+from plasmacloud.iam.project_contents import release_project
+from plasmacloud.operations.api.app import make_app
+from plasmacloud.vmc.api.events import _events
+from plasmacloud.vmc.api.waits import Waits
+from plasmacloud.vmc.controller.task import run_controller
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import BASE_FEATURE
+from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord
+from plasmacloud.vmc.model.snapshots import Snapshot
+from plasmacloud.vmc.service import vms
+
+pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
+
+GIB = 1 << 30
+ROLES = {"root": "*", "ann": "shop", "bob": "zebra"}
+IMAGES = {"ticker": 1 << 20, "debian": GIB, "debian@shop": 2 * GIB, "zebra-gold@zebra": GIB}
+VM = {"image": "ticker"}
+LAN = {"subnet": "10.0.0.0/24"}
+
+
+class Cloud:
+    """The API of a cluster with scripted hosts, as each of the administrators in `ROLES` calls it."""
+
+    def __init__(self, plane: ScriptedPlane, http: httpx.AsyncClient, tokens: dict[str, str], actor: Any) -> None:
+        self.plane, self.client, self._http, self._tokens = plane, plane.client, http, tokens
+        self.actor: Callable[[str], Actor] = actor
+
+    async def send(self, user: str, method: str, path: str, body: object = None, **headers: str) -> httpx.Response:
+        headers["authorization"] = f"Bearer {self._tokens[user]}"
+        async with asyncio.timeout(60):
+            return await self._http.request(method, path, json=body, headers=headers)
+
+    async def ok(self, user: str, method: str, path: str, body: object = None) -> Any:
+        response = await self.send(user, method, path, body)
+        assert response.is_success, response.text
+        return response.json() if response.content else None
+
+    async def refused(self, user: str, method: str, path: str, body: object, words: str) -> None:
+        response = await self.send(user, method, path, body)
+        assert response.is_client_error, response.text
+        assert words in response.text
+        assert "zebra" in f"{path} {body}" or user != "ann" or "zebra" not in response.text
+
+    async def advertise(self, total_bytes: int = 1000 * GIB, protocol: int = 2) -> None:
+        pool = PoolRecord(name="default", address="127.0.0.1:1", images=tuple(IMAGES), image_bytes=IMAGES)
+        server = DiskServer(
+            name="s1",
+            pool="default",
+            address=pool.address,
+            total_bytes=total_bytes,
+            images=pool.images,
+            protocol=protocol,
+        )
+        await self.client.put(records.POOLS + "default", records.encode_record(pool))
+        await self.client.put(records.SERVERS + "default/s1", records.encode_record(server))
+
+    async def set_features(self, *features: str) -> None:
+        for kv in await self.client.get(records.HOSTS, prefix=True):
+            host = msgspec.structs.replace(records.decode_record(kv.value, HostRecord), features=features, hardware=3)
+            await self.client.put(kv.key, records.encode_record(msgspec.structs.replace(host, tunnels=True)))
+
+
+async def _add_people(client: Client) -> dict[str, str]:
+    tokens, written = {}, {iam.REALM: iam.Realm(issuer="test")}
+    for user, project in ROLES.items():
+        token, binding = make_token(API), iam.Binding(project=project, subject=user, role=iam.Role.ADMIN)
+        tokens[user] = str(token)
+        written |= {iam.USERS + user: iam.User(name=user, epoch="1"), binding.key: binding}
+        written[iam.API_TOKENS + token.id] = iam.ApiToken(id=token.id, user=user, digest=token.digest)
+        written |= {} if project == "*" else {iam.PROJECTS + project: iam.Project(name=project)}
+    for key, record in written.items():
+        await client.put(key, msgspec.json.encode(record))
+    return tokens
+
+
+@contextlib.asynccontextmanager
+async def _cloud(store: Store) -> AsyncIterator[Cloud]:
+    async with Client(store.endpoints) as client:
+        await client.delete("/", prefix=True)
+        tokens = await _add_people(client)
+        async with ScriptedPlane(client, lease_s=30) as plane, open_verifier(client) as verifier:
+            app = make_app(client, Waits(), Access(Address("127.0.0.1", 7380)), verifier)
+            async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1:7380") as http:
+                cloud = Cloud(plane, http, tokens, lambda user: Actor.of(user, lambda: verifier.directory))
+                await cloud.advertise()
+                await cloud.set_features(BASE_FEATURE)
+                controller = asyncio.create_task(run_controller(client, "h1"))
+                try:
+                    yield cloud
+                finally:
+                    controller.cancel()
+                    await asyncio.gather(controller, return_exceptions=True)
+
+
+def with_cloud(test: Callable[[Cloud], Awaitable[None]]) -> Callable[[Store], None]:
+    def run(vm_store: Store) -> None:
+        async def main() -> None:
+            async with _cloud(vm_store) as cloud:
+                await test(cloud)
+
+        asyncio.run(main())
+
+    return run
+
+
+async def _populate(cloud: Cloud) -> None:
+    """Give both teams a VM ``web`` on a network ``lan`` with the same subnet, and the second team some more."""
+    for user, project in (("ann", "shop"), ("bob", "zebra")):
+        await cloud.ok(user, "PUT", f"/v1/networks/lan@{project}", LAN)
+        web = await cloud.ok(user, "PUT", f"/v1/vms/web@{project}?wait=50s", VM | {"network": "lan"})
+        assert (web["status"]["state"], web["status"]["address"]) == ("running", "10.0.0.2")
+    await cloud.ok("bob", "PUT", "/v1/vms/zebra-db@zebra?wait=50s", {"image": "zebra-gold", "memory_mib": 900})
+    await cloud.ok("bob", "PUT", "/v1/vms/zebra-big@zebra", VM | {"memory_mib": 5000, "mac": "52:54:00:00:00:01"})
+    await cloud.ok("bob", "PUT", "/v1/security-groups/zebra-ssh@zebra", {"allow": ["tcp/22 from lan"]})
+
+
+@pytest.mark.extended
+@with_cloud
+async def test_no_route_shows_or_changes_the_objects_of_the_other_team(cloud: Cloud) -> None:
+    await _populate(cloud)
+    paths = (await cloud.ok("root", "GET", "/schema/openapi.json"))["paths"]
+    before = {kv.key: kv.value for kv in await cloud.client.get(records.VMS, prefix=True)}
+    shown = 0
+    for template, methods in paths.items():
+        if template.endswith(("/events", "/stream")):
+            continue  # These never end. The next test reads events.
+        for method in map(str.upper, methods):
+            for name in ("web@shop", "zebr-db@shop", "lan@shop", "h1", "h2", "h3") if method == "GET" else ():
+                path = re.sub(r"\{\w+\}", "x", template.replace("{name}", name).replace("{project}", "shop"))
+                response = await cloud.send("ann", method, path)
+                assert "zebra" not in response.text, path
+                shown += "web@shop" in response.text
+                if "{name}" not in template:
+                    assert "@zebra" not in (await cloud.send("ann", method, f"{path}?project=zebra")).text, path
+                    break
+            for name in ("web@zebra", "absent@zebra") if "{" in template and "/hosts/" not in template else ():
+                path = template.replace("{name}", name).replace("{subject}", name).replace("{project}", "zebra")
+                response = await cloud.send("ann", method, re.sub(r"\{\w+\}", "x", path), {})
+                assert response.status_code == 403 or ("/tasks/" in path and response.is_client_error), (method, path)
+    assert shown >= 5
+    assert {kv.key: kv.value for kv in await cloud.client.get(records.VMS, prefix=True)} == before
+    assert [vm["name"] for vm in await cloud.ok("ann", "GET", "/v1/vms")] == ["web@shop"]
+    assert len(await cloud.ok("root", "GET", "/v1/vms")) == 4
+    assert len(await cloud.ok("root", "GET", "/v1/vms?project=zebra")) == 3
+
+
+@with_cloud
+async def test_events_are_those_of_the_own_project(cloud: Cloud) -> None:
+    async with contextlib.aclosing(_events(cloud.client, Waits(), lambda: True, cloud.actor("ann"), "")) as events:
+        assert (await anext(events)).event == "live"
+        await vms.launch(cloud.client, "ticker", "first@zebra")
+        await vms.launch(cloud.client, "ticker", "second@shop")
+        async with asyncio.timeout(50):
+            async for event in events:
+                assert b"zebra" not in (event.data or b"")
+                if b"runs on" in (event.data or b""):
+                    break
+
+
+@with_cloud
+async def test_a_request_cannot_reach_into_another_project_or_the_hosts(cloud: Cloud) -> None:
+    await _populate(cloud)
+    theirs = (await vms.read_inventory(cloud.client)).vms["web@zebra"].spec
+    snapshot = Snapshot(id="0" * 16, name="s", uuid=theirs.uuid, disk=theirs.disk, pool="default", taker="s1")
+    await cloud.client.put(snapshot.key, msgspec.json.encode(snapshot))
+    for settings, words in (
+        ({"network": "lan@zebra"}, "may not use the network"),
+        ({"network": "absent@zebra"}, "may not use the network"),
+        ({"network": "lan@default"}, "may not use the network"),
+        ({"network": "user"}, "may not use the network"),
+        ({"network": "bridge:br0"}, "may not use the network"),
+        ({"nics": {"nic1": {"network": "flat@zebra"}}}, "may not use the network"),
+        ({"nics": {"nic1": {"network": "user"}}}, "may not use the network"),
+        ({"nics": {"nic1": {"network": "user@default"}}}, "may not use the network user"),
+        (
+            {"nics": {"nic1": {"network": "own"}}, "network": "none", "health_check": "tcp:192.0.2.1:22"},
+            "needs a bridge",
+        ),
+        ({"after": ["web@zebra"]}, "not in its project"),
+        ({"after": ["zebr-db"]}, "there is no VM"),
+        ({"priority": 1}, "priority of at most 0"),
+        ({"cdrom": "zebra-gold@zebra"}, "cannot use the image"),
+        ({"disks": {"data": {"image": "zebra-gold@zebra.qcow2"}}}, "cannot use the image"),
+        ({"disks": {"data": {"image": f"snapshot:{snapshot.id}"}}}, "has no snapshot"),
+        ({"disks": {"data": {"image": "absent"}}}, "available: ticker, debian"),
+    ):
+        for name in ("new@shop", "web@shop"):
+            await cloud.refused("ann", "PUT", f"/v1/vms/{name}", VM | {"network": "lan"} | settings, words)
+    for image in ("zebra-gold@zebra", "absent@zebra", "absent"):
+        await cloud.refused("ann", "PUT", "/v1/vms/new@shop", {"image": image}, 'available: ticker, debian"')
+    await cloud.refused("root", "PUT", "/v1/vms/new", VM | {"network": "lan@zebra"}, "may not use the network")
+    await cloud.refused("root", "PUT", "/v1/vms/new@absent", VM, "there is no project")
+    await cloud.refused("ann", "POST", "/v1/vms/web@shop/clone", {"name": "copy@zebra"}, "has no role")
+    await cloud.refused("ann", "POST", "/v1/vms/web@shop/image", {"name": "debian@default"}, "has no role")
+    await cloud.refused("ann", "PATCH", "/v1/quotas/shop", {"allow_networks": ["user"]}, "has no role")
+    await cloud.refused("ann", "PUT", "/v1/security-groups/g@shop", {"members": ["web@zebra"]}, "not in its project")
+    await cloud.refused("ann", "PUT", "/v1/routers/r@shop", {"networks": ["lan@zebra"]}, "not in its project")
+    await cloud.refused("ann", "PUT", "/v1/ports/p@shop", {"network": "lan", "host": "h1"}, "has no role")
+    await cloud.refused("ann", "PUT", "/v1/topology?project=shop", {"network": {"x@zebra": LAN}}, "has no role")
+
+    await cloud.ok("ann", "PUT", "/v1/vms/twin@shop", VM | {"network": "flat", "mac": "52:54:00:00:00:01"})
+    for user, project in (("ann", "shop"), ("bob", "zebra")):
+        response = await cloud.send(user, "POST", f"/v1/vms/web@{project}/start", **{"Idempotency-Key": "1"})
+        assert response.json()["name"] == f"web@{project}"
+
+    await cloud.ok("root", "PUT", "/v1/networks/lan", {"subnet": "10.0.0.0/16"})
+    await cloud.ok("root", "PATCH", "/v1/quotas/shop", {"allow_networks": ["lan", "bridge:br0/120"]})
+    shared = await cloud.ok("ann", "PUT", "/v1/vms/guest@shop", VM | {"network": "lan@default"})
+    assert shared["spec"]["network"] == "lan@default"
+    await cloud.ok("ann", "PUT", "/v1/vms/tagged@shop", VM | {"network": "bridge:br0", "vlan": 120})
+    await cloud.refused("ann", "PUT", "/v1/vms/tagged@shop", VM | {"network": "bridge:br0", "vlan": 0}, "may not use")
+
+
+@with_cloud
+async def test_a_spec_reads_back_as_it_was_written(cloud: Cloud) -> None:
+    await cloud.ok("ann", "PUT", "/v1/vms/db@shop", VM)
+    disks = {"own": {"image": "debian"}, "shared": {"image": "debian@default"}}
+    wanted = {"image": "debian", "network": "lan", "after": ["db"], "disks": disks, "nics": {"nic1": {"network": "b"}}}
+    shown = (await cloud.ok("ann", "PUT", "/v1/vms/web@shop", wanted))["spec"]
+    spec = (await vms.read_inventory(cloud.client)).vms["web@shop"].spec
+    assert (spec.image, spec.segment, spec.after) == ("debian@shop", "lan@shop", ("db@shop",))
+    assert [volume.image for volume in spec.volumes] == ["debian@shop", "debian"]
+    assert (shown["image"], shown["network"], shown["after"]) == ("debian", "lan", ["db"])
+    for again in (wanted, shown, wanted | {"image": "debian@shop", "network": "lan@shop", "after": ["db@shop"]}):
+        await cloud.ok("ann", "PUT", "/v1/vms/web@shop", again)
+        assert (await vms.read_inventory(cloud.client)).vms["web@shop"].spec == spec
+
+
+@with_cloud
+async def test_quotas_refuse_growth_and_allow_shrinking(cloud: Cloud) -> None:
+    await cloud.ok("root", "PATCH", "/v1/quotas/shop", {"vms": 2, "cpus": 3, "memory_mib": 256, "disk_bytes": 3 * GIB})
+    web = {"image": "debian", "cpus": 2, "memory_mib": 128, "running": False}
+    await cloud.ok("ann", "PUT", "/v1/vms/web@shop", web)
+    usage = {"vms": 1, "cpus": 2, "memory_mib": 128, "disk_bytes": 2 * GIB}
+    assert [(each["project"], each["usage"]) for each in await cloud.ok("ann", "GET", "/v1/quotas")] == [
+        ("shop", usage)
+    ]
+    for path, body, words in (
+        ("new@shop", VM | {"cpus": 2}, "vCPUs: it uses 2 of 3, and this request needs 2 more"),
+        ("new@shop", VM | {"memory_mib": 129}, "quota for memory"),
+        ("new@shop", {"image": "debian"}, "quota for disk"),
+        ("web@shop", web | {"cpus": 4}, "quota for vCPUs"),
+        ("web@shop", web | {"cdrom": "debian"}, "quota for disk"),
+        ("web@shop/disks/root", {"size_bytes": 4 * GIB}, "quota for disk"),
+        ("web@shop/disks/data", {"size_bytes": 2 * GIB, "attached": False}, "quota for disk"),
+    ):
+        await cloud.refused("ann", "PUT", f"/v1/vms/{path}", body, words)
+    spec = (await vms.read_inventory(cloud.client)).vms["web@shop"].spec
+    with pytest.raises(vms.QuotaExceeded):
+        await vms.create_like(
+            cloud.client, spec, "copy@shop", image="ticker", volumes=(), running=False, cloud_init=None
+        )
+    await cloud.ok("ann", "PUT", "/v1/vms/second@shop", VM)
+    await cloud.refused("ann", "PUT", "/v1/vms/third@shop", VM, "quota for VMs")
+    await cloud.ok("bob", "PUT", "/v1/vms/third@zebra", VM)
+
+    await cloud.ok("root", "PATCH", "/v1/quotas/shop", {"cpus": 0, "vms": None})
+    await cloud.ok("ann", "PUT", "/v1/vms/web@shop", web | {"cpus": 1, "running": True})
+    await cloud.refused("root", "PATCH", "/v1/quotas/shop", {"deny_networks": ["user"]}, "not among the allowances")
+    await cloud.refused("root", "PATCH", "/v1/quotas/absent", {"cpus": 1}, "there is no project")
+
+
+@pytest.mark.parametrize("limit", ["quota", "overcommit"])
+def test_concurrent_requests_cannot_exceed_a_limit(vm_store: Store, limit: str) -> None:
+    async def launch(number: int) -> None:
+        async with Client(vm_store.endpoints) as client:  # Requests that share a client would take turns.
+            await client.get(records.VMS)
+            await ready.wait()
+            await vms.launch(client, "debian@default", f"vm{number}@shop", running=False)
+
+    async def test(cloud: Cloud) -> None:
+        if limit == "quota":
+            await cloud.ok("root", "PATCH", "/v1/quotas/shop", {"disk_bytes": 3 * GIB})
+        else:
+            await cloud.advertise(total_bytes=GIB)
+        results = await asyncio.gather(*map(launch, range(10)), return_exceptions=True)
+        assert len((await vms.read_inventory(cloud.client)).vms) == results.count(None) == 3
+        assert all(limit in str(error) for error in results if error is not None)
+
+    ready = asyncio.Barrier(10)
+    with_cloud(test)(vm_store)
+
+
+@with_cloud
+async def test_projects_wait_for_the_end_of_an_upgrade(cloud: Cloud) -> None:
+    await cloud.advertise(protocol=1)
+    await cloud.refused("ann", "PUT", "/v1/vms/web@shop", VM, "newer release on the storage servers s1")
+    await cloud.set_features()
+    await cloud.refused("ann", "PUT", "/v1/vms/web@shop", VM, "newer release on the hosts h1, h2, h3")
+    await cloud.ok("root", "PUT", "/v1/vms/web", VM)
+    await cloud.client.put("/plasmacloud/vnet/v1/hosts/h1", b'{"address": "h1", "tunnel_address": "192.0.2.1"}')
+    await cloud.refused("ann", "PUT", "/v1/networks/lan@shop", LAN, "newer release on the hosts h1")
+
+
+@with_cloud
+async def test_networks_have_their_own_uplink_addresses_and_trials(cloud: Cloud) -> None:
+    router, ovn = {"networks": ["lan"], "address": "203.0.113.17/24"}, LAN | {"backend": "ovn"}
+    for user, project in (("ann", "shop"), ("bob", "zebra")):
+        await cloud.ok(user, "PUT", f"/v1/networks/lan@{project}", ovn)
+        await cloud.ok(user, "PUT", f"/v1/vms/web@{project}", VM | {"network": "lan", "running": False})
+        await cloud.refused(user, "PUT", f"/v1/routers/gw@{project}", router, "may not use the address")
+        await cloud.ok("root", "PATCH", f"/v1/quotas/{project}", {"allow_addresses": ["203.0.113.16/28"]})
+    await cloud.ok("bob", "PUT", "/v1/routers/gw@zebra", router)
+    await cloud.refused("ann", "PUT", "/v1/routers/gw@shop", router, "already in use on the uplink")
+    await cloud.refused("ann", "PUT", "/v1/routers/gw@shop", router | {"uplink": "admin"}, "")
+    await cloud.ok("ann", "PUT", "/v1/routers/gw@shop", router | {"address": "203.0.113.18/24"})
+    await cloud.refused(
+        "ann", "PUT", "/v1/floating-addresses/f@shop", {"address": "203.0.113.9", "to": "web"}, "may not"
+    )
+
+    assert (await cloud.ok("bob", "PUT", "/v1/security-groups/shut@zebra", {"members": ["web"]}))["trial_s"]
+    assert not (await cloud.ok("ann", "GET", "/v1/topology/status"))["on_trial"]
+    await cloud.refused("ann", "POST", "/v1/topology/confirm", None, "no change is awaiting")
+    await cloud.ok("ann", "PUT", "/v1/networks/more@shop", {"subnet": "10.0.1.0/24"})
+    assert (await cloud.ok("ann", "PUT", "/v1/security-groups/shut@shop", {"members": ["web"]}))["trial_s"]
+    await cloud.ok("ann", "POST", "/v1/topology/confirm")
+    await cloud.refused("bob", "PUT", "/v1/networks/more@zebra", {"subnet": "10.0.1.0/24"}, "unconfirmed")
+    await cloud.ok("bob", "POST", "/v1/topology/revert")
+    assert list(await cloud.ok("root", "GET", "/v1/security-groups")) == ["shut@shop"]
+
+    await cloud.ok("root", "PUT", "/v1/topology", {"network": {"lan": LAN}})
+    assert sorted(await cloud.ok("root", "GET", "/v1/networks")) == ["lan", "lan@shop", "lan@zebra", "more@shop"]
+
+
+@with_cloud
+async def test_a_project_is_deleted_only_when_it_is_empty(cloud: Cloud) -> None:
+    async def delete(meanwhile: Callable[[], Awaitable[object]] | None = None) -> None:
+        async def release() -> Any:
+            txn = await release_project(cloud.client, "shop")
+            await meanwhile() if meanwhile else None
+            return txn
+
+        await change_iam(cloud.client, "root", "delete", lambda now: plans.delete_project(now, "shop"), release)
+
+    await cloud.ok("root", "PATCH", "/v1/quotas/shop", {"cpus": 4})
+    with pytest.raises(plans.IamError, match="still owns the VM web"):
+        await delete(lambda: vms.launch(cloud.client, "ticker", "web@shop"))
+    await cloud.ok("ann", "PUT", "/v1/networks/lan@shop", LAN)
+    await cloud.ok("ann", "DELETE", "/v1/vms/web@shop?force=true&wait=50s")
+    with pytest.raises(plans.IamError, match="still owns the network lan"):
+        await delete()
+    await cloud.ok("ann", "DELETE", "/v1/networks/lan@shop")
+    await delete()
+    assert not (await cloud.client.get("/plasmacloud/projects/", prefix=True)).kvs
+    await cloud.refused("root", "PUT", "/v1/networks/lan@shop", LAN, "there is no project")
