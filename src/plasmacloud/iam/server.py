@@ -13,6 +13,7 @@ from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.records import Realm
 from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.discovery import IDENTITY, announced
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.app import make_app
@@ -32,7 +33,11 @@ async def serve(client: Client, access: Access, *, audit_days: int = AUDIT_DAYS)
     """
     passwords = Passwords()
     with bind(access.listen) as listener:
-        async with open_verifier(client) as verifier, open_audit(client, "iam") as audit:
+        async with (
+            open_verifier(client) as verifier,
+            open_audit(client, "iam") as audit,
+            announced(client, IDENTITY, access.url),
+        ):
             http = HttpServer(make_app(client, verifier, passwords, access, audit), access.tls)
             stop_on_signals(http.stop, log=log)
             upkeep = asyncio.ensure_future(run_housekeeping(client, verifier, audit_days))

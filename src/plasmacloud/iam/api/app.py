@@ -29,6 +29,7 @@ from plasmacloud.common.http_api.cross_origin import Connection
 from plasmacloud.common.http_api.problems import answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.iam.api.audit_routes import AuditRoutes
+from plasmacloud.iam.api.discovery_routes import list_servers
 from plasmacloud.iam.api.problems import answer_refusal
 from plasmacloud.iam.api.project_routes import (
     BindingRoutes,
@@ -129,6 +130,7 @@ def make_app(
             ProviderRoutes,
             explain_decision,
             list_changes,
+            list_servers,
             AuditRoutes,
             livez,
             readyz,
