@@ -6,11 +6,13 @@ from playwright.sync_api import Page, expect
 
 BOOT_MS = 180_000
 ANSWER_MS = 60_000
+_ECHOED_REPORT = r"(\^\[\[\d+;\d+R)?"
+"""The shell asks for the cursor position at each prompt. The guest echoes an answer that comes after the command."""
 
 
 def expect_line(page: Page, text: str, timeout_ms: float = ANSWER_MS) -> None:
     """Wait until a whole line of the terminal matches a regular expression."""
-    rows = page.locator(".serial .xterm-rows > div").filter(has_text=re.compile(rf"^{text}\s*$"))
+    rows = page.locator(".serial .xterm-rows > div").filter(has_text=re.compile(rf"^{_ECHOED_REPORT}{text}\s*$"))
     expect(rows.first).to_be_attached(timeout=timeout_ms)
 
 
@@ -32,8 +34,8 @@ def run(page: Page, command: str) -> None:
 def edit_in_vi(page: Page) -> None:
     """Write a file in vi, correct it with cursor keys and commands, and check it with cat."""
     wait_for_shell(page)
-    run(page, "vi /notes")
-    expect_line(page, r"- /notes.* 1/1 100%")
+    run(page, "stty rows 24 cols 80; vi /notes")  # Otherwise vi gives the terminal 0.1 s to report its size.
+    expect_line(page, "~")
     page.keyboard.type("i<b>first</b>\nwrong\nthird")
     expect_line(page, r"I /notes \[Modified\] 3/3 100%")
     page.keyboard.press("Escape")

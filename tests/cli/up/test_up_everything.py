@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import signal
 import sys
 
@@ -16,8 +17,8 @@ from served_cluster import eventually
 
 pytestmark = pytest.mark.extended
 
-PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c40 f3aa ebf1").ljust(510, b"\0") + b"\x55\xaa"
-"""A guest that fills its screen with the colour of each key: A is blue, B green."""
+PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c60 f3aa ebf1").ljust(510, b"\0") + b"\x55\xaa"
+"""A guest that fills its screen with the colour of each key: a is blue, b green."""
 
 
 @pytest.mark.slow
@@ -64,13 +65,21 @@ def test_from_an_object_to_a_screen(plasma, tmp_path, monkeypatch):
         run("vm", "launch", "painter", "p", "--screen")
         browser.look(width=1440, height=900)
         browser.open(facts["page"] + "/vms/p")
-        screen = "document.querySelector('.screen')"
+        screen = "document.querySelector('.screen canvas')"
         shows(f"{screen}?.width === 640 && {screen}.height === 400")
         browser.evaluate(f"{screen}.focus()")
         for key, colour in (("A", "0,0,1"), ("B", "0,1,0")):
-            browser.call("Input.dispatchKeyEvent", type="keyDown", key=key)
+            for event in ("keyDown", "keyUp"):
+                browser.call("Input.dispatchKeyEvent", type=event, key=key.lower(), code=f"Key{key}")
             shows(f"{screen}.getContext('2d').getImageData(9, 9, 1, 1).data.slice(0, 3).map(Math.sign) == '{colour}'")
         browser.screenshot(tmp_path / "screen.png")
+        browser.open(facts["page"] + "/objects")
+        key_form = "document.querySelector('[data-part=key]')"
+        shows(f"{key_form}?.hidden === false")  # Without IAM, the console asks for an access key.
+        for field, variable in (("access_key", "AWS_ACCESS_KEY_ID"), ("secret_key", "AWS_SECRET_ACCESS_KEY")):
+            browser.evaluate(f"{key_form}.elements.{field}.value = {json.dumps(os.environ[variable])}")
+        browser.evaluate(f"{key_form}.requestSubmit()")
+        shows("document.querySelector('.buckets tbody a')?.textContent === 'images'")
         for page in ("objects", "series"):
             browser.open(f"{facts['page']}/{page}")
             shows("document.querySelector('#verdict h1').textContent.endsWith('any one machine may die')")

@@ -1,16 +1,24 @@
-"""The Objects and Metrics pages: replication health of LightningStor and FlareDB."""
+"""The Objects and Metrics pages: the bucket browser and the query box, and the health of the services behind them."""
 
-from plasmacloud.base.markup import el
-from plasmacloud.console.web import components
+from typing import Final
+
+from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.flaredb.health import MetricsHealth, judge_metrics, region_rows
 from plasmacloud.lightningstor.health import ObjectHealth, describe_healing, disk_rows, object_health
 from plasmacloud.operations.health.verdict import Level
 
+_LINK_LIVES: Final = {900: "15 minutes", 3600: "1 hour", 43_200: "12 hours"}
+
 
 def objects_page(scene: PageContext) -> Page:
-    """Render LightningStor's disks and servers."""
+    """Render the bucket browser and, for users who may see the whole cluster, LightningStor's disks and servers."""
+    browser = _bucket_browser(scene)
+    if not scene.sees_cluster:
+        top = {"verdict": components.heading("Objects", "The buckets of your projects"), "buckets": browser}
+        return Page(title="Objects", at="/objects", assets=viewers.ASSETS, top=top)
     layout = scene.snapshot.objects
     health, servers = object_health(layout), [[each.name, each.url] for each in layout.servers.values()]
     nothing = ["Give three machines the role ", el("code", "[objects]"), "."]
@@ -19,8 +27,10 @@ def objects_page(scene: PageContext) -> Page:
         title="Objects",
         at="/objects",
         said=health.sentence,
+        assets=viewers.ASSETS,
         top={
             "verdict": components.banner(_level(health, used=bool(layout.disks)), health.sentence, None, healing),
+            "buckets": browser if layout.disks else el("div"),
             "disks": components.listing(
                 "Disks", ["disk", "machine", "path", "state", "size", "free"], disk_rows(layout), nothing
             ),
@@ -30,7 +40,10 @@ def objects_page(scene: PageContext) -> Page:
 
 
 def series_page(scene: PageContext) -> Page:
-    """Render FlareDB's regions and stores."""
+    """Render the query box and the alerts and, for users who may see the whole cluster, FlareDB's regions."""
+    if not scene.sees_cluster:
+        top = {"verdict": components.heading("Metrics", "The tenants of your projects"), "query": _query_box()}
+        return Page(title="Metrics", at="/series", assets=viewers.ASSETS, top=top)
     now = scene.snapshot.metrics
     health = judge_metrics(now)
     stores = sorted([each.name, each.url, str(len(each.replicas))] for each in now.stores.values())
@@ -41,8 +54,10 @@ def series_page(scene: PageContext) -> Page:
         title="Metrics",
         at="/series",
         said=health.sentence,
+        assets=viewers.ASSETS,
         top={
             "verdict": components.banner(_level(health, used=bool(now.tenants)), health.sentence, None, problems),
+            "query": _query_box() if now.tenants else el("div"),
             "regions": components.listing("Regions", heads, region_rows(now), nothing),
             "stores": components.listing(
                 "Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is running."
@@ -53,3 +68,74 @@ def series_page(scene: PageContext) -> Page:
 
 def _level(health: ObjectHealth | MetricsHealth, *, used: bool) -> Level:
     return Level.PASS if health.safe else Level.FAIL if used and not health.serving else Level.WARN
+
+
+def _bucket_browser(scene: PageContext) -> Markup:
+    """Render the frame that ``buckets.js`` fills in."""
+    upload = [
+        el("button", "Upload files", type="button", data_part="upload", hidden=True),
+        el("input", type="file", multiple=True, data_part="chooser", hidden=True),
+    ]
+    key_form = el(
+        "form",
+        _field("Access key", name="access_key", required=True, autocomplete="off"),
+        _field("Secret key", name="secret_key", type="password", required=True, autocomplete="off"),
+        el("button", "Use this key"),
+        data_part="key",
+        hidden=True,
+    )
+    path = el("nav", aria_label="Folder", data_part="path")
+    return el(
+        "section",
+        el("div", el("h2", "Buckets"), path, upload if scene.projects("s3.write") else None, class_="toolbar"),
+        el("p", role="status", data_part="status", class_="soft"),
+        key_form,
+        el("ul", data_part="uploads"),
+        el("div", data_part="list"),
+        el("div", data_part="more"),
+        None if scene.reads_only else _link_dialog(),
+        class_="buckets",
+    )
+
+
+def _link_dialog() -> Markup:
+    lives = (el("option", label, value=seconds, selected=seconds == 3600) for seconds, label in _LINK_LIVES.items())
+    form = el(
+        "form",
+        el("h2", "Share", id="share-title"),
+        el("p", "Anybody who has this link can download the object, until it expires or you lose your own access."),
+        el("label", "Valid for", el("select", lives, name="seconds")),
+        _field("Presigned link", name="url", readonly=True),
+        el("p", role="status", data_part="share"),
+        el("p", el("button", "Copy link", type="button", data_part="copy"), " ", el("button", "Close")),
+        method="dialog",
+    )
+    return el("dialog", form, data_part="link", aria_labelledby="share-title")
+
+
+def _query_box() -> Markup:
+    """Render the frame that ``query_box.js`` fills in."""
+    promql = el("input", name="promql", required=True, placeholder="up", autocomplete="off", spellcheck="false")
+    form = el(
+        "form",
+        el("label", "Tenant", el("select", name="tenant")),
+        el("label", "PromQL query", promql, class_="promql"),
+        el("label", "Period", viewers.period_choice()),
+        el("button", "Run query"),
+        hidden=True,
+    )
+    status = el("span", role="status", class_="soft")
+    return el(
+        "section",
+        el("h2", "Query"),
+        form,
+        el("p", role="status", class_="soft"),
+        el("div", class_="charts"),
+        el("div", el("h2", "Firing alerts"), status, class_="toolbar alerts-head"),
+        el("div", class_="alerts"),
+        class_="query",
+    )
+
+
+def _field(label: Child, **attributes: object) -> Markup:
+    return el("label", label, el("input", **attributes))

@@ -5,6 +5,7 @@ the VM's state, and the scripts read the current host from a part of its own.
 """
 
 from typing import Final
+from urllib.parse import quote
 
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web.layout import Parts
@@ -13,27 +14,43 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST
 
 ASSETS: Final = ("vendor/xterm/css/xterm.css", "vendor/uplot/dist/uPlot.min.css", "viewers.css", "viewers.js")
+_PERIODS: Final = {"1h": "Last hour", "6h": "6 hours", "24h": "24 hours", "7d": "7 days", "30d": "30 days"}
 
 
 def vm_parts(scene: PageContext, vm: Vm) -> Parts:
-    """Render a VM's serial console and screen."""
+    """Render a VM's serial console, screen and graphs."""
     host = vm.owner.host if vm.owner is not None and vm.owner.phase in HAS_GUEST else ""
     if scene.may("vm.console", vm.name):
         has_screen = vm.spec is not None and vm.spec.screen
         consoles = el("div", _serial(vm.name), _screen(vm.name) if has_screen else None, class_="viewers")
     else:
         consoles = el("p", "The serial console and the screen need the operator role.", class_="soft")
-    return {"place": el("span", id="vm-host", data_host=host, hidden=True), "console": consoles}
+    return {
+        "place": el("span", id="vm-host", data_host=host, hidden=True),
+        "console": consoles,
+        "usage": _graphs("Usage", f"vms/{quote(vm.name, safe='')}"),
+    }
 
 
 def host_parts(scene: PageContext, name: str) -> Parts:
-    """Render the interactive parts of a host's page."""
-    return {}
+    """Render a host's graphs, for users who may see all projects."""
+    return {"usage": _graphs("Usage", f"hosts/{quote(name, safe='')}")} if scene.sees_cluster else {}
 
 
 def pool_parts(scene: PageContext) -> Parts:
-    """Render the interactive parts of the storage page."""
-    return {}
+    """Render the pools' graphs, for users who may see all projects."""
+    return {"usage": _graphs("Pool usage", "pools")} if scene.sees_cluster else {}
+
+
+def period_choice() -> Markup:
+    """Render the choice of the period that graphs cover."""
+    options = (el("option", label, value=value) for value, label in _PERIODS.items())
+    return el("select", options, name="period", aria_label="Period")
+
+
+def _graphs(title: str, subject: str) -> Markup:
+    head = el("div", el("h2", title), el("span", role="status", class_="soft"), period_choice(), class_="toolbar")
+    return el("section", head, el("div", class_="charts"), class_="graphs", data_source=f"/graphs/{subject}")
 
 
 def _serial(name: str) -> Markup:

@@ -3,6 +3,9 @@
 const WIDGETS = {
   ".viewer > .serial": () => import("./terminal.js"),
   ".viewer > .screen": () => import("./screen.js"),
+  ".graphs": () => import("./graphs.js"),
+  ".buckets": () => import("./buckets.js"),
+  ".query": () => import("./query_box.js"),
 };
 const running = new Map(); // each element's AbortController, which stops its widget
 

@@ -43,6 +43,7 @@ _PATH = re.compile(r"/v1/vms/([a-z0-9.@-]+)/(console|screen|screenshot|ports/\d{
 _USAGE = "/v1/usage"
 _QUERY = ("from", "last", "run", "once")
 _LOOK_EVERY_S = 0.03
+_LOOK_WHILE_TYPING_S = 0.005
 _TYPED_WITHIN_S = 2.0
 _INPUT_IDLE_S = 0.5
 
@@ -78,6 +79,11 @@ class SerialInput:
                 self.close()
             else:
                 self._closing = asyncio.get_running_loop().call_later(_INPUT_IDLE_S, self.close)
+
+    @property
+    def in_use(self) -> bool:
+        """Whether input was sent a moment ago, so that an echo is likely."""
+        return self._writer is not None
 
     def close(self) -> None:
         """Close the input socket. Idempotent."""
@@ -209,7 +215,8 @@ class ConsoleServer:
             elif over:
                 return
             else:
-                await asyncio.sleep(_LOOK_EVERY_S)
+                typed = guest and self._inputs.get(run_stem(guest.vm, guest.uuid, guest.generation))
+                await asyncio.sleep(_LOOK_WHILE_TYPING_S if typed and typed.in_use else _LOOK_EVERY_S)
                 if viewer.state is not State.OPEN:
                     return
 

@@ -1,0 +1,1 @@
+"""The data behind graphs, the bucket browser and the query box."""
