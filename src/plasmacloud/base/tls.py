@@ -308,6 +308,14 @@ class ClientTls:
         context.check_hostname = self._check_server_name
         return context
 
+    def is_for_clients_only(self) -> bool:
+        """Return whether this client presents a certificate that cannot be a machine's."""
+        from plasmacloud.base.pki import read_certificate
+
+        with suppress(ConfigError):
+            return self._files.certificate is not None and not read_certificate(self._files.certificate).server
+        return False
+
     @property
     def context(self) -> ssl.SSLContext:
         """The context for the next connection.

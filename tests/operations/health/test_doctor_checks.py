@@ -17,7 +17,9 @@ def at(days: float) -> int:
     return int((NOW_S + days * DAY_S) * 1e9)
 
 
-MACHINE = MachineStatus(name="n1", program="0.2.0", url="https://10.0.0.1:7300", certificate_until_ns=at(300))
+MACHINE = MachineStatus(
+    name="n1", program="0.2.0", url="https://10.0.0.1:7300", certificate_until_ns=at(300), closed=True
+)
 BACKUP = Report(machine="n1", folder="/mnt/nas", last_ns=at(-1), proven_ns=at(-1), every_s=DAY_S)
 WELL = DoctorInputs(
     now_s=NOW_S,

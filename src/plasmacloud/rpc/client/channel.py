@@ -52,6 +52,9 @@ def _describe(error: Exception) -> str:
     return str(error) or "connection timed out"
 
 
+_MACHINES_ONLY = "if this is the store of an installed cluster, it admits only its machines, and users need the API"
+
+
 class Channel:
     """A gRPC client for one ``host:port`` that connects on the first call. Use it on a single event loop."""
 
@@ -256,9 +259,11 @@ class Channel:
             await connection.established
             if not connection.usable:  # closed right after the handshake: count it as a failure, with backoff
                 raise ConnectionError(connection.lost_reason or "the server is going away")
-        except BaseException:
+        except BaseException as error:
             if connection is not None:
                 connection.abort()
+            if self._tls is not None and _is_silent_refusal(error) and self._tls.is_for_clients_only():
+                raise ConnectionError(f"{describe_tls_error(error)}; {_MACHINES_ONLY}") from error
             raise
         self._good_address = address
         return connection
@@ -353,3 +358,8 @@ class ClientStream:
         """The metadata that came with the status; empty before the end."""
         trailers = self.call.trailers
         return trailing_metadata(trailers.fields) if trailers is not None else []
+
+
+def _is_silent_refusal(error: BaseException) -> bool:
+    """Return whether a server accepted the connection and closed it without a TLS alert."""
+    return isinstance(error, ConnectionResetError) or (type(error) is ConnectionError and str(error).endswith(" lost"))
