@@ -11,6 +11,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import KeyValue
+from plasmacloud.common.s3_protocol import access_keys
+from plasmacloud.common.s3_protocol.access_keys import AccessKey as AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account
 
 CLUSTER: Final = "/plasmacloud/s3/v1/"
@@ -24,13 +26,13 @@ SCRUB_WANTED: Final = CLUSTER + "scrub-wanted"
 CATALOG: Final = CLUSTER + "catalog"
 REBUILD: Final = CLUSTER + "rebuild"
 ORPHANS_ACCEPTED: Final = CLUSTER + "orphans-accepted"
-STORE: Final = CLUSTER + "store"
+STORE: Final = access_keys.STORE_LINK
 
 PREFIX: Final = b"/lightningstor/v1/"
 """The prefix of all other records. It is far from `CLUSTER`, so that no control plane watch spans it."""
 ELECTION: Final = PREFIX.decode() + "leader"
 INSTALLATION: Final = PREFIX + b"installation"
-ACCESS_KEYS: Final = PREFIX + b"keys/"
+ACCESS_KEYS: Final = access_keys.ACCESS_KEYS
 BUCKETS: Final = PREFIX + b"buckets/"
 BLOBS: Final = PREFIX + b"b/"
 MANIFESTS: Final = PREFIX + b"m/"
@@ -241,22 +243,6 @@ class Healing(msgspec.Struct, frozen=True, kw_only=True):
     copies: int = 3
     running: HealTally | None = None
     last: HealTally | None = None
-
-
-class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
-    """An S3 access key with its ``policies`` by name.
-
-    If ``iam_since_s`` is set, the key belongs to the IAM user created at that time, and has that user's roles.
-    """
-
-    id: str
-    secret: str
-    user: str
-    policies: dict[str, str] = {}
-    iam_since_s: float | None = None
-
-    def __repr__(self) -> str:
-        return f"AccessKey({self.id})"
 
 
 class RemoteBucket(msgspec.Struct, frozen=True):

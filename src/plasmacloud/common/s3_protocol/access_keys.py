@@ -1,0 +1,26 @@
+"""The stored access keys. LightningStor issues them, and the EC2 API accepts those of IAM users too."""
+
+from typing import Final
+
+import msgspec
+
+ACCESS_KEYS: Final = b"/lightningstor/v1/keys/"
+"""The prefix of the keys' records, in the store that holds LightningStor's metadata."""
+STORE_LINK: Final = "/plasmacloud/s3/v1/store"
+"""The main store has this record, with a list of ``endpoints``, if the metadata is in a separate store."""
+
+
+class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
+    """An access key with its S3 ``policies`` by name.
+
+    If ``iam_since_s`` is set, the key belongs to the IAM user created at that time, and has that user's roles.
+    """
+
+    id: str
+    secret: str
+    user: str
+    policies: dict[str, str] = {}
+    iam_since_s: float | None = None
+
+    def __repr__(self) -> str:
+        return f"AccessKey({self.id})"

@@ -1,0 +1,169 @@
+"""Maps floating addresses to Elastic IP addresses.
+
+A floating address always names the VM that it leads to, and that VM need not exist. One that is not associated names
+itself.
+"""
+
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from plasmacloud.common.network_model.topology import FloatingAddress, Topology
+from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.errors import Ec2Error
+from plasmacloud.vmc.ec2.instances import interface_id
+from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.query import Document, Parameters
+from plasmacloud.vmc.ec2.records import Record, derived_id, unique_name
+from plasmacloud.vmc.ec2.tags import Tagged, tag_set
+from plasmacloud.vmc.ec2.view import find
+from plasmacloud.vmc.model.network_names import ip_address
+
+_FILTERS: Final = filter_paths(
+    "allocation-id association-id instance-id public-ip domain network-interface-id private-ip-address"
+)
+
+
+class DescribeAddresses(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeAddresses."""
+
+    allocation_id: tuple[str, ...] = ()
+    public_ip: tuple[str, ...] = ()
+
+
+class DescribeAddressesAttribute(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeAddressesAttribute."""
+
+    allocation_id: tuple[str, ...] = ()
+    attribute: Literal["domain-name"] = "domain-name"
+
+
+class AllocateAddress(Tagged, frozen=True, kw_only=True):
+    """The parameters of AllocateAddress. The address is required, since only the user knows which are free."""
+
+    address: str
+    domain: Literal["vpc"] = "vpc"
+
+
+class ReleaseAddress(Parameters, frozen=True, kw_only=True):
+    """The parameters of ReleaseAddress."""
+
+    allocation_id: str
+    network_border_group: str = ""
+
+
+class AssociateAddress(Parameters, frozen=True, kw_only=True):
+    """The parameters of AssociateAddress."""
+
+    allocation_id: str
+    instance_id: str
+    allow_reassociation: bool = True
+
+
+class DisassociateAddress(Parameters, frozen=True, kw_only=True):
+    """The parameters of DisassociateAddress."""
+
+    association_id: str
+
+
+def without_address(topology: Topology, vm: str) -> Topology:
+    """Return the topology in which no floating address leads to a VM."""
+    for name, floating in topology.floating.items():
+        if floating.to == vm:
+            topology = topology.with_one("floating", name, replace(floating, to=name))
+    return topology
+
+
+def _address(call: Call, allocation_id: str) -> Document:
+    view, name = call.view, call.view.addresses[allocation_id]
+    floating = view.network.topology.floating[name]
+    instance = next((it for it in view.instances.values() if it.name == floating.to), None)
+    associated = floating.to in view.network.vms or floating.to in view.network.topology.port
+    return {
+        "allocationId": allocation_id,
+        "publicIp": floating.address,
+        "domain": "vpc",
+        "networkBorderGroup": call.region,
+        "associationId": derived_id("eipassoc", name, floating.to) if associated else None,
+        "instanceId": instance and instance.id,
+        "networkInterfaceId": instance and interface_id(instance),
+        "privateIpAddress": instance and ip_address(instance.spec),
+        "tagSet": tag_set(view.record(allocation_id).tags),
+    }
+
+
+async def describe_addresses(call: Call, asked: DescribeAddresses) -> Document:
+    documents = {name: _address(call, name) for name in call.view.addresses}
+    by_address = {document["publicIp"]: name for name, document in documents.items()}
+    for address in asked.public_ip:
+        if address not in by_address:
+            raise Ec2Error("InvalidAddress.NotFound", f"the address {address!r} does not exist")
+    ids = [*asked.allocation_id, *(by_address[address] for address in asked.public_ip)]
+    return {"addressesSet": select(asked, "elastic-ip", documents, ids, _FILTERS)[0]}
+
+
+async def describe_addresses_attribute(call: Call, asked: DescribeAddressesAttribute) -> Document:
+    topology = call.view.network.topology
+    documents = {
+        allocation_id: {"allocationId": allocation_id, "publicIp": topology.floating[name].address}
+        for allocation_id, name in call.view.addresses.items()
+    }
+    page, token = select(asked, "elastic-ip", documents, asked.allocation_id, {})
+    return {"addressSet": page, "nextToken": token}
+
+
+async def allocate_address(call: Call, asked: AllocateAddress) -> Document:
+    tags = asked.tags_for("elastic-ip")
+    name = call.qualify(unique_name(tags.get("Name", ""), "address"))
+    call.authorize(name)
+    allocation_id = derived_id("eipalloc", name)
+    await call.edit_network(
+        lambda topology: topology.with_one("floating", name, FloatingAddress(asked.address, name)),
+        call.storing({allocation_id: Record(tags=tags)}),
+    )
+    return {
+        "allocationId": allocation_id,
+        "publicIp": asked.address,
+        "domain": "vpc",
+        "networkBorderGroup": call.region,
+    }
+
+
+async def release_address(call: Call, asked: ReleaseAddress) -> Document:
+    name = find("elastic-ip", call.view.addresses, asked.allocation_id)
+    call.authorize(name)
+    if asked.network_border_group not in ("", call.region):
+        raise Ec2Error("InvalidAddress.NotFound", f"the only NetworkBorderGroup is {call.region}")
+    if _address(call, asked.allocation_id)["associationId"]:
+        raise Ec2Error("InvalidIPAddress.InUse", f"{asked.allocation_id} is associated; disassociate it first")
+    await call.edit_network(lambda it: it.without("floating", name), call.storing({asked.allocation_id: None}))
+    return {"return": True}
+
+
+async def associate_address(call: Call, asked: AssociateAddress) -> Document:
+    name, vm = (
+        find("elastic-ip", call.view.addresses, asked.allocation_id),
+        call.view.live_instance(asked.instance_id).name,
+    )
+    call.authorize(name)
+
+    def associated(topology: Topology) -> Topology:
+        floating = topology.find("floating", name)
+        if not asked.allow_reassociation and floating.to not in (name, vm):
+            raise Ec2Error("Resource.AlreadyAssociated", f"{asked.allocation_id} is already associated")
+        return without_address(topology, vm).with_one("floating", name, replace(floating, to=vm))
+
+    await call.edit_network(associated)
+    return {"return": True, "associationId": derived_id("eipassoc", name, vm)}
+
+
+async def disassociate_address(call: Call, asked: DisassociateAddress) -> Document:
+    floating = call.view.network.topology.floating
+    for name in call.view.addresses.values():
+        if derived_id("eipassoc", name, floating[name].to) == asked.association_id:
+            break
+    else:
+        raise Ec2Error("InvalidAssociationID.NotFound", f"the association {asked.association_id!r} does not exist")
+    call.authorize(name)
+    await call.edit_network(lambda topology: without_address(topology, floating[name].to))
+    return {"return": True}

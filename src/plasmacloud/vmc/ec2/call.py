@@ -1,0 +1,173 @@
+"""One authenticated request: its caller, its view of the project, its permission checks and its record writes."""
+
+import hashlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.projects import qualify
+from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
+from plasmacloud.vmc.ec2.records import Record, derived_id, prefix_of
+from plasmacloud.vmc.ec2.view import ProjectView, read_view
+from plasmacloud.vmc.service.vms import Busy
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.ec2.jobs import Jobs
+
+ClientToken = Annotated[str, msgspec.Meta(max_length=64)]
+
+TERMINATED_S: Final = 3600.0
+"""How long a terminated instance stays visible."""
+TOKEN_S: Final = 86_400.0
+MAX_RECORDS: Final = 20_000
+_ATTEMPTS: Final = 20
+_SWEPT_AT_ONCE: Final = 50
+
+
+@dataclass
+class Call:
+    """What an action's handler works with. A handler that changes anything calls `authorize` first."""
+
+    client: Client
+    actor: Actor
+    view: ProjectView
+    region: str
+    digest: str
+    """A hash of the action and its parameters."""
+    dry_run: bool
+    needs: tuple[str, ...]
+    may_need: tuple[str, ...]
+    jobs: "Jobs"
+    pool_tls: TlsFiles | None
+    about: list[str] = field(default_factory=list)
+    """The full names of the objects that the request concerns, for the audit log."""
+
+    @property
+    def project(self) -> str:
+        return self.view.project
+
+    @property
+    def zone(self) -> str:
+        """The only availability zone. It is named after the region that the caller has signed for."""
+        return f"{self.region}a"
+
+    def check_zone(self, zone: str) -> None:
+        if zone not in ("", self.zone):
+            raise invalid(f"the availability zone {zone!r} does not exist; the only one is {self.zone}")
+
+    def qualify(self, name: str) -> str:
+        return qualify(name, self.project)
+
+    def require(self, permission: str, name: str) -> None:
+        """Check a permission that the action needs only for some parameters. Call it before `authorize`."""
+        assert permission in (*self.needs, *self.may_need), f"the table of actions lacks {permission}"
+        self.about += [name] if name not in self.about else []
+        self.actor.require(permission, name)
+
+    def authorize(self, *names: str) -> None:
+        """Check the action's permissions on these objects, or else on the whole project. A dry run ends here."""
+        for permission in self.needs:
+            for name in names:
+                self.require(permission, name)
+            if not names:
+                self.actor.require_in(permission, self.project)
+        if self.dry_run:
+            raise Ec2Error("DryRunOperation", "the caller has the permissions for this request, but DryRun is set")
+
+    async def refresh(self) -> ProjectView:
+        self.view = await read_view(self.client, self.project, self.actor)
+        return self.view
+
+    async def edit_network(self, edit: Callable[[Topology], Topology], also: Txn | None = None) -> None:
+        """Change the project's topology. EC2 has no way to confirm a change, so there is no trial period."""
+        await change(self.client, edit, trial_s=0, actor=self.actor, also=also)
+
+    def key(self, resource_id: str) -> str:
+        return prefix_of(self.project) + resource_id
+
+    def storing(self, records: dict[str, Record | None]) -> Txn:
+        """Return a transaction that writes these records, and deletes those that are None."""
+        if len(self.view.records) >= MAX_RECORDS and any(
+            it and name not in self.view.records for name, it in records.items()
+        ):
+            raise Ec2Error("ResourceLimitExceeded", f"a project can have at most {MAX_RECORDS} EC2 records")
+        return Txn().then(
+            *(
+                delete(self.key(name)) if record is None else put(self.key(name), msgspec.json.encode(record))
+                for name, record in records.items()
+            )
+        )
+
+    def replacing(self, records: dict[str, Record | None]) -> Txn:
+        """Like `storing`, but only if the records are still as they are in the view."""
+        keys = map(self.key, records)
+        return self.storing(records).when(*(mod_revision(key) == self.view.revision_of(key) for key in keys))
+
+    async def commit_new(self, txn: Txn) -> bool:
+        """Store a resource that has only a record, and refresh the view. Return whether the conditions held."""
+        claim = self.view.claim()
+        succeeded = (await self.client.txn(txn.when(*claim.compares).then(*claim.success))).succeeded
+        await self.refresh()
+        return succeeded
+
+    async def update(self, resource_id: str, edit: Callable[[Record], Record]) -> None:
+        """Change one record by compare-and-swap."""
+        key = self.key(resource_id)
+        for _ in range(_ATTEMPTS):
+            stored = (await self.client.get(key)).first
+            before = self.view.record(resource_id) if stored is None else msgspec.json.decode(stored.value, type=Record)
+            unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
+            if (await self.client.txn(self.storing({resource_id: edit(before)}).when(unchanged))).succeeded:
+                return
+        raise Busy(f"the change to {resource_id} kept conflicting with concurrent changes", hint="try again")
+
+    def created_before(self, token: str, index: int = 0) -> str:
+        """Return the ID of the resource that an earlier request with this client token has created, or ""."""
+        record = self.view.records.get(self._token_id(token, index)) if token else None
+        if record is not None and record.digest != self.digest:
+            raise Ec2Error("IdempotentParameterMismatch", f"the client token {token!r} was used with other parameters")
+        return "" if record is None else record.name
+
+    def creating(self, records: dict[str, Record], token: str, index: int = 0) -> Txn:
+        """Return a transaction that stores new records, unless the client token is used. The first ID is the result."""
+        if not token:
+            return self.storing({**records})
+        name = self._token_id(token, index)
+        used = Record(name=next(iter(records)), digest=self.digest, created_s=time.time())
+        return self.storing({**records, name: used}).when(missing(self.key(name)))
+
+    def forgetting(self, token: str, index: int) -> Txn:
+        """Return a transaction that makes a client token usable again."""
+        return self.storing({self._token_id(token, index): None})
+
+    def _token_id(self, token: str, index: int) -> str:
+        return derived_id("token", token, str(index))
+
+    async def sweep(self) -> None:
+        """Remove some expired client tokens, and records whose VM is gone. A conflict leaves them for the next time."""
+        now_s = time.time()
+        stale: dict[str, Record | None] = {}
+        for name, record in self.view.records.items():
+            if name in self.view.terminated and not record.ended_s:
+                stale[name] = replace(record, ended_s=now_s)
+            elif name in self.view.terminated:
+                stale |= {name: None} if now_s - record.ended_s > TERMINATED_S else {}
+            elif (record.vm and record.vm not in self.view.uuids) or (
+                record.digest and now_s - record.created_s > TOKEN_S
+            ):
+                stale[name] = None
+        if stale:
+            await self.client.txn(self.replacing(dict(list(stale.items())[:_SWEPT_AT_ONCE])))
+
+
+def digest_of(form: dict[str, str]) -> str:
+    return hashlib.sha256(msgspec.json.encode(sorted(form.items()))).hexdigest()

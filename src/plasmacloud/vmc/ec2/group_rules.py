@@ -1,0 +1,273 @@
+"""Translates between EC2's IP permissions and the rules of security groups, such as ``tcp/443 from 10.0.0.0/8``."""
+
+import re
+from collections.abc import Iterator, Sequence
+from ipaddress import IPv4Network
+from typing import Annotated, Final
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from plasmacloud.common.network_model.rules import Direction
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
+from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.query import Document, Parameters
+from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.tags import Tagged, tag_set
+from plasmacloud.vmc.ec2.view import GroupRule, find
+
+Description = Annotated[str, Meta(max_length=255)]
+
+_PROTOCOLS: Final = {
+    "-1": "any",
+    "all": "any",
+    "1": "icmp",
+    "6": "tcp",
+    "17": "udp",
+    "icmp": "icmp",
+    "tcp": "tcp",
+    "udp": "udp",
+}
+_FIELDS: Final[dict[Direction, str]] = {"from": "allow", "to": "allow_out"}
+_MAX_PORT: Final = 65535
+_MAX_RULES: Final = 60
+_FILTERS: Final = filter_paths("group-id security-group-rule-id")
+
+
+class GroupReference(Parameters, frozen=True, kw_only=True):
+    """A security group, by ID or by name."""
+
+    group_id: str = ""
+    group_name: str = ""
+
+
+class PeerGroup(GroupReference, frozen=True, kw_only=True):
+    """A group whose members a rule applies to. ``user_id`` is its project."""
+
+    description: Description = ""
+    user_id: str = ""
+
+
+class IpRange(Parameters, frozen=True, kw_only=True):
+    """The IPv4 addresses that a rule applies to."""
+
+    cidr_ip: str
+    description: Description = ""
+
+
+class Ipv6Range(Parameters, frozen=True, kw_only=True):
+    """IPv6 addresses. Terraform revokes a rule for them from each new group, and expects to hear that there is none."""
+
+    cidr_ipv6: str
+    description: Description = ""
+
+
+class Permission(Parameters, frozen=True, kw_only=True):
+    """One rule for each of its ranges and groups."""
+
+    ip_protocol: str
+    from_port: int | None = None
+    to_port: int | None = None
+    ip_ranges: tuple[IpRange, ...] = ()
+    ipv6_ranges: tuple[Ipv6Range, ...] = ()
+    groups: tuple[PeerGroup, ...] = ()
+
+
+class Rules(Parameters, frozen=True, kw_only=True):
+    """The parameters of the actions that update the descriptions of rules."""
+
+    group_id: str
+    ip_permissions: tuple[Permission, ...] = ()
+
+
+class Revoke(Rules, frozen=True, kw_only=True):
+    """The parameters of the actions that revoke rules."""
+
+    security_group_rule_id: tuple[str, ...] = ()
+
+
+class Authorize(Tagged, frozen=True, kw_only=True):
+    """The parameters of the actions that add rules."""
+
+    group_id: str
+    ip_permissions: list[Permission]
+
+
+class DescribeSecurityGroupRules(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeSecurityGroupRules."""
+
+    security_group_rule_id: tuple[str, ...] = ()
+
+
+def find_group(call: Call, reference: GroupReference) -> str:
+    """Return the full name of a security group. Raises `Ec2Error`."""
+    if reference.group_id:
+        return find("security-group", call.view.groups, reference.group_id)
+    by_name = {call.view.group_name(name): name for name in call.view.groups.values()}
+    return find("security-group", by_name, reference.group_name)
+
+
+def traffic_of(permission: Permission) -> str:
+    """Return the part of a rule before its peer. Raises `Ec2Error` if no rule means the same."""
+    protocol, ports = _PROTOCOLS.get(permission.ip_protocol.lower()), (permission.from_port, permission.to_port)
+    if protocol is None:
+        raise invalid(f"IpProtocol {permission.ip_protocol!r} is not supported; use tcp, udp, icmp or -1")
+    if protocol == "icmp" and not {*ports} <= {-1, None}:
+        raise invalid("a rule cannot select ICMP types; FromPort and ToPort must be -1")
+    if protocol in ("any", "icmp") or ports == (0, _MAX_PORT):
+        return protocol
+    first, last = ports
+    if first is None or last is None or not 1 <= first <= last <= _MAX_PORT:
+        raise invalid(f"FromPort and ToPort must be a range within 1 to {_MAX_PORT}, or 0 and {_MAX_PORT}")
+    return f"{protocol}/{first}" if first == last else f"{protocol}/{first}-{last}"
+
+
+def _rules(call: Call, group: str, direction: Direction, permissions: Sequence[Permission]) -> dict[GroupRule, str]:
+    """Return the IPv4 rules in a request, with their descriptions."""
+    found = {
+        GroupRule(group, direction, f"{traffic_of(permission)} {direction} {peer}"): description
+        for permission in permissions
+        for peer, description in _peers(call, permission)
+    }
+    if len(found) > _MAX_RULES:
+        raise Ec2Error("RulesPerSecurityGroupLimitExceeded", f"a request can have at most {_MAX_RULES} rules")
+    return found
+
+
+def _peers(call: Call, permission: Permission) -> Iterator[tuple[str, str]]:
+    if not (permission.ip_ranges or permission.ipv6_ranges or permission.groups):
+        raise Ec2Error("MissingParameter", "each of IpPermissions needs IpRanges or Groups")
+    for each in permission.ip_ranges:
+        try:
+            yield str(IPv4Network(each.cidr_ip, strict=False)), each.description
+        except ValueError:
+            raise invalid(f"CidrIp {each.cidr_ip!r} is not an IPv4 subnet") from None
+    for peer in permission.groups:
+        if peer.user_id not in ("", call.project):
+            raise invalid("UserId: a rule can refer only to a group of the same project")
+        yield find_group(call, peer), peer.description
+
+
+def _traffic_document(rule: GroupRule) -> Document:
+    protocol, ports, _ = rule.parsed
+    if protocol in ("any", "icmp"):
+        return {"ipProtocol": "-1"} if protocol == "any" else {"ipProtocol": protocol, "fromPort": -1, "toPort": -1}
+    first = ports[0] if re.match(r"\w+/", rule.text) else 0
+    return {"ipProtocol": protocol, "fromPort": first, "toPort": ports[-1]}
+
+
+def _peer_of(call: Call, rule: GroupRule) -> tuple[str | None, Document | None]:
+    """Return a rule's peer as a subnet or as a group. A network that is named in a rule counts as its subnet."""
+    peer, networks = rule.parsed.peer, call.view.network.topology.network
+    if isinstance(peer, str) and peer not in networks:
+        return None, {"groupId": derived_id("sg", peer), "userId": call.project}
+    return networks[peer].subnet if isinstance(peer, str) else str(peer), None
+
+
+def permissions_of(call: Call, group: str, direction: Direction) -> list[Document]:
+    """Describe a group's rules for one direction. Those for the same traffic share a permission."""
+    found: dict[str, Document] = {}
+    for rule in call.view.rules_of(group):
+        if rule.direction == direction:
+            traffic, (cidr, peer) = _traffic_document(rule), _peer_of(call, rule)
+            lists: Document = {"ipRanges": [], "groups": [], "ipv6Ranges": [], "prefixListIds": []}
+            permission = found.setdefault(str(traffic), traffic | lists)
+            described = {"description": call.view.record(rule.id).description or None}
+            permission["groups" if peer else "ipRanges"].append((peer or {"cidrIp": cidr}) | described)
+    return list(found.values())
+
+
+def _rule(call: Call, rule: GroupRule, record: Record) -> Document:
+    cidr, peer = _peer_of(call, rule)
+    return {
+        "securityGroupRuleId": rule.id,
+        "groupId": derived_id("sg", rule.group),
+        "groupOwnerId": call.project,
+        "isEgress": rule.direction == "to",
+        **({"fromPort": -1, "toPort": -1} | _traffic_document(rule)),
+        "cidrIpv4": cidr,
+        "referencedGroupInfo": peer and peer | {"userId": None},
+        "description": record.description or None,
+        "tagSet": tag_set(record.tags),
+    }
+
+
+async def describe_security_group_rules(call: Call, asked: DescribeSecurityGroupRules) -> Document:
+    documents = {name: _rule(call, rule, call.view.record(name)) for name, rule in call.view.rules.items()}
+    page, token = select(asked, "security-group-rule", documents, asked.security_group_rule_id, _FILTERS)
+    return {"securityGroupRuleSet": page, "nextToken": token}
+
+
+def _stored(topology: Topology, group: str, direction: Direction) -> list[GroupRule]:
+    return [GroupRule(group, direction, text) for text in getattr(topology.find("group", group), _FIELDS[direction])]
+
+
+def _with_rules(topology: Topology, group: str, direction: Direction, rules: Sequence[GroupRule]) -> Topology:
+    texts = {_FIELDS[direction]: tuple(rule.text for rule in rules)}
+    return topology.with_one("group", group, replace(topology.group[group], **texts))
+
+
+async def authorize(direction: Direction, call: Call, asked: Authorize) -> Document:
+    group, tags = find("security-group", call.view.groups, asked.group_id), asked.tags_for("security-group-rule")
+    if any(permission.ipv6_ranges for permission in asked.ip_permissions):
+        raise invalid("Ipv6Ranges is not supported, because networks have only IPv4")
+    rules = {
+        rule: Record(tags=tags, description=description)
+        for rule, description in _rules(call, group, direction, asked.ip_permissions).items()
+    }
+    call.authorize(group)
+
+    def added(topology: Topology) -> Topology:
+        before = _stored(topology, group, direction)
+        for rule in rules:
+            if rule.id in (it.id for it in before):
+                raise Ec2Error("InvalidPermission.Duplicate", f"the rule {rule.text!r} already exists")
+        return _with_rules(topology, group, direction, [*before, *rules])
+
+    await call.edit_network(
+        added, call.storing({rule.id: it if it != Record() else None for rule, it in rules.items()})
+    )
+    return {"return": True, "securityGroupRuleSet": [_rule(call, rule, record) for rule, record in rules.items()]}
+
+
+def _existing(
+    call: Call, direction: Direction, asked: Rules, rule_ids: Sequence[str] = ()
+) -> tuple[str, dict[str, str]]:
+    """Authorise a request about existing rules. Return the group, and the requested descriptions by rule ID."""
+    group = find("security-group", call.view.groups, asked.group_id)
+    wanted = _rules(call, group, direction, asked.ip_permissions)
+    call.authorize(group)
+    stored = _stored(call.view.network.topology, group, direction)
+    ids = {}
+    for name in rule_ids[:_MAX_RULES]:
+        ids[find("security-group-rule", {rule.id: rule for rule in stored}, name).id] = ""
+    for rule, description in wanted.items():
+        same = [it for it in stored if it.parsed[:2] == rule.parsed[:2] and _peer_of(call, it) == _peer_of(call, rule)]
+        if not same:
+            raise Ec2Error("InvalidPermission.NotFound", f"the rule {rule.text!r} does not exist")
+        ids |= {it.id: description for it in same}
+    if any(permission.ipv6_ranges for permission in asked.ip_permissions):
+        raise Ec2Error("InvalidPermission.NotFound", "there are no rules for IPv6")
+    if not ids or len(rule_ids) > _MAX_RULES:
+        raise invalid(f"give 1 to {_MAX_RULES} rules, as IpPermissions or SecurityGroupRuleId")
+    return group, ids
+
+
+async def revoke(direction: Direction, call: Call, asked: Revoke) -> Document:
+    group, ids = _existing(call, direction, asked, asked.security_group_rule_id)
+
+    def removed(topology: Topology) -> Topology:
+        left = [rule for rule in _stored(topology, group, direction) if rule.id not in ids]
+        return _with_rules(topology, group, direction, left)
+
+    await call.edit_network(removed, call.storing(dict.fromkeys(ids)))
+    return {"return": True}
+
+
+async def update_descriptions(direction: Direction, call: Call, asked: Rules) -> Document:
+    _, descriptions = _existing(call, direction, asked)
+    for name, text in descriptions.items():
+        await call.update(name, lambda record, text=text: replace(record, description=text))  # type: ignore[misc]
+    return {"return": True}

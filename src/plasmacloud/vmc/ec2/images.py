@@ -1,0 +1,114 @@
+"""Maps the images of pools to AMIs. An image's ID is its name."""
+
+import time
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
+from plasmacloud.vmc.ec2.instances import instance_state
+from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.query import Document, Off, Parameters, timestamp
+from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.tags import Tagged, tag_set
+from plasmacloud.vmc.ec2.view import JOB, find
+from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE
+from plasmacloud.vmc.service.requests.image_requests import delete_image
+from plasmacloud.vmc.service.snapshots.copies import save_image
+from plasmacloud.vmc.storage.images.protocol import check_image_name
+
+_FILTERS: Final = filter_paths("""
+    image-id name description architecture virtualization-type root-device-type image-type is-public
+    state=imageState owner-id=imageOwnerId
+""")
+
+
+class DescribeImages(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeImages. No image is ever deprecated or disabled."""
+
+    image_id: tuple[str, ...] = ()
+    owner: tuple[str, ...] = ()
+    include_deprecated: bool = False
+    include_disabled: bool = False
+
+
+class CreateImage(Tagged, frozen=True, kw_only=True):
+    """The parameters of CreateImage."""
+
+    instance_id: str
+    name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$")]
+    description: Annotated[str, Meta(max_length=255)] = ""
+    no_reboot: bool = False
+
+
+class DeregisterImage(Parameters, frozen=True, kw_only=True):
+    """The parameters of DeregisterImage."""
+
+    image_id: str
+    delete_associated_snapshots: Off = "false"
+
+
+def _image(call: Call, name: str) -> Document:
+    image, record_id = call.view.images[name], derived_id("ami", name)
+    record = call.view.record(record_id)
+    problem = record.problem if image.pool is None else image.pool.unbootable.get(image.name)
+    state = "pending" if JOB + record_id in call.view.records else "failed" if problem else "available"
+    return {
+        "imageId": name,
+        "name": name,
+        "description": record.description or None,
+        "imageLocation": image.name if image.pool is None else f"{image.pool.name}/{image.name}",
+        "imageState": state,
+        "stateReason": {"code": "Server.Status", "message": problem} if state == "failed" else None,
+        "imageOwnerId": project_of(image.name),
+        "creationDate": timestamp(record.created_s),
+        "isPublic": project_of(image.name) != call.project,
+        "imageType": "machine",
+        "architecture": "x86_64",
+        "virtualizationType": "hvm",
+        "bootMode": "uefi" if image.pool and image.name in image.pool.uefi_only else "legacy-bios",
+        "rootDeviceType": "ebs",
+        "rootDeviceName": ROOT_DEVICE,
+        "blockDeviceMapping": [
+            {"deviceName": ROOT_DEVICE, "ebs": {"deleteOnTermination": True, "volumeType": "standard"}}
+        ],
+        "tagSet": tag_set(record.tags),
+    }
+
+
+async def describe_images(call: Call, asked: DescribeImages) -> Document:
+    owners = {call.project if owner == "self" else owner for owner in asked.owner}
+    documents = {name: _image(call, name) for name in call.view.images}
+    page, token = select(asked, "image", documents, asked.image_id, _FILTERS)
+    return {"imagesSet": [it for it in page if not owners or it["imageOwnerId"] in owners], "nextToken": token}
+
+
+async def create_image(call: Call, asked: CreateImage) -> Document:
+    instance, name = call.view.live_instance(asked.instance_id), check_image_name(call.qualify(asked.name))
+    record = Record(tags=asked.tags_for("image"), name=asked.name, description=asked.description, created_s=time.time())
+    call.authorize(instance.name, name)
+    if asked.name in call.view.images:  # Hiding a shared image would change what existing configurations launch.
+        raise Ec2Error("InvalidAMIName.Duplicate", f"the image {asked.name!r} already exists")
+    if not asked.no_reboot and instance_state(instance) != "stopped":
+        raise invalid(f"NoReboot must be true, or {instance.id} stopped; this server does not reboot it for an image")
+    if sum(disk.state != "detached" for disk in call.view.disks_of(instance).values()) > 1:
+        raise invalid(f"an image holds only the root volume; detach the other volumes of {instance.id} first")
+    await call.jobs.run(
+        call, derived_id("ami", asked.name), record, lambda: save_image(call.client, instance.name, name, call.pool_tls)
+    )
+    return {"imageId": asked.name}
+
+
+async def deregister_image(call: Call, asked: DeregisterImage) -> Document:
+    image, record_id = find("image", call.view.images, asked.image_id), derived_id("ami", asked.image_id)
+    call.authorize(image.name)
+    if project_of(image.name) != call.project:
+        raise Ec2Error("OperationNotPermitted", f"{asked.image_id} is shared by the project {project_of(image.name)}")
+    if JOB + record_id in call.view.records:
+        raise Ec2Error("IncorrectState", f"{asked.image_id} is still being created")
+    if image.pool is not None:
+        await delete_image(call.client, image.name, image.pool.name, call.pool_tls, force=False, actor=call.actor)
+    await call.client.txn(call.storing({record_id: None}))
+    return {"return": True}

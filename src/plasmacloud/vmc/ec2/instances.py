@@ -1,0 +1,258 @@
+"""Describes VMs as instances, with their states, attributes and first NIC."""
+
+import base64
+import time
+from typing import Final, Literal
+
+from plasmacloud.common.authorization.projects import relative_name, short_name
+from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.vmc.ec2.call import TERMINATED_S, Call
+from plasmacloud.vmc.ec2.instance_types import type_of
+from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
+from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.tags import tag_set
+from plasmacloud.vmc.ec2.view import USER_SUBNET, Instance, find
+from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE, attachment_of
+from plasmacloud.vmc.model.cloud_init import stored_seed
+from plasmacloud.vmc.model.lifecycle import Cause
+from plasmacloud.vmc.model.network_names import ip_address, nics_of
+from plasmacloud.vmc.model.records import Phase
+from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
+
+_CODES: Final = {"pending": 0, "running": 16, "shutting-down": 32, "terminated": 48, "stopping": 64, "stopped": 80}
+_BY_USER: Final = ("", Cause.LAUNCHED.value, Cause.STARTED.value, Cause.NOT_STARTED.value)
+_FILTERS: Final = filter_paths("""
+    instance-id image-id instance-type key-name client-token subnet-id vpc-id private-ip-address ip-address architecture
+    instance-state-name=instanceState.name instance-state-code=instanceState.code
+    availability-zone=placement.availabilityZone placement-group-name=placement.groupName
+    instance.group-id=groupSet.groupId instance.group-name=groupSet.groupName
+    block-device-mapping.volume-id=blockDeviceMapping.ebs.volumeId
+    network-interface.network-interface-id=networkInterfaceSet.networkInterfaceId
+""")
+_STATUS_FILTERS: Final = filter_paths("""
+    availability-zone instance-state-name=instanceState.name instance-state-code=instanceState.code
+    instance-status.status=instanceStatus.status system-status.status=systemStatus.status
+""")
+_NIC_FILTERS: Final = filter_paths("""
+    network-interface-id subnet-id vpc-id description status mac-address private-ip-address
+    group-id=groupSet.groupId group-name=groupSet.groupName attachment.instance-id=attachment.instanceId
+""")
+
+
+class DescribeInstances(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeInstances."""
+
+    instance_id: tuple[str, ...] = ()
+
+
+class DescribeInstanceStatus(DescribeInstances, frozen=True, kw_only=True):
+    """The parameters of DescribeInstanceStatus."""
+
+    include_all_instances: bool = False
+
+
+class DescribeNetworkInterfaces(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeNetworkInterfaces."""
+
+    network_interface_id: tuple[str, ...] = ()
+
+
+class DescribeInstanceAttribute(Parameters, frozen=True, kw_only=True):
+    """The parameters of DescribeInstanceAttribute."""
+
+    instance_id: str
+    attribute: Literal[
+        "blockDeviceMapping",
+        "disableApiStop",
+        "disableApiTermination",
+        "ebsOptimized",
+        "groupSet",
+        "instanceInitiatedShutdownBehavior",
+        "instanceType",
+        "rootDeviceName",
+        "sourceDestCheck",
+        "userData",
+    ]
+
+
+def instance_state(instance: Instance) -> str:
+    """Return a VM's state in EC2's terms. It stays ``running`` during a failover, a migration or a reboot."""
+    spec, owner = instance.spec, instance.vm.owner
+    at_rest = owner is None or owner.phase in (Phase.STOPPED, Phase.FAILED)
+    if spec.deleted:
+        return "shutting-down"
+    if not spec.running:
+        return "stopped" if at_rest else "stopping"
+    if owner is None or owner.uuid != spec.uuid:
+        return "pending"
+    if at_rest:
+        return "pending" if spec.starts > owner.starts else "stopped"
+    has_run = owner.phase in (Phase.RUNNING, Phase.MIGRATING, Phase.STOPPING) or owner.cause not in _BY_USER
+    return "running" if has_run else "pending"
+
+
+def state_document(state: str) -> Document:
+    return {"code": _CODES[state], "name": state}
+
+
+def instance_documents(call: Call) -> dict[str, Document]:
+    """Describe the project's instances, including those that were terminated recently."""
+    now_s = time.time()
+    ended = {name: it for name, it in call.view.terminated.items() if now_s - (it.ended_s or now_s) <= TERMINATED_S}
+    return {name: _terminated(call, name, record) for name, record in ended.items()} | {
+        name: _instance(call, instance) for name, instance in call.view.instances.items()
+    }
+
+
+def reservation(call: Call, instances: list[Document]) -> Document:
+    reservation_id = instances[0]["instanceId"].replace("i-", "r-")
+    return {"reservationId": reservation_id, "ownerId": call.project, "groupSet": [], "instancesSet": instances}
+
+
+def groups_of(call: Call, instance: Instance) -> list[Document]:
+    names = call.view.network.topology.groups_of(instance.name)
+    return [{"groupId": derived_id("sg", name), "groupName": call.view.group_name(name)} for name in names]
+
+
+def interface_id(instance: Instance) -> str:
+    return instance.id.replace("i-", "eni-")
+
+
+def _terminated(call: Call, name: str, record: Record) -> Document:
+    return {
+        "instanceId": name,
+        "imageId": record.image,
+        "instanceType": record.instance_type,
+        "instanceState": state_document("terminated"),
+        "keyName": record.key_name or None,
+        "clientToken": record.client_token,
+        "launchTime": timestamp(record.created_s),
+        "placement": {"availabilityZone": call.zone, "groupName": "", "tenancy": "default"},
+        "monitoring": {"state": "disabled"},
+        "architecture": "x86_64",
+        "virtualizationType": "hvm",
+        "rootDeviceType": "ebs",
+        "rootDeviceName": ROOT_DEVICE,
+        "ebsOptimized": False,
+        "privateDnsName": "",
+        "dnsName": "",
+        "groupSet": [],
+        "blockDeviceMapping": [],
+        "networkInterfaceSet": [],
+        "tagSet": tag_set(record.tags),
+    }
+
+
+def _instance(call: Call, instance: Instance) -> Document:
+    view, spec = call.view, instance.spec
+    nic, reason = _interface(call, instance), reason_of(instance.vm, view.inventory)
+    attached = filter(None, (attachment_of(call, name) for name in view.disks_of(instance)))
+    return _terminated(call, instance.id, view.record(instance.id)) | {
+        "imageId": short_name(spec.image),
+        "instanceType": type_of(spec.cpus, spec.memory_mib),
+        "instanceState": state_document(instance_state(instance)),
+        "stateReason": {"code": "Server.Status", "message": reason} if reason else None,
+        "launchTime": timestamp(spec.created_ns / 1e9),
+        "placement": {
+            "availabilityZone": call.zone,
+            "groupName": relative_name(spec.spread, call.project) if "@" in spec.spread else spec.spread,
+            "tenancy": "default",
+        },
+        "cpuOptions": {"coreCount": spec.cpus, "threadsPerCore": 1},
+        "privateDnsName": short_name(spec.name),
+        "privateIpAddress": nic and nic["privateIpAddress"],
+        "ipAddress": nic and nic["association"] and nic["association"]["publicIp"],
+        "subnetId": nic and nic["subnetId"],
+        "vpcId": view.vpc_id,
+        "sourceDestCheck": True,
+        "groupSet": groups_of(call, instance),
+        "networkInterfaceSet": [nic] if nic else [],
+        "blockDeviceMapping": [
+            {"deviceName": it["device"], "ebs": it | {"device": None, "instanceId": None}} for it in attached
+        ],
+    }
+
+
+def _interface(call: Call, instance: Instance) -> Document | None:
+    """Describe the first NIC. It has no subnet on a bridge, or on a network without addresses of its own."""
+    spec = instance.spec
+    nic = next((nic for nic in nics_of(spec) if not nic.slot), None)
+    if nic is None:
+        return None
+    card = parse_nic(spec.segment)
+    subnet_id = derived_id("subnet", card.network) if card else USER_SUBNET if nic.network == "user" else None
+    floating = next((it for it in call.view.network.topology.floating.values() if it.to == spec.name), None)
+    return {
+        "networkInterfaceId": interface_id(instance),
+        "subnetId": subnet_id,
+        "vpcId": call.view.vpc_id,
+        "ownerId": call.project,
+        "description": "",
+        "interfaceType": "interface",
+        "status": "in-use",
+        "macAddress": nic.mac_address(spec.uuid),
+        "privateIpAddress": ip_address(spec) or next(iter(instance.vm.guest.addresses), None),
+        "sourceDestCheck": True,
+        "groupSet": groups_of(call, instance),
+        "association": floating and {"publicIp": floating.address, "ipOwnerId": call.project},
+        "attachment": {
+            "attachmentId": instance.id.replace("i-", "eni-attach-"),
+            "instanceId": instance.id,
+            "deviceIndex": 0,
+            "status": "attached",
+            "deleteOnTermination": True,
+        },
+    }
+
+
+async def describe_instances(call: Call, asked: DescribeInstances) -> Document:
+    page, token = select(asked, "instance", instance_documents(call), asked.instance_id, _FILTERS)
+    return {"reservationSet": [reservation(call, [instance]) for instance in page], "nextToken": token}
+
+
+async def describe_network_interfaces(call: Call, asked: DescribeNetworkInterfaces) -> Document:
+    nics = filter(None, (_interface(call, instance) for instance in call.view.instances.values()))
+    documents = {nic["networkInterfaceId"]: nic for nic in nics}
+    page, token = select(asked, "network-interface", documents, asked.network_interface_id, _NIC_FILTERS)
+    return {"networkInterfaceSet": page, "nextToken": token}
+
+
+async def describe_instance_status(call: Call, asked: DescribeInstanceStatus) -> Document:
+    documents = {name: _status(call, name, it["instanceState"]) for name, it in instance_documents(call).items()}
+    page, token = select(asked, "instance", documents, asked.instance_id, _STATUS_FILTERS)
+    shown = [it for it in page if asked.include_all_instances or it["instanceState"]["name"] == "running"]
+    return {"instanceStatusSet": shown, "nextToken": token}
+
+
+def _status(call: Call, name: str, state: Document) -> Document:
+    """The system status says whether a host runs the guest now, and the instance status adds its health check."""
+    system = guest = "not-applicable"
+    if state["name"] == "running":
+        vm, inventory = call.view.instances[name].vm, call.view.inventory
+        system = "ok" if state_of(vm, inventory) in ("running", "migrating") else "impaired"
+        guest = {"starting": "initializing", "unhealthy": "impaired"}.get(health_of(vm, inventory), system)
+    return {
+        "instanceId": name,
+        "availabilityZone": call.zone,
+        "instanceState": state,
+        "systemStatus": {"status": system},
+        "instanceStatus": {"status": guest},
+    }
+
+
+async def describe_instance_attribute(call: Call, asked: DescribeInstanceAttribute) -> Document:
+    instance = find("instance", call.view.instances, asked.instance_id)
+    values = _instance(call, instance) | {
+        "disableApiStop": False,
+        "disableApiTermination": call.view.record(instance.id).protected,
+        "instanceInitiatedShutdownBehavior": "stop",
+        "userData": None,
+    }
+    if asked.attribute == "userData" and instance.spec.cloud_init:
+        seed = await stored_seed(call.client, instance.spec)
+        if seed is not None and seed.user_data:
+            call.require("vm.read-cloud-init", instance.name)
+            values["userData"] = base64.b64encode(seed.user_data.encode()).decode()
+    value = values[asked.attribute]
+    return {"instanceId": instance.id, asked.attribute: value if isinstance(value, list) else {"value": value}}

@@ -1,0 +1,270 @@
+"""RunInstances: creates each VM together with its tags and its client token, in one transaction."""
+
+import base64
+import time
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import ClientError, Txn
+from plasmacloud.common.authorization.projects import short_name
+from plasmacloud.vmc.ec2.call import Call, ClientToken
+from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
+from plasmacloud.vmc.ec2.instance_types import size_of
+from plasmacloud.vmc.ec2.instances import instance_documents, reservation
+from plasmacloud.vmc.ec2.key_pairs import key_id
+from plasmacloud.vmc.ec2.query import Document, Off, Parameters
+from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, slug, unique_name
+from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
+from plasmacloud.vmc.ec2.tags import Tagged
+from plasmacloud.vmc.ec2.view import USER_SUBNET, find
+from plasmacloud.vmc.ec2.volumes import GIB, ROOT_DEVICES, Device, SizeGib, snapshot_source
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.records import CloudInit, VmSpec
+from plasmacloud.vmc.service import vms
+
+MAX_COUNT: Final = 50
+_NAME_LENGTH: Final = 40
+_ATTEMPTS: Final = 3
+
+
+class Ebs(Parameters, frozen=True, kw_only=True):
+    """A volume that is created with an instance."""
+
+    volume_size: SizeGib = 0
+    snapshot_id: str = ""
+    delete_on_termination: bool = True
+    volume_type: Literal["standard"] = "standard"
+    encrypted: Off = "false"
+
+
+class BlockDeviceMapping(Parameters, frozen=True, kw_only=True):
+    """A volume and its device name."""
+
+    device_name: Device
+    ebs: Ebs
+
+
+class NetworkInterface(Parameters, frozen=True, kw_only=True):
+    """The only NIC of a new instance."""
+
+    device_index: Literal["0"] = "0"
+    subnet_id: str = ""
+    security_group_id: tuple[str, ...] = ()
+    delete_on_termination: Literal["true"] = "true"
+    associate_public_ip_address: Off = "false"
+
+
+class Placement(Parameters, frozen=True, kw_only=True):
+    """Where an instance runs. ``group_name`` is its anti-affinity group."""
+
+    availability_zone: str = ""
+    group_name: Annotated[str, Meta(max_length=63)] = ""
+    tenancy: Literal["default"] = "default"
+
+
+class Monitoring(Parameters, frozen=True, kw_only=True):
+    """CloudWatch monitoring, which does not exist."""
+
+    enabled: Off = "false"
+
+
+class Hibernation(Parameters, frozen=True, kw_only=True):
+    """Hibernation, which does not exist."""
+
+    configured: Off = "false"
+
+
+class RunInstances(Tagged, frozen=True, kw_only=True):
+    """The parameters of RunInstances."""
+
+    image_id: str
+    instance_type: str
+    min_count: Annotated[int, Meta(ge=1, le=MAX_COUNT)]
+    max_count: Annotated[int, Meta(ge=1, le=MAX_COUNT)]
+    client_token: ClientToken = ""
+    key_name: str = ""
+    user_data: str = ""
+    subnet_id: str = ""
+    security_group_id: tuple[str, ...] = ()
+    security_group: tuple[str, ...] = ()
+    network_interface: Annotated[tuple[NetworkInterface, ...], Meta(max_length=1)] = ()
+    block_device_mapping: Annotated[tuple[BlockDeviceMapping, ...], Meta(max_length=17)] = ()
+    placement: Placement = Placement()
+    disable_api_termination: bool = False
+    disable_api_stop: Off = "false"
+    ebs_optimized: Off = "false"
+    monitoring: Monitoring = Monitoring()
+    hibernation_options: Hibernation = Hibernation()
+    instance_initiated_shutdown_behavior: Literal["stop"] = "stop"
+
+
+def decode_user_data(encoded: str) -> str:
+    """Return user data as text. Raises `Ec2Error`."""
+    try:
+        if "\0" not in (text := base64.b64decode(encoded, validate=True).decode()):
+            return text
+    except ValueError:
+        pass
+    raise invalid("UserData must be UTF-8 text in base64; compressed data is not supported")
+
+
+class _Launch:
+    """A validated RunInstances request."""
+
+    def __init__(self, call: Call, asked: RunInstances) -> None:
+        self._call, self._asked = call, asked
+        view = call.view
+        call.check_zone(asked.placement.availability_zone)
+        self._size = size_of(asked.instance_type)
+        self._tags = asked.tags_for("instance", "volume")
+        self._volume_tags = asked.tags_for("volume", "instance")
+        image = find("image", view.images, asked.image_id)
+        if image.pool is None:
+            raise Ec2Error("InvalidAMIID.Unavailable", f"the image {asked.image_id!r} is not available")
+        self._image, self._pool = image.name, image.pool.name
+
+        (nic,) = asked.network_interface or [NetworkInterface()]
+        if asked.network_interface and (asked.subnet_id or asked.security_group_id or asked.security_group):
+            raise Ec2Error("InvalidParameterCombination", "give the subnet and groups in NetworkInterface.1 only")
+        subnet_id = asked.subnet_id or nic.subnet_id or USER_SUBNET
+        self._network = "user" if subnet_id == USER_SUBNET else find("subnet", view.subnets, subnet_id)
+        self.groups = groups_named(
+            call, self._network, asked.security_group_id + nic.security_group_id, asked.security_group
+        )
+
+        if asked.key_name and key_id(asked.key_name) not in view.key_pairs:
+            raise not_found("key-pair", asked.key_name)
+        keys = (view.key_pairs[key_id(asked.key_name)].public_key,) if asked.key_name else msgspec.UNSET
+        text = decode_user_data(asked.user_data)
+        self._seed = CloudInit(user_data=text, ssh_keys=keys) if text or asked.key_name else None
+
+        self._mappings = {
+            ROOT_DISK if it.device_name in ROOT_DEVICES else it.device_name.removeprefix("/dev/"): it
+            for it in asked.block_device_mapping
+        }
+        if len(self._mappings) < len(asked.block_device_mapping):
+            raise invalid("BlockDeviceMapping names a device twice")
+        self._root = self._mappings[ROOT_DISK].ebs if ROOT_DISK in self._mappings else Ebs()
+        if self._root.snapshot_id or not self._root.delete_on_termination:
+            raise invalid("the root volume cannot have a SnapshotId, and its DeleteOnTermination must be true")
+        self._disks = {
+            name: WantedDisk(
+                size_bytes=it.ebs.volume_size * GIB,
+                image=snapshot_source(call, it.ebs.snapshot_id, it.ebs.volume_size * GIB)[0]
+                if it.ebs.snapshot_id
+                else "",
+            )
+            for name, it in self._mappings.items()
+            if name != ROOT_DISK
+        }
+
+    def propose_name(self, *, plain: bool) -> str:
+        """Return a full name for a VM: that in the tag ``Name`` if it is free, or else one with a random ending."""
+        wanted = self._tags.get("Name", "")
+        name = self._call.qualify(slug(wanted, _NAME_LENGTH))
+        if plain and name and name not in self._call.view.inventory.vms:
+            return name
+        return self._call.qualify(unique_name(wanted, "vm"))
+
+    async def create(self, index: int, name: str) -> tuple[str, VmSpec | None]:
+        """Return the ID of one instance, and its spec unless a request with the same token has created it."""
+        call, asked = self._call, self._asked
+        for attempt in range(_ATTEMPTS):
+            if earlier := call.created_before(asked.client_token, index):
+                return earlier, None
+            try:
+                spec = await vms.launch(
+                    call.client,
+                    self._image,
+                    name,
+                    cpus=self._size[0],
+                    memory_mib=self._size[1],
+                    disk_bytes=self._root.volume_size * GIB,
+                    pool=self._pool,
+                    running=not self.groups,  # A VM without groups is unrestricted, so it must join them first.
+                    spread=asked.placement.group_name,
+                    network=self._network,
+                    cloud_init=self._seed,
+                    configuration=Configuration(disks=self._disks or None),
+                    also=lambda spec: self._records(spec, index),
+                )
+                return instance_id(spec.uuid), spec
+            except vms.VmError as error:
+                await call.refresh()
+                repeated = call.created_before(asked.client_token, index)
+                if not repeated and (not isinstance(error, vms.NameTaken) or attempt == _ATTEMPTS - 1):
+                    raise
+            name = self.propose_name(plain=False)
+            call.authorize(name)
+        return call.created_before(asked.client_token, index), None
+
+    def _records(self, spec: VmSpec, index: int) -> Txn:
+        asked = self._asked
+        records = {
+            instance_id(spec.uuid): Record(
+                tags=self._tags,
+                created_s=time.time(),
+                vm=spec.uuid,
+                image=short_name(self._image),
+                instance_type=asked.instance_type,
+                key_name=asked.key_name,
+                client_token=asked.client_token,
+                protected=asked.disable_api_termination,
+            )
+        }
+        for disk in (ROOT_DISK, *self._disks):
+            record = Record(tags=self._volume_tags, vm=spec.uuid, disk=disk)
+            if disk != ROOT_DISK:
+                device, ebs = self._mappings[disk].device_name, self._mappings[disk].ebs
+                keep = not ebs.delete_on_termination
+                record = msgspec.structs.replace(record, device=device, keep=keep, snapshot=ebs.snapshot_id)
+            records[derived_id("vol", spec.uuid, disk)] = record
+        return self._call.creating(records, asked.client_token, index)
+
+    async def join_and_start(self, resource_id: str) -> None:
+        """Put a new VM into its security groups and start it. A repeated request completes this after a crash."""
+        call = self._call
+        instance = (await call.refresh()).instances.get(resource_id) if self.groups else None
+        if instance is not None and not instance.spec.starts and not instance.spec.deleted:
+            call.authorize(instance.name)
+            await call.edit_network(lambda topology: with_member(topology, instance.name, self.groups))
+            await vms.start(call.client, instance.name)
+
+
+async def run_instances(call: Call, asked: RunInstances) -> Document:
+    if asked.min_count > asked.max_count:
+        raise invalid("MinCount must not exceed MaxCount")
+    launch = _Launch(call, asked)
+    names = [launch.propose_name(plain=asked.max_count == 1) for _ in range(asked.max_count)]
+    for group in launch.groups:
+        call.require("network.change", group)
+    call.authorize(*names)
+    await call.sweep()
+
+    ids: list[str] = []
+    created: dict[int, VmSpec] = {}
+    try:
+        for index, name in enumerate(names):
+            resource_id, spec = await launch.create(index, name)
+            created |= {} if spec is None else {index: spec}
+            await launch.join_and_start(resource_id)
+            ids.append(resource_id)
+    except ClientError:
+        raise  # The client retries with the same token, which continues from here.
+    except PlasmaError:
+        enough = len(ids) >= asked.min_count
+        for index, spec in created.items():
+            if not enough or index >= len(ids):
+                undo = call.forgetting(asked.client_token, index)
+                await vms.delete(call.client, spec.name, force=True, also=lambda _, undo=undo: undo)  # type: ignore[misc]
+        if not enough:
+            raise
+    await call.refresh()
+    documents = instance_documents(call)
+    if not all(name in documents for name in ids):
+        raise Ec2Error("IdempotentInstanceTerminated", "an instance that this client token has created is terminated")
+    return reservation(call, [documents[name] for name in ids])

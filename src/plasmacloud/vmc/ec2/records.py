@@ -1,0 +1,69 @@
+"""What only the EC2 API knows about a resource, stored at ``/plasmacloud/ec2/v1/PROJECT/ID``, and the resources' IDs.
+
+An ID is derived from the object that it names, so objects that were created in other ways have one too. They get a
+record when they are first tagged or changed through this API.
+"""
+
+import hashlib
+import re
+import secrets
+from typing import Final
+
+import msgspec
+
+PREFIX: Final = "/plasmacloud/ec2/v1/"
+_DIGITS: Final = 17
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The EC2 attributes of one resource. Each kind of resource uses some of the fields."""
+
+    tags: dict[str, str] = {}
+    name: str = ""  # of a key pair, security group or image; in a client token, the ID of what it has created
+    description: str = ""
+    created_s: float = 0.0
+    vm: str = ""  # the UUID of the VM with which the resource ends
+    disk: str = ""  # the disk of that VM, for a volume or snapshot
+
+    ended_s: float = 0.0  # when an instance was terminated
+    image: str = ""  # of an instance, to describe it after its VM is gone
+    instance_type: str = ""  # likewise
+    key_name: str = ""
+    client_token: str = ""
+    protected: bool = False  # DisableApiTermination
+
+    device: str = ""  # the device name with which a volume was attached
+    keep: bool = False  # the opposite of DeleteOnTermination
+    size_bytes: int = 0  # of a volume that was never attached
+    snapshot: str = ""  # the ID of the snapshot that a volume is created from
+
+    public_key: str = ""
+    problem: str = ""  # why a snapshot or image could not be created
+    digest: str = ""  # of the request that a client token belongs to
+
+
+def prefix_of(project: str) -> str:
+    return f"{PREFIX}{project}/"
+
+
+def derived_id(kind: str, *parts: str) -> str:
+    """Return an ID such as ``subnet-0123456789abcdef0`` that depends only on ``parts``."""
+    return f"{kind}-{hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:_DIGITS]}"
+
+
+def random_id(kind: str) -> str:
+    return derived_id(kind, secrets.token_hex())
+
+
+def instance_id(vm_uuid: str) -> str:
+    return f"i-{vm_uuid.replace('-', '')[:_DIGITS]}"
+
+
+def slug(text: str, length: int) -> str:
+    """Return a text as a valid name for a VM or network of at most ``length`` characters, which may be empty."""
+    return re.sub("[^a-z0-9]+", "-", text.lower()).strip("-")[:length].rstrip("-")
+
+
+def unique_name(text: str, otherwise: str) -> str:
+    """Return a name that begins like ``text`` and ends with random digits."""
+    return f"{slug(text, 23) or otherwise}-{secrets.token_hex(4)}"

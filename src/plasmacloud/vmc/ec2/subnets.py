@@ -1,0 +1,158 @@
+"""Maps networks to subnets. Each project is one VPC, which cannot be created or deleted."""
+
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
+from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.query import Document, Parameters
+from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
+from plasmacloud.vmc.ec2.tags import Tagged, tag_set
+from plasmacloud.vmc.ec2.view import USER_SUBNET, find
+from plasmacloud.vmc.service.vms import Busy
+
+_USER_NETWORK: Final = "10.0.2.0/24"
+"""The subnet that QEMU's user-mode networking gives each guest."""
+_RESERVED: Final = 4
+_VPC_FILTERS: Final = filter_paths("vpc-id state owner-id is-default isDefault cidr=cidrBlock cidr-block")
+_FILTERS: Final = filter_paths("""
+    subnet-id vpc-id state owner-id availability-zone availabilityZone default-for-az defaultForAz
+    cidr-block cidr=cidrBlock cidrBlock map-public-ip-on-launch
+""")
+
+
+class DescribeVpcs(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeVpcs."""
+
+    vpc_id: tuple[str, ...] = ()
+
+
+class DescribeVpcAttribute(Parameters, frozen=True, kw_only=True):
+    """The parameters of DescribeVpcAttribute."""
+
+    vpc_id: str
+    attribute: Literal["enableDnsHostnames", "enableDnsSupport", "enableNetworkAddressUsageMetrics"]
+
+
+class DescribeSubnets(Listing, frozen=True, kw_only=True):
+    """The parameters of DescribeSubnets."""
+
+    subnet_id: tuple[str, ...] = ()
+
+
+class CreateSubnet(Tagged, frozen=True, kw_only=True):
+    """The parameters of CreateSubnet."""
+
+    vpc_id: str
+    cidr_block: str
+    availability_zone: str = ""
+
+
+class DeleteSubnet(Parameters, frozen=True, kw_only=True):
+    """The parameters of DeleteSubnet."""
+
+    subnet_id: str
+
+
+def check_vpc(call: Call, vpc_id: str) -> None:
+    find("vpc", {call.view.vpc_id: None}, vpc_id)
+
+
+async def describe_vpcs(call: Call, asked: DescribeVpcs) -> Document:
+    vpc = {
+        "vpcId": call.view.vpc_id,
+        "ownerId": call.project,
+        "state": "available",
+        "cidrBlock": "0.0.0.0/0",  # Its subnets may have any addresses.
+        "instanceTenancy": "default",
+        "isDefault": True,
+        "tagSet": tag_set({"Name": call.project}),
+    }
+    page, token = select(asked, "vpc", {call.view.vpc_id: vpc}, asked.vpc_id, _VPC_FILTERS)
+    return {"vpcSet": page, "nextToken": token}
+
+
+async def describe_vpc_attribute(call: Call, asked: DescribeVpcAttribute) -> Document:
+    check_vpc(call, asked.vpc_id)
+    has_dns = bool(call.view.network.hosts) and asked.attribute.startswith("enableDns")  # OVN resolves VM names.
+    return {"vpcId": asked.vpc_id, asked.attribute: {"value": has_dns}}
+
+
+def _subnet(call: Call, name: str) -> Document:
+    cidr, free = _USER_NETWORK, None
+    if name != USER_SUBNET:
+        full_name = call.view.subnets[name]
+        network = call.view.network.topology.network[full_name]
+        used = sum(member.network == full_name for member in call.view.network.members.values())
+        cidr, free = network.subnet, network.addresses.num_addresses - _RESERVED - used
+    return {
+        "subnetId": name,
+        "vpcId": call.view.vpc_id,
+        "ownerId": call.project,
+        "state": "available",
+        "cidrBlock": cidr,
+        "availableIpAddressCount": free,
+        "availabilityZone": call.zone,
+        "availabilityZoneId": call.zone,
+        "defaultForAz": name == USER_SUBNET,
+        "mapPublicIpOnLaunch": False,
+        "assignIpv6AddressOnCreation": False,
+        "ipv6CidrBlockAssociationSet": [],
+        "tagSet": tag_set(call.view.record(name).tags),
+    }
+
+
+async def describe_subnets(call: Call, asked: DescribeSubnets) -> Document:
+    documents = {name: _subnet(call, name) for name in (USER_SUBNET, *call.view.subnets)}
+    page, token = select(asked, "subnet", documents, asked.subnet_id, _FILTERS)
+    return {"subnetSet": page, "nextToken": token}
+
+
+async def create_subnet(call: Call, asked: CreateSubnet) -> Document:
+    check_vpc(call, asked.vpc_id)
+    call.check_zone(asked.availability_zone)
+    tags, before = asked.tags_for("subnet"), call.view.network.topology
+    wanted = slug(tags.get("Name", ""), 32)
+    name = call.qualify(wanted)
+    if wanted in ("", "none", "user") or name in before.network or name in before.group:
+        name = call.qualify(unique_name(wanted, "subnet"))
+    call.authorize(name)
+
+    def created(topology: Topology) -> Topology:
+        if name in topology.network:
+            raise Busy(f"another request has just created the network {name}", hint="try again")
+        topology = topology.with_one("network", name, Network(asked.cidr_block))
+        routers = [(key, it) for key, it in topology.router.items() if project_of(key) == call.project]
+        if len(routers) != 1:
+            return topology
+        ((key, router),) = routers
+        return topology.with_one("router", key, replace(router, networks=(*router.networks, name)))
+
+    subnet_id = derived_id("subnet", name)
+    await call.edit_network(created, call.storing({subnet_id: Record(tags=tags)}))
+    find("subnet", (await call.refresh()).subnets, subnet_id)
+    return {"subnet": _subnet(call, subnet_id)}
+
+
+async def delete_subnet(call: Call, asked: DeleteSubnet) -> Document:
+    if asked.subnet_id == USER_SUBNET:
+        raise invalid(f"{USER_SUBNET} is built in and cannot be deleted")
+    name = find("subnet", call.view.subnets, asked.subnet_id)
+    call.authorize(name)
+    if any((card := parse_nic(segment)) and card.network == name for _, segment in call.view.network.segments):
+        raise Ec2Error("DependencyViolation", f"{asked.subnet_id} still has instances")
+
+    def deleted(topology: Topology) -> Topology:
+        if key := topology.router_of(name):
+            router = topology.router[key]
+            left = tuple(network for network in router.networks if network != name)
+            topology = topology.with_one("router", key, replace(router, networks=left))
+        return topology.without("network", name)
+
+    await call.edit_network(deleted, call.storing({asked.subnet_id: None}))
+    return {"return": True}

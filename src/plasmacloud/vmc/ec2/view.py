@@ -1,0 +1,262 @@
+"""One project's objects at one revision of the store, indexed by their EC2 IDs."""
+
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.project_limits import claim, keys_of
+from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.common.network_model import records as network_records
+from plasmacloud.common.network_model.rules import Direction, Rule, parse_rule
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.vmc.ec2.errors import not_found
+from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, prefix_of
+from plasmacloud.vmc.model import replica_status
+from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.inventory import InventoryReader, Vm
+from plasmacloud.vmc.model.records import PoolRecord, VmSpec
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.visibility import sees_image, sees_vm
+from plasmacloud.vmc.service.vm_devices import DiskAnswer, list_disks
+
+USER_SUBNET: Final = "subnet-user"
+"""The default subnet, which stands for the network ``user``: outbound NAT through the host."""
+JOB: Final = "job-"
+"""The ID prefix of a marker that exists, on a lease, while a server creates a snapshot or image."""
+
+T = TypeVar("T")
+
+
+class Instance(NamedTuple):
+    """A VM that has a readable spec."""
+
+    vm: Vm
+    spec: VmSpec
+
+    @property
+    def id(self) -> str:
+        return instance_id(self.spec.uuid)
+
+    @property
+    def name(self) -> str:
+        return self.spec.name
+
+
+class Volume(NamedTuple):
+    """A disk of an instance. Both are None for a volume that was never attached, which has only a record."""
+
+    instance: Instance | None = None
+    disk: DiskAnswer | None = None
+
+
+class VolumeSnapshot(NamedTuple):
+    """A snapshot of an instance. ``stored`` is None before a server has begun it, and after a failure."""
+
+    instance: Instance
+    stored: Snapshot | None
+
+
+class Image(NamedTuple):
+    """An image by its full name. ``pool`` is None while it is being created, and after a failure."""
+
+    name: str
+    pool: PoolRecord | None
+
+
+class GroupRule(NamedTuple):
+    """A rule of a security group, with the text that the topology has for it."""
+
+    group: str
+    direction: Direction
+    text: str
+
+    @property
+    def parsed(self) -> Rule:
+        return parse_rule(self.text, self.direction)
+
+    @property
+    def id(self) -> str:
+        protocol, ports, peer = self.parsed
+        return derived_id("sgr", self.group, self.direction, protocol, f"{ports[0]}-{ports[-1]}", str(peer))
+
+
+class ProjectView:
+    """The objects of a project that an actor may see."""
+
+    def __init__(self, stored: Mapping[str, KeyValue], project: str, actor: Actor) -> None:
+        self._stored, self._actor = stored, actor
+        self.project = project
+        self.inventory = InventoryReader().read(stored)
+        self.network = NetworkState(stored)
+        self.vpc_id = derived_id("vpc", project)
+
+    def revision_of(self, key: str) -> int:
+        """Return the revision at which a key was last written, or 0 if it does not exist."""
+        return self._stored[key].mod_revision if key in self._stored else 0
+
+    def claim(self) -> Txn:
+        """Return what a transaction needs so that it cannot add to a project that is being deleted."""
+        return claim(self._stored, self.project, exclusive=False)
+
+    @cached_property
+    def records(self) -> dict[str, Record]:
+        prefix = prefix_of(self.project)
+        return {
+            key.removeprefix(prefix): msgspec.json.decode(kv.value, type=Record)
+            for key, kv in self._stored.items()
+            if key.startswith(prefix)
+        }
+
+    def record(self, resource_id: str) -> Record:
+        """Return a resource's record, or the one that it gets when it is first changed."""
+        if resource_id in self.records:
+            return self.records[resource_id]
+        if instance := self.instances.get(resource_id):
+            tags = {key: value for key, _, value in (tag.partition("=") for tag in instance.spec.tags)}
+            return Record(tags=tags | {"Name": short_name(instance.name)}, vm=instance.spec.uuid)
+        if (volume := self.volumes.get(resource_id)) and volume.instance and volume.disk:
+            return Record(vm=volume.instance.spec.uuid, disk=volume.disk.name)
+        if snapshot := self.snapshots.get(resource_id):
+            return Record(vm=snapshot.instance.spec.uuid, disk=ROOT_DISK)
+        name = self.subnets.get(resource_id) or self.addresses.get(resource_id)
+        return Record(tags={"Name": short_name(name)} if name else {})
+
+    def _records_of(self, kind: str) -> dict[str, Record]:
+        return {name: record for name, record in self.records.items() if name.startswith(f"{kind}-")}
+
+    @cached_property
+    def uuids(self) -> set[str]:
+        """The UUIDs of all VMs, including those that the actor may not see or whose spec is unreadable."""
+        return {each.uuid for vm in self.inventory.vms.values() for each in (vm.spec, vm.owner) if each is not None}
+
+    @cached_property
+    def instances(self) -> dict[str, Instance]:
+        found = (
+            Instance(vm, vm.spec)
+            for name, vm in self.inventory.vms.items()
+            if vm.spec is not None and project_of(name) == self.project and sees_vm(self._actor, name)
+        )
+        return {instance.id: instance for instance in found}
+
+    @cached_property
+    def terminated(self) -> dict[str, Record]:
+        """The records of instances whose VM is gone."""
+        return {name: record for name, record in self._records_of("i").items() if record.vm not in self.uuids}
+
+    @cached_property
+    def volumes(self) -> dict[str, Volume]:
+        known = self._records_of("vol")
+        ids = {(record.vm, record.disk): name for name, record in known.items()}
+        found = {name: Volume() for name, record in known.items() if not record.vm}
+        copies = replica_status.replica_status_in(self._stored).copies
+        for instance in self.instances.values():
+            uuid = instance.spec.uuid
+            for disk in list_disks(instance.vm, copies.get(instance.spec.disk)):
+                found[ids.get((uuid, disk.name)) or derived_id("vol", uuid, disk.name)] = Volume(instance, disk)
+        return found
+
+    def disks_of(self, instance: Instance) -> dict[str, DiskAnswer]:
+        """Return an instance's disks by volume ID."""
+        return self._disks.get(instance.id, {})
+
+    @cached_property
+    def _disks(self) -> dict[str, dict[str, DiskAnswer]]:
+        found: dict[str, dict[str, DiskAnswer]] = {}
+        for name, (instance, disk) in self.volumes.items():
+            if instance and disk:
+                found.setdefault(instance.id, {})[name] = disk
+        return found
+
+    @cached_property
+    def snapshots(self) -> dict[str, VolumeSnapshot]:
+        known = self._records_of("snap")
+        by_uuid = {it.spec.uuid: it for it in self.instances.values() if not it.spec.deleted}
+        found = {
+            name: VolumeSnapshot(by_uuid[record.vm], None)
+            for name, record in known.items()
+            if record.vm in by_uuid and record.problem
+        }
+        for it in decode_snapshots(kv for key, kv in self._stored.items() if key.startswith(SNAPSHOTS)):
+            if it.uuid in by_uuid and not it.deleted:
+                own = known.get(it.name)  # A snapshot that this API has taken is named by its ID.
+                name = it.name if own is not None and own.vm == it.uuid else derived_id("snap", it.uuid, it.id)
+                found[name] = VolumeSnapshot(by_uuid[it.uuid], it)
+        return found
+
+    @cached_property
+    def images(self) -> dict[str, Image]:
+        """The project's own and the shared images. An image's ID is its name, and the pool ``default`` wins."""
+        found = {
+            record.name: Image(qualify(record.name, self.project), None)
+            for record in self._records_of("ami").values()
+            if record.problem and sees_image(self._actor, qualify(record.name, self.project))
+        }
+        pools = sorted(self.inventory.pools.values(), key=lambda pool: pool.name == "default")
+        for project in dict.fromkeys((DEFAULT_PROJECT, self.project)):
+            for pool in pools:
+                for name in pool.images:
+                    if project_of(name) == project and name not in pool.isos and sees_image(self._actor, name):
+                        found[short_name(name)] = Image(name, pool)
+        return found
+
+    @cached_property
+    def key_pairs(self) -> dict[str, Record]:
+        return self._records_of("key")
+
+    @cached_property
+    def subnets(self) -> dict[str, str]:
+        return self._of_topology("network", "subnet")
+
+    @cached_property
+    def groups(self) -> dict[str, str]:
+        return self._of_topology("group", "sg")
+
+    @cached_property
+    def addresses(self) -> dict[str, str]:
+        return self._of_topology("floating", "eipalloc")
+
+    def _of_topology(self, kind: str, id_prefix: str) -> dict[str, str]:
+        """Return the full names of the project's resources of one kind, by ID."""
+        names = (name for name in self.network.topology.of(kind) if project_of(name) == self.project)
+        return {derived_id(id_prefix, name): name for name in names if self._actor.may("network.read", name)}
+
+    @cached_property
+    def rules(self) -> dict[str, GroupRule]:
+        return {rule.id: rule for name in self.groups.values() for rule in self.rules_of(name)}
+
+    def rules_of(self, name: str) -> Iterator[GroupRule]:
+        group = self.network.topology.group[name]
+        yield from (GroupRule(name, "from", text) for text in group.allow)
+        yield from (GroupRule(name, "to", text) for text in group.allow_out)
+
+    def group_name(self, name: str) -> str:
+        """Return the name by which EC2's clients know a security group."""
+        return self.record(derived_id("sg", name)).name or relative_name(name, self.project)
+
+    def live_instance(self, name: str) -> Instance:
+        """Return an instance that is not being terminated. Raises `Ec2Error`."""
+        instance = self.instances.get(name)
+        if instance is None or instance.spec.deleted:
+            raise not_found("instance", name)
+        return instance
+
+
+def find(kind: str, resources: Mapping[str, T], name: str) -> T:
+    """Return a resource by its ID. Raises `Ec2Error`."""
+    if name not in resources:
+        raise not_found(kind, name)
+    return resources[name]
+
+
+async def read_view(client: Client, project: str, actor: Actor) -> ProjectView:
+    prefixes = (*vms.PREFIXES, *replica_status.PREFIXES, SNAPSHOTS, network_records.PREFIX, prefix_of(project))
+    reads = [*(get(prefix, prefix=True) for prefix in prefixes), *map(get, keys_of(project))]
+    answer = await client.txn(Txn().then(*reads))
+    found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
+    return ProjectView({kv.key.decode(errors="surrogateescape"): kv for kv in found}, project, actor)
