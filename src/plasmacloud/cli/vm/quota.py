@@ -1,0 +1,141 @@
+"""`plasma quota`: show and set the quotas and allowances of projects."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.param_type import ParamType
+from plasmacloud.cli.common.settings import Size
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.service.projects.limits import ProjectQuota
+
+_UNLIMITED = "unlimited"
+
+
+class _Limit(ParamType[int | str]):
+    """A count or a size, or the word ``unlimited``."""
+
+    def __init__(self, amount: click.ParamType) -> None:
+        self.name = amount.name
+        self._amount = amount
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
+        return _UNLIMITED if value == _UNLIMITED else int(self._amount.convert(value, param, ctx))
+
+
+_COUNT, _SIZE = _Limit(click.IntRange(min=0)), _Limit(Size())
+
+
+@click.group(cls=LazyGroup, epilog=examples("plasma quota set shop --cpus 16 --memory 64GiB", "plasma quota show"))
+def quota() -> None:
+    """Show and set the quotas of projects, and what they may use outside themselves."""
+
+
+@quota.command(epilog=examples("plasma quota show", "plasma quota show shop"))
+@click.argument("project", required=False)
+@cloud_command
+def show(settings: CloudSettings, project: str | None) -> None:
+    """Show the usage and the limits of PROJECT, or of all projects that you may see.
+
+    Stopped VMs count like running ones. Disks count with their full size, and images with that of their files.
+    """
+    if project is None:
+        _print(settings.run(lambda cloud: cloud.quotas()), settings.output, many=True)
+    else:
+        _print([settings.run(lambda cloud: cloud.quota(project))], settings.output, many=False)
+
+
+@quota.command(
+    "set",
+    epilog=examples(
+        "plasma quota set shop --vms 10 --cpus 16 --memory 64GiB --disk 1TiB",
+        "plasma quota set shop --disk unlimited",
+        "plasma quota set shop --allow-network bridge:br0/120 --allow-addresses 203.0.113.16/28",
+    ),
+)
+@click.argument("project")
+@click.option("--vms", type=_COUNT, metavar="N", help="Number of VMs.")
+@click.option("--cpus", type=_COUNT, metavar="N", help="vCPUs of all VMs together.")
+@click.option("--memory", type=_SIZE, help="Memory of all VMs together.")
+@click.option("--disk", type=_SIZE, help="Size of all disks and images together.")
+@click.option("--max-priority", type=click.IntRange(0, 100), help="Highest priority of a VM; initially 0.")
+@click.option(
+    "--allow-network",
+    multiple=True,
+    metavar="NETWORK",
+    help="Let VMs attach to user, bridge:NAME, bridge:NAME/VLAN or NETWORK@PROJECT. Repeatable.",
+)
+@click.option("--deny-network", multiple=True, metavar="NETWORK", help="Withdraw an --allow-network. Repeatable.")
+@click.option(
+    "--allow-addresses",
+    multiple=True,
+    metavar="[UPLINK:]CIDR",
+    help="Let routers, floating addresses and load balancers take these uplink addresses. Repeatable.",
+)
+@click.option(
+    "--deny-addresses", multiple=True, metavar="[UPLINK:]CIDR", help="Withdraw an --allow-addresses. Repeatable."
+)
+@cloud_command
+def set_limits(
+    settings: CloudSettings,
+    project: str,
+    *,
+    vms: int | str | None,
+    cpus: int | str | None,
+    memory: int | str | None,
+    disk: int | str | None,
+    max_priority: int | None,
+    allow_network: tuple[str, ...],
+    deny_network: tuple[str, ...],
+    allow_addresses: tuple[str, ...],
+    deny_addresses: tuple[str, ...],
+) -> None:
+    """Change the given limits of PROJECT. This needs a cluster administrator.
+
+    The value "unlimited" removes a quota. Lower limits take nothing away: VMs keep their size and their networks, and
+    only further growth and new attachments are refused.
+    """
+    from plasmacloud.vmc.service.projects.limits import LimitsChange
+
+    memory_mib = memory >> 20 if isinstance(memory, int) else memory
+    given = {"vms": vms, "cpus": cpus, "memory_mib": memory_mib, "disk_bytes": disk, "max_priority": max_priority}
+    values: dict[str, Any] = {field: None if it == _UNLIMITED else it for field, it in given.items() if it is not None}
+    change = LimitsChange(
+        **values,
+        allow_networks=allow_network,
+        deny_networks=deny_network,
+        allow_addresses=allow_addresses,
+        deny_addresses=deny_addresses,
+    )
+    if change == LimitsChange():
+        raise click.UsageError("nothing to change: pass a limit such as --cpus or --allow-network")
+    _print([settings.run(lambda cloud: cloud.change_limits(project, change))], settings.output, many=False)
+
+
+def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
+    import msgspec
+
+    from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+    from plasmacloud.vmc.model.quotas import format_amount
+
+    def cell(each: "ProjectQuota", field: str) -> str:
+        used, limit = getattr(each.usage, field), getattr(each.limits, field)
+        if limit is None:
+            return format_amount(field, used)
+        return f"{format_amount(field, used)} of {format_amount(field, limit)}{' (over)' if used > limit else ''}"
+
+    def allowed(each: "ProjectQuota") -> str:
+        priority = [f"priority {each.limits.max_priority}"] if each.limits.max_priority else []
+        own = ["all infrastructure"] if each.project == DEFAULT_PROJECT else []
+        return ", ".join((*own, *each.limits.networks, *each.limits.uplink_addresses, *priority)) or "-"
+
+    if output != "table":
+        emit(msgspec.json.decode(msgspec.json.encode(quotas if many else quotas[0])), output)
+        return
+    fields = ("vms", "cpus", "memory_mib", "disk_bytes")
+    rows = [[each.project, *(cell(each, field) for field in fields), allowed(each)] for each in quotas]
+    table(["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "ALLOWED"], rows)
