@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.common.http_api.http_client import HttpFailed, Url, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Url, client_tls, parse_url
 from plasmacloud.iam.client.discovery import refresh_servers
 from plasmacloud.iam.client.session import good_credentials
 
@@ -63,16 +63,3 @@ class ApiTarget:
         new = [server for server in now if server not in self.servers]
         self.servers = [*new, *self.servers]
         return new
-
-
-async def answers(target: ApiTarget) -> bool:
-    """Return whether any of the servers answers a health check."""
-
-    async def check(server: Url) -> bool:
-        try:
-            await fetch("GET", server.below("/livez"), timeout_s=target.timeout_s, tls=target.tls)
-        except HttpFailed:
-            return False
-        return True
-
-    return any(await asyncio.gather(*map(check, target.servers)))

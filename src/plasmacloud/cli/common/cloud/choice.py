@@ -8,16 +8,23 @@
 """
 
 import asyncio
+import contextlib
+import functools
 import os
+import ssl
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.address import Address, parse_address
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.settings import Settings
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_target import ApiTarget
     from plasmacloud.iam.client.credentials import Credentials
+
+_HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+"""The first bytes of an HTTP/2 client, including an empty SETTINGS frame (RFC 9113, 3.4)."""
 
 
 def choose_api(settings: Settings) -> "ApiTarget | None":
@@ -72,35 +79,47 @@ def _target(
 
 
 def _is_refused_person(settings: Settings) -> bool:
-    """Return whether the certificate is a person's, and the store does not serve it. Older clusters do serve it."""
-    if settings.tls is None or settings.tls.certificate is None or settings.user:
+    """Return whether the certificate is a person's, and the store refuses it, as that of a closed cluster does."""
+    if settings.tls is None or settings.tls.certificate is None:
         return False
     from plasmacloud.base.pki import read_certificate
-    from plasmacloud.vmc.model.records import PREFIX
+    from plasmacloud.base.staggered_race import AllFailed, first_of
+    from plasmacloud.base.tls import ClientTls
 
-    if read_certificate(settings.tls.certificate).server:
+    if read_certificate(settings.tls.certificate).server or not (members := _members(settings.endpoint_list)):
+        return False
+    context = ClientTls(settings.tls).context
+    attempts = [functools.partial(_hangs_up, member, context, settings.timeout_s / 2) for member in members]
+    try:
+        return asyncio.run(first_of(attempts, lambda _: None))
+    except AllFailed:  # The store's client explains why no member can be reached.
         return False
 
-    async def is_refused() -> bool:
-        from plasmacloud.cli.common.cloud.api_target import answers
 
-        asking = asyncio.create_task(answers(_target(settings, _api_beside(settings.endpoint_list), None)))
+async def _hangs_up(member: Address, context: ssl.SSLContext, timeout_s: float) -> bool:
+    """Return whether a member closes the connection instead of speaking HTTP/2. Raises `OSError` if that is unknown."""
+    async with asyncio.timeout(timeout_s):
+        reader, writer = await asyncio.open_connection(member.host, member.port, ssl=context)
         try:
-            async with settings.client_maker()() as client:
-                await client.get(PREFIX, count_only=True, serializable=True)
-        except PlasmaError:
-            return await asking  # Without an API either, the store's error says more.
-        asking.cancel()
-        return False
+            writer.write(_HTTP2_PREFACE)
+            return not await reader.read(1)
+        except ConnectionError:
+            return True
+        finally:
+            writer.transport.abort()
 
-    return asyncio.run(is_refused())
+
+def _members(endpoints: tuple[str, ...]) -> list[Address]:
+    """Return the addresses among the endpoints. A file of endpoints exists only on a cluster's own machines."""
+    found = []
+    for endpoint in endpoints:
+        with contextlib.suppress(ConfigError):
+            found += [] if endpoint.startswith("@") else [parse_address(endpoint)]
+    return found
 
 
 def _api_beside(endpoints: tuple[str, ...]) -> tuple[str, ...]:
     """Return the URLs at which the machines of the store serve the API by default."""
     from plasmacloud.cli.common.cloud.api_target import API_PORT
 
-    hosts = (endpoint.rpartition("://")[2].rpartition(":")[0] for endpoint in endpoints if endpoint[0] != "@")
-    return tuple(dict.fromkeys(f"https://{host or '127.0.0.1'}:{API_PORT}" for host in hosts)) or (
-        f"https://127.0.0.1:{API_PORT}",
-    )
+    return tuple(dict.fromkeys(Address(member.host, API_PORT).url_with("https") for member in _members(endpoints)))
