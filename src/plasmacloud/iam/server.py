@@ -74,7 +74,7 @@ async def initialize(client: Client, name: str, password: str, *, again: bool) -
     now_s = time.time()
 
     def plan(directory: Directory) -> plans.Plan:
-        there = directory.administrators()
+        there = [each for each in directory.administrators() if each != "plasma-up"]  # It has only sign-in links.
         if there and not again:
             raise plans.IamError(f"an administrator already exists: {there[0]}", hint="use --again to add another")
         planned = plans.make_administrator(directory, name, hashed, now_s)
