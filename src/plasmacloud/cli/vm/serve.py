@@ -63,6 +63,7 @@ def serve(
     """
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import configure_logging
+    from plasmacloud.cli.s3.store import connector
     from plasmacloud.common.http_api.access import make_access
     from plasmacloud.common.http_api.http_client import parse_url
     from plasmacloud.operations.api.app import make_app
@@ -86,7 +87,13 @@ def serve(
     url = advertise and parse_url(advertise, what="--advertise").text
     settings.run(
         lambda client: server.serve(
-            client, access, max_stale_s=stale_s, pool_tls=settings.tls, application=application, advertise=url
+            client,
+            access,
+            max_stale_s=stale_s,
+            pool_tls=settings.tls,
+            application=application,
+            advertise=url,
+            connect=connector(settings, service=True),
         ),
         service=True,
     )

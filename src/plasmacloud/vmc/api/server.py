@@ -17,6 +17,8 @@ from plasmacloud.common.http_api.discovery import API, announced
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.vmc.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
+from plasmacloud.vmc.ec2.app import Ec2Api
+from plasmacloud.vmc.ec2.authentication import Connect
 
 log = get_logger("api")
 
@@ -29,6 +31,7 @@ async def serve(
     pool_tls: TlsFiles | None = None,
     application: Callable[..., ASGIApp] = make_app,
     advertise: str = "",
+    connect: Connect | None = None,
 ) -> None:
     """Serve the API until a stop signal arrives, then give open requests two seconds. Raises `ConfigError`.
 
@@ -44,7 +47,11 @@ async def serve(
             audit = await stack.enter_async_context(open_audit(client, "vm"))
             await stack.enter_async_context(announced(client, API, advertise or access.url))
         waits = Waits()
-        http = HttpServer(application(client, waits, access, verifier, audit, pool_tls), access.tls)
+        app = Ec2Api(
+            application(client, waits, access, verifier, audit, pool_tls), client, verifier, audit, pool_tls, connect
+        )
+        stack.push_async_callback(app.jobs.cancel)
+        http = HttpServer(app, access.tls)
 
         def stop() -> None:
             waits.end()
