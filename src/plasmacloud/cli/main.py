@@ -79,6 +79,7 @@ class PlasmaGroup(LazyGroup):
             "plasmacloud.cli.network.commands:network",
             "Manage VM networks, routers, security groups and load balancers.",
         ),
+        "quota": Lazy("plasmacloud.cli.vm.quota:quota", "Show and set the quotas of projects."),
         "s3": Lazy("plasmacloud.cli.s3.commands:s3", "Run S3-compatible object storage: keys, buckets, disks."),
         "flaredb": Lazy("plasmacloud.cli.flaredb.commands:flaredb", "Run a Prometheus-compatible metrics store."),
         "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long-running VM and host tasks."),

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.configuration import WantedNic
     from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
     from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
@@ -237,6 +238,21 @@ class DirectCloud(Cloud):
 
     async def remove_host(self, host: str) -> None:
         await hosts.remove(self._client, host)
+
+    async def quotas(self) -> "list[ProjectQuota]":
+        from plasmacloud.vmc.service.projects import limits
+
+        return await limits.list_quotas(self._client)
+
+    async def quota(self, project: str) -> "ProjectQuota":
+        from plasmacloud.vmc.service.projects import limits
+
+        return await limits.read_quota(self._client, project)
+
+    async def change_limits(self, project: str, change: "LimitsChange") -> "ProjectQuota":
+        from plasmacloud.vmc.service.projects import limits
+
+        return await limits.change_limits(self._client, project, change.applied_to)
 
     async def tasks(self) -> "list[Task]":
         return await tasks.read_tasks(self._client)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.console_location import VmLocation
     from plasmacloud.vmc.service.host_details import HostDetails
     from plasmacloud.vmc.service.host_status import HostStatus
+    from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
     from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
     from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan
@@ -250,6 +251,15 @@ class Cloud(ABC):
 
     @abstractmethod
     async def remove_host(self, host: str) -> None: ...
+
+    @abstractmethod
+    async def quotas(self) -> "list[ProjectQuota]": ...
+
+    @abstractmethod
+    async def quota(self, project: str) -> "ProjectQuota": ...
+
+    @abstractmethod
+    async def change_limits(self, project: str, change: "LimitsChange") -> "ProjectQuota": ...
 
     @abstractmethod
     async def tasks(self) -> "list[Task]": ...

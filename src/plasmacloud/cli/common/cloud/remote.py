@@ -31,6 +31,7 @@ from plasmacloud.vmc.service.apply import Action, Step
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.service.host_details import HostDetails
 from plasmacloud.vmc.service.host_status import DeathNote, HostStatus
+from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
 from plasmacloud.vmc.service.protection import Protection, Protections
 from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
 from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest, RebalancePlan
@@ -325,6 +326,15 @@ class RemoteCloud(Cloud):
 
     async def remove_host(self, host: str) -> None:
         await self._api.call("DELETE", at("hosts", host), object)
+
+    async def quotas(self) -> list[ProjectQuota]:
+        return await self._api.get("/v1/quotas", list[ProjectQuota])
+
+    async def quota(self, project: str) -> ProjectQuota:
+        return await self._api.get(at("quotas", project), ProjectQuota)
+
+    async def change_limits(self, project: str, change: LimitsChange) -> ProjectQuota:
+        return await self._api.call("PATCH", at("quotas", project), ProjectQuota, change)
 
     async def tasks(self) -> list[Task]:
         return await self._api.get("/v1/tasks", list[Task])
