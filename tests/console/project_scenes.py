@@ -5,7 +5,7 @@ from stories import Story
 
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.directory import read_directory
+from plasmacloud.common.authorization.directory import Directory, read_directory
 from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.topology import (
@@ -28,14 +28,15 @@ ROLES = {
     "owner": ("shop", "admin"),
     "oncall": ("shop", "operator"),
     "guest": ("shop", "viewer"),
-    "secret-user": ("secret", "admin"),
+    "wall": ("default", "viewer"),
+    "rival-user": ("rival", "admin"),
 }
 DIRECTORY = read_directory(
     {
         key: msgspec.json.encode(record)
         for key, record in {
             **{iam.USERS + name: iam.User(name=name, epoch="1") for name in ROLES},
-            **{iam.PROJECTS + name: iam.Project(name=name) for name in ("default", "shop", "secret")},
+            **{iam.PROJECTS + name: iam.Project(name=name) for name in ("default", "shop", "rival")},
             **{
                 f"{iam.BINDINGS}{project}/{name}": iam.Binding(project=project, subject=name, role=iam.Role(role))
                 for name, (project, role) in ROLES.items()
@@ -46,22 +47,22 @@ DIRECTORY = read_directory(
 
 
 def two_projects() -> Story:
-    """Every name that belongs to the project ``secret`` contains that word. Its second VM does not fit on any host."""
+    """Every name that belongs to the project ``rival`` contains that word. Its second VM does not fit on any host."""
     story = Story()
-    story.run(**{"web@shop": 2, "db@shop": 4, "vault@secret": 20, "huge@secret": 99})
-    for name in ("shop", "secret"):
+    story.run(**{"web@shop": 2, "db@shop": 4, "vault@rival": 20, "huge@rival": 99})
+    for name in ("shop", "rival"):
         story.cluster.put(iam.PROJECTS + name, iam.Project(name=name))
         story.cluster.put(LIMITS + name, ProjectLimits(vms=7))
     story.serve_disks("s1", "s2")
     topology = Topology(
-        network={"lan@shop": Network("10.7.0.0/24"), "lan@secret": Network("10.8.0.0/24")},
-        group={"web@shop": SecurityGroup(("web@shop",), ("tcp/80", "icmp")), "db@secret": SecurityGroup()},
+        network={"lan@shop": Network("10.7.0.0/24"), "lan@rival": Network("10.8.0.0/24")},
+        group={"web@shop": SecurityGroup(("web@shop",), ("tcp/80", "icmp")), "db@rival": SecurityGroup()},
         router={"web@shop": Router(("lan@shop",), "192.0.2.2/24")},
         floating={"web@shop": FloatingAddress("192.0.2.3", "web@shop")},
         balancer={"web@shop": LoadBalancer("192.0.2.4", 80)},
     )
     story.cluster.put(TOPOLOGY, topology)
-    story.cluster.put(REPORTS + "h1", Report(machine="h1", folder="/secret", others={"vms/vault@secret": 1}))
+    story.cluster.put(REPORTS + "h1", Report(machine="h1", folder="/rival", others={"vms/vault@rival": 1}))
     for name, vm in story.snapshot().inventory.vms.items():
         assert vm.spec is not None
         disk = {"uuid": vm.spec.uuid, "disk": f"{name}-00000000", "pool": "default", "taker": "s1"}
@@ -70,10 +71,10 @@ def two_projects() -> Story:
     return story
 
 
-def seen_by(story: Story, user: str, **changes: object) -> PageContext:
+def seen_by(story: Story, user: str, directory: Directory = DIRECTORY, **changes: object) -> PageContext:
     snapshot = story.snapshot()
     events = tuple(TimedEvent(at_ns=0, kind="vm", name=name, what="started") for name in snapshot.inventory.vms)
     view = story.cluster.store.view
     whole = PageContext(snapshot=snapshot, overview=build_overview(snapshot), events=events, view=view)
-    scene = visible_context(whole, Actor.of(user, lambda: DIRECTORY))
-    return msgspec.structs.replace(scene, directory=DIRECTORY, **changes)
+    scene = visible_context(whole, Actor.of(user, lambda: directory), directory)
+    return msgspec.structs.replace(scene, **changes)

@@ -5,7 +5,7 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 import pytest
-from project_scenes import seen_by, two_projects
+from project_scenes import DIRECTORY, seen_by, two_projects
 from stories import Story
 
 from plasmacloud.console.web.forms.catalog import FORMS
@@ -49,8 +49,8 @@ def test_nothing_of_another_project_is_on_any_page_or_in_any_form(user: str) -> 
         for command, form in FORMS.items()
         if form.current is None
     }
-    assert [where for where, text in (pages | dialogs).items() if re.search("secret|vault|huge|10[.]8[.]", text)] == []
-    assert draw("/vms/vault@secret", scene) is None
+    assert [where for where, text in (pages | dialogs).items() if re.search("rival|vault|huge|10[.]8[.]", text)] == []
+    assert draw("/vms/vault@rival", scene) is None
     assert all(
         refusal(path, scene) for path in ("/hosts", "/hosts/h1", "/storage", "/store", "/incidents", "/identity")
     )
@@ -58,8 +58,14 @@ def test_nothing_of_another_project_is_on_any_page_or_in_any_form(user: str) -> 
 
 def test_protection_is_judged_on_the_whole_cluster() -> None:
     story = Story(2)
-    story.run(**{"web@shop": 20, "vault@secret": 20})
+    story.run(**{"web@shop": 20, "vault@rival": 20})
     assert "web@shop is not protected" in crawl(seen_by(story, "guest"))["/vms/web@shop"]
+
+
+def test_a_role_in_default_shows_the_cluster_until_there_is_another_project() -> None:
+    story, alone = Story(), msgspec.structs.replace(DIRECTORY, projects={"default": DIRECTORY.projects["default"]})
+    assert "/hosts/h1" in crawl(seen_by(story, "wall", alone))
+    assert "/hosts" not in crawl(seen_by(story, "wall"))
 
 
 def test_each_role_is_offered_only_its_own_actions() -> None:
@@ -78,8 +84,8 @@ def test_the_switcher_narrows_the_lists() -> None:
     for path in ("/vms", "/networks", "/backups", "/projects"):
         content = pages[path].partition("<main")[2]
         assert "shop" in content
-        assert not re.search("secret", content), path
-    assert re.findall(r'<option value="(\w*)"', pages["/"]) == ["", "default", "secret", "shop"]
+        assert not re.search("rival", content), path
+    assert re.findall(r'<option value="(\w*)"', pages["/"]) == ["", "default", "rival", "shop"]
 
 
 def test_two_thousand_vms_are_searched_and_paged() -> None:

@@ -86,8 +86,7 @@ class LivePages:
             self._directory, self._scenes, self._pages = audience.directory, {}, {}
         if audience not in self._scenes:
             self._scenes[audience] = msgspec.structs.replace(
-                visible_context(self.scene, audience.actor),
-                directory=audience.directory,
+                visible_context(self.scene, audience.actor, audience.directory),
                 reads_only=audience.reads_only,
                 project=audience.project,
             )

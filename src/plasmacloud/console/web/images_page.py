@@ -9,6 +9,9 @@ from plasmacloud.console.web.forms.choices import BLANK
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
+
+_BUILT_IN = (*BUILT_IN, BLANK)
 
 
 def images_page(scene: PageContext) -> Page:
@@ -27,11 +30,12 @@ def images_page(scene: PageContext) -> Page:
         installer = {"image": BLANK, "cdrom": short_name(name), "screen": "true", "disk": "32GiB"}
         values |= installer if name in pool.isos else {"image": short_name(name)}
         launch = button(scene, "vm launch", **values) if name in pool.isos or name not in pool.unbootable else None
+        delete = button(scene, "image delete", name=name, pool=pool.name) if name not in _BUILT_IN else None
         return [
             name,
             _kind(name, pool),
             pool.name,
-            actions(launch, button(scene, "image delete", name=name, pool=pool.name)),
+            actions(launch, delete),
         ]
 
     return Page(

@@ -61,5 +61,10 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sees_cluster(self) -> bool:
-        """Whether the user may see the state of the cluster as a whole, and not only that of some projects."""
+        """Whether the user may see the state of the cluster as a whole, and not only that of some projects.
+
+        While ``default`` is the only project, a role in it suffices, as in releases without projects.
+        """
+        if self.directory is not None and self.directory.projects.keys() <= {DEFAULT_PROJECT}:
+            return self.actor.may_in("vm.read", DEFAULT_PROJECT)
         return sees_cluster(self.actor)

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import keys_of
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.backup.coverage import Coverage
@@ -13,19 +14,19 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
 from plasmacloud.operations.health.verdict import judge_vms
-from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_inventory, visible_replicas, visible_view
+from plasmacloud.vmc.service.visibility import sees_vm, visible_inventory, visible_replicas, visible_view
 
 
-def visible_context(whole: PageContext, actor: Actor) -> PageContext:
+def visible_context(whole: PageContext, actor: Actor, directory: Directory | None) -> PageContext:
     """Return the context for one user. Protection is still judged on the whole cluster, which decides it."""
+    whole = replace(whole, actor=actor, directory=directory)
     if actor.unrestricted:
-        return replace(whole, actor=actor)
+        return whole
+    sees_cluster = whole.sees_cluster
     hidden = {name for name in whole.snapshot.inventory.vms if not sees_vm(actor, name)}
-    events = tuple(
-        each for each in whole.events if (sees_vm(actor, each.name) if each.kind == "vm" else sees_cluster(actor))
-    )
-    if sees_cluster(actor) and not hidden:
-        return replace(whole, actor=actor, events=events)
+    events = tuple(each for each in whole.events if (sees_vm(actor, each.name) if each.kind == "vm" else sees_cluster))
+    if sees_cluster and not hidden:
+        return replace(whole, events=events)
     now, view = whole.snapshot, dict(visible_view(whole.view, actor))
     readable = actor.projects("quota.read") or ()
     view |= {key: whole.view[key] for project in readable for key in keys_of(project) if key in whole.view}
@@ -33,16 +34,23 @@ def visible_context(whole: PageContext, actor: Actor) -> PageContext:
         SnapshotReader().read(view, now.store, now.now_ns, now.lost_since_ns),
         inventory=visible_inventory(now.inventory, actor),
         disks=visible_replicas(now.disks, actor),
-        backups=now.backups if sees_cluster(actor) else tuple(_of_own_vms(each, actor) for each in now.backups),
+        backups=now.backups if sees_cluster else tuple(_of_own_vms(each, actor) for each in now.backups),
         coverage=Coverage(frozenset(it for it in now.coverage.excluded if _is_own_vm(it, actor))),
         moves={name: moves for name, moves in now.moves.items() if sees_vm(actor, name)},
     )
     protections = {name: each for name, each in whole.overview.protections.items() if name not in hidden}
     overview = replace(whole.overview, protections=protections, dangers=())
-    if sees_cluster(actor):
+    if sees_cluster:
         overview = _without_vms(overview, hidden)
-        return replace(whole, actor=actor, view=view, snapshot=snapshot, overview=overview, events=events)
-    return PageContext(actor=actor, view=view, snapshot=snapshot, overview=_of_vms(overview, snapshot), events=events)
+        return replace(whole, view=view, snapshot=snapshot, overview=overview, events=events)
+    return PageContext(
+        actor=actor,
+        directory=directory,
+        view=view,
+        snapshot=snapshot,
+        overview=_of_vms(overview, snapshot),
+        events=events,
+    )
 
 
 def _is_own_vm(source: str, actor: Actor) -> bool:

@@ -1,0 +1,196 @@
+"""Each form's command is accepted by the real CLI, and its request by a route of the real API."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock
+from urllib.parse import parse_qs, urlsplit
+
+import click
+import msgspec
+import pytest
+from click.testing import CliRunner
+from litestar import Litestar
+from project_scenes import seen_by, two_projects
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.main import cli
+from plasmacloud.common.http_api.access import make_access
+from plasmacloud.console.web.forms.catalog import FORMS
+from plasmacloud.console.web.forms.command_line import needs_dialog, parse_command
+from plasmacloud.console.web.forms.dialog import render_dialog
+from plasmacloud.console.web.forms.model import YES, Entry, Field, Form, Kind
+from plasmacloud.iam.api.app import make_app as make_iam_api
+from plasmacloud.operations.api.app import make_app as make_api
+
+SCENE = seen_by(two_projects(), "root")
+IN_SHOP = msgspec.structs.replace(SCENE, project="shop")
+BY_NAME = {"project": "shop", "mtu": "1400", "id": "migrate/web@shop", "sha256": "0" * 64, "subnet": "10.9.0.0/24"}
+BY_KIND = {Kind.NUMBER: "2", Kind.BYTES: "3GiB", Kind.MEBIBYTES: "3GiB", Kind.SECONDS: "12h", Kind.CHECKBOX: YES}
+EACH_FORM = pytest.mark.parametrize("form", FORMS.values(), ids=list(FORMS))
+
+
+def example(form: Form, field: Field) -> str:
+    if field.name in BY_NAME and form.command != "token revoke":
+        return BY_NAME[field.name]
+    if isinstance(field.choices, tuple) and field.choices:
+        return field.choices[-1]
+    if form.command == "quota set" and field.kind is Kind.LIST:
+        return "user"
+    if field.kind is Kind.FIXED:
+        return "lan@shop" if form.command == "network set" else "web@shop" if field.in_project else "shop"
+    return {**BY_KIND, Kind.LIST: "one\ntwo"}.get(field.kind, "other")
+
+
+def filled(form: Form, *, completely: bool) -> Entry:
+    """Return the form with a value in every field, or only in those that need one."""
+    needed = [each for each in form.fields if completely or each.required or each.kind is Kind.FIXED]
+    values = {each.name: example(form, each) for each in needed}
+    before = form.current(SCENE, values) if form.current is not None else {}
+    return Entry(form, SCENE, {**before, **values}, before)
+
+
+@pytest.fixture(scope="module")
+def apis() -> dict[str, Litestar]:
+    access = make_access(listen="127.0.0.1:1")
+    found: dict[str, Any] = {
+        "": make_api(MagicMock(), MagicMock(), access),
+        "/iam": make_iam_api(MagicMock(), MagicMock(), MagicMock(), access, MagicMock()),
+    }
+    for prefix in found:
+        while not isinstance(found[prefix], Litestar):
+            found[prefix] = found[prefix]._app
+    return found
+
+
+@EACH_FORM
+def test_the_cli_accepts_the_equivalent_command(form: Form, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(click.Context, "invoke", lambda *_args, **_options: None)  # parse, and do nothing
+    monkeypatch.chdir(tmp_path)
+    for name in ("FILE", "other"):
+        Path(name).write_text("#cloud-config\n")
+    for completely in (True, False):
+        command = filled(form, completely=completely).command()
+        done = CliRunner().invoke(cli, shlex.split(command)[1:])
+        assert done.exit_code == 0, f"{command}: {done.output}"
+
+
+@EACH_FORM
+@pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
+def test_a_route_of_the_api_accepts_the_request(form: Form, apis: dict[str, Litestar]) -> None:
+    for completely in (True, False):
+        request = filled(form, completely=completely).request()
+        url, prefix = urlsplit(request.path), "/iam" if request.path.startswith("/iam/") else ""
+        handler = apis[prefix].asgi_router.handle_routing(url.path.removeprefix(prefix), request.method)[1]
+        parameters = handler.parsed_fn_signature.parameters
+        known = {getattr(each.kwarg_definition, "name", None) or name for name, each in parameters.items()}
+        assert {*parse_qs(url.query), *request.headers} <= known
+        assert bool(request.body) == ("data" in parameters)
+        if request.body:
+            msgspec.json.decode(request.body, type=parameters["data"].annotation)
+        assert (
+            form.action in (handler.opt["action"], "") or handler.opt["action"] == "identified" or "clone" in url.path
+        )
+
+
+@EACH_FORM
+def test_the_command_bar_turns_the_equivalent_command_back_into_the_same_request(form: Form) -> None:
+    hidden = {each.name for each in form.fields if each.kind in (Kind.PASSWORD, Kind.DOCUMENT) and not each.required}
+    full = filled(form, completely=True)
+    entry = Entry(form, SCENE, full.values | dict.fromkeys(hidden, ""), full.before)
+    again = parse_command(entry.command(), SCENE)
+    assert isinstance(again, Entry)
+    assert again.command() == entry.command()
+    assert needs_dialog(again) or again.request() == entry.request()
+    assert f'data-command="{form.command}"' in render_dialog(form, SCENE, again.values)
+
+
+def typed(line: str, scene: Any = SCENE) -> Entry:
+    entry = parse_command(line, scene)
+    assert isinstance(entry, Entry)
+    return entry
+
+
+@pytest.mark.parametrize(
+    ("line", "method", "path", "body"),
+    [
+        ("vm stop web", "POST", "/v1/vms/web@shop/stop?wait=30s", None),
+        ("plasma vm stop web@default --force", "POST", "/v1/vms/web/stop?wait=30s&force=true", None),
+        ("vm migrate web --to=h2", "POST", "/v1/vms/web@shop/migrate?wait=30s&to=h2", None),
+        ("vm stop 'a?b#'", "POST", "/v1/vms/a%3Fb%23@shop/stop?wait=30s", None),
+        (
+            "vm launch ticker new --memory 1GiB",
+            *("POST", "/v1/vms", {"image": "ticker", "name": "new@shop", "memory_mib": 1024, "running": True}),
+        ),
+        ("vm set web --cpus 4 --tag a", "PATCH", "/v1/vms/web@shop", {"cpus": 4, "tags": ["a"]}),
+        ("host drain h1 --reason 'new memory'", "POST", "/v1/hosts/h1/drain", {"reason": "new memory"}),
+        (
+            "network group set web --allow tcp/443 --remove-allow icmp",
+            *("PUT", "/v1/security-groups/web@shop", {"members": ["web@shop"], "allow": ["tcp/80", "tcp/443"]}),
+        ),
+    ],
+)
+def test_commands_act_in_the_chosen_project(line: str, method: str, path: str, body: object) -> None:
+    request = typed(line, IN_SHOP).request()
+    assert (request.method, request.path, json.loads(request.body or "null")) == (method, path, body)
+
+
+@pytest.mark.parametrize(
+    ("line", "page"),
+    [
+        ("", "/"),
+        ("plasma status", "/"),
+        ("vm list", "/vms"),
+        ("vm show web", "/vms/web@shop"),
+        ("host what-if h1", "/hosts/h1"),
+    ],
+)
+def test_commands_that_only_read_open_a_page(line: str, page: str) -> None:
+    assert parse_command(line, IN_SHOP) == page
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("vm stop", "Missing argument NAME"),
+        ("vm stop a b", "Unexpected argument 'b'"),
+        ("vm stop web --now", "The console does not support --now"),
+        ("vm stop web --force=no", "--force takes no value"),
+        ("vm migrate web --to", "--to needs a value"),
+        ("vm launch ticker a --cpus many", "vCPUs: 'many' is not a whole number"),
+        ("vm launch ticker a --memory 1GB3", "Memory: '1GB3' is not a size"),
+        ("vm launch ticker a --disk 1G --disk 2G", "The console supports only one --disk"),
+        ("vm set nobody --cpus 2", "There is no VM 'nobody'"),
+        ("vm snapshot delete web ..", "'..' is not a valid name"),
+        ("vm stop ../hosts", "'../hosts' is not a valid name"),
+        ("host run --name h1", "`plasma host run --name h1` is not available in the console"),
+        ("vm show 'web", "Cannot parse the command: No closing quotation"),
+    ],
+)
+def test_a_mistake_is_explained_and_sends_nothing(line: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        typed(line).request()
+
+
+def test_everything_that_deletes_or_overwrites_asks_first() -> None:
+    asking = {command for command, form in FORMS.items() if needs_dialog(filled(form, completely=False))}
+    deleting = {command for command, form in FORMS.items() if form.route.startswith("DELETE")} - {"vm cdrom eject"}
+    assert deleting | {"vm snapshot rollback", "host confirm-dead"} <= asking
+    assert [needs_dialog(typed(line)) for line in ("vm stop web", "vm stop web --force")] == [False, True]
+
+
+def test_an_edit_keeps_what_another_user_has_changed_meanwhile() -> None:
+    opened = {"members": "web", "allow": "tcp/80\ntcp/25", "allow-out": "any"}  # Since then, icmp has replaced tcp/25.
+    values = opened | {"name": "web@shop", "allow": "tcp/80\ntcp/25\nudp/53"}
+    entry = Entry(FORMS["network group set"], SCENE, values, opened)
+    assert entry.command() == "plasma network group set web@shop --allow udp/53"
+    assert json.loads(entry.request().body)["allow"] == ["tcp/80", "icmp", "udp/53"]
+
+
+def test_a_password_is_never_part_of_a_command() -> None:
+    for form in FORMS.values():
+        secrets = {each.name: "hunter2" for each in form.fields if each.kind in (Kind.PASSWORD, Kind.DOCUMENT)}
+        entry = filled(form, completely=False)
+        assert "hunter2" not in Entry(form, SCENE, entry.values | secrets, entry.before).command()
