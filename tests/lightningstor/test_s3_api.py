@@ -230,6 +230,31 @@ def test_a_key_of_iam_has_the_roles_of_its_user(objects, bucket):
     assert keys(eve, bucket) == ["k"]
 
 
+def test_the_admin_of_a_project_creates_its_buckets_and_sees_no_others(objects, bucket):
+    def write(key, **record):
+        objects.run("kv", "put", f"/plasmacloud/iam/v1/public/{key}", json.dumps(record))
+
+    def administers(project):
+        write(f"projects/{project}", name=project)
+        write(f"bindings/{project}/ann", project=project, subject="ann", role="admin")
+        write("changes")
+
+    write("users/ann", name="ann", epoch="1")
+    administers("shop")
+    ann = objects.user("ann", "--iam")
+    eventually("the role is known", lambda: outcome(ann.create_bucket, Bucket="invoices") == "ok")
+    assert outcome(ann.put_object, Bucket="invoices", Key="k") == "ok"
+    assert outcome(ann.put_object, Bucket=bucket, Key="k") == "AccessDenied"
+    assert [each["Name"] for each in ann.list_buckets()["Buckets"]] == ["invoices"]
+    administers("blog")
+    eventually("the name must tell the project", lambda: outcome(ann.create_bucket, Bucket="x") == "AccessDenied")
+    ann.create_bucket(Bucket="blog-media")
+    write("bindings/shop/ann", project="shop", subject="ann", role="viewer")
+    write("changes")
+    eventually("the role is gone", lambda: outcome(ann.put_object, Bucket="invoices", Key="k") == "AccessDenied")
+    assert outcome(ann.put_object, Bucket="blog-media", Key="k") == "ok"
+
+
 def test_what_is_missing_is_refused_and_not_ignored(s3, bucket):
     for more in ({"ServerSideEncryption": "AES256"}, {"ServerSideEncryption": "aws:kms"}, {"StorageClass": "GLACIER"}):
         assert outcome(s3.put_object, Bucket=bucket, Key="k", **more) == "NotImplemented"

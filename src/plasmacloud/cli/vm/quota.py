@@ -36,17 +36,17 @@ def quota() -> None:
 
 
 @quota.command(epilog=examples("plasma quota show", "plasma quota show shop"))
-@click.argument("project", required=False)
+@click.argument("name", metavar="[PROJECT]", required=False)
 @cloud_command
-def show(settings: CloudSettings, project: str | None) -> None:
+def show(settings: CloudSettings, name: str | None) -> None:
     """Show the usage and the limits of PROJECT, or of all projects that you may see.
 
     Stopped VMs count like running ones. Disks count with their full size, and images with that of their files.
     """
-    if project is None:
+    if name is None:
         _print(settings.run(lambda cloud: cloud.quotas()), settings.output, many=True)
     else:
-        _print([settings.run(lambda cloud: cloud.quota(project))], settings.output, many=False)
+        _print([settings.run(lambda cloud: cloud.quota(name))], settings.output, many=False)
 
 
 @quota.command(
@@ -57,7 +57,7 @@ def show(settings: CloudSettings, project: str | None) -> None:
         "plasma quota set shop --allow-network bridge:br0/120 --allow-addresses 203.0.113.16/28",
     ),
 )
-@click.argument("project")
+@click.argument("name", metavar="PROJECT")
 @click.option("--vms", type=_COUNT, metavar="N", help="Number of VMs.")
 @click.option("--cpus", type=_COUNT, metavar="N", help="vCPUs of all VMs together.")
 @click.option("--memory", type=_SIZE, help="Memory of all VMs together.")
@@ -82,7 +82,7 @@ def show(settings: CloudSettings, project: str | None) -> None:
 @cloud_command
 def set_limits(
     settings: CloudSettings,
-    project: str,
+    name: str,
     *,
     vms: int | str | None,
     cpus: int | str | None,
@@ -113,7 +113,7 @@ def set_limits(
     )
     if change == LimitsChange():
         raise click.UsageError("nothing to change: pass a limit such as --cpus or --allow-network")
-    _print([settings.run(lambda cloud: cloud.change_limits(project, change))], settings.output, many=False)
+    _print([settings.run(lambda cloud: cloud.change_limits(name, change))], settings.output, many=False)
 
 
 def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
