@@ -87,8 +87,18 @@ def test_a_vm_goes_on_when_its_host_loses_power_and_after_a_second_start(plasma:
         assert up.child.wait(TIMEOUT_S) == 0
         up.wait_for(lambda: all(map(gone, pids.values())), "end of the machines")
 
-    with running(argv, tmp_path) as up:
-        assert ready(up, tmp_path)["endpoints"] == facts["endpoints"]
+    with running([*argv, "--sign-in"], tmp_path) as up:
+        second = ready(up, tmp_path)
+        assert second["endpoints"] == facts["endpoints"]
+        assert http(facts["page"] + "/v1/vms")[0] == 401
+        secret = second["sign_in_link"].removeprefix(facts["page"] + "/login#").encode()
+        status, _, headers = http(facts["page"] + "/session/link", secret, {"Origin": facts["page"]})
+        assert status == 204
+        cookies = "; ".join(cookie.partition(";")[0] for cookie in headers.get_all("Set-Cookie"))
+        assert b"t1" in http(facts["page"], headers={"Cookie": cookies})[1]
+        (tmp_path / "password").write_text("eland-quartz-bobbin-41")
+        first_user = ("iam", "init", "ann", "--new-password-file", str(tmp_path / "password"))
+        assert plasma(*first_user, "--endpoints", facts["endpoints"], "--timeout", "20s").exit_code == 0
         up.wait_for(lambda: ticks_of_boot(data, 3), "tick after the second start")
         assert find_flaws(log_of(data)) == ()
         up.child.send_signal(signal.SIGTERM)

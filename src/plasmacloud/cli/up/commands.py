@@ -95,6 +95,12 @@ class TerminalReporter:
     help="Also start three VM hosts and their storage, each with its own network and processes.",
 )
 @click.option("--iam", "with_iam", is_flag=True, help="Also start an identity server, for `plasma login`.")
+@click.option(
+    "--sign-in/--no-sign-in",
+    default=None,
+    help="With --vms: require a sign-in at the web console, and print a link for it.  [default: yes, except for "
+    "scripts, which use -o json or yaml]",
+)
 @click.option("--s3", is_flag=True, help="Also start three LightningStor servers, from port 9000.")
 @click.option("--flaredb", is_flag=True, help="Also start three FlareDB servers, from port 7400.")
 @cluster_command
@@ -107,6 +113,7 @@ def up(
     with_election: bool,
     vms: bool,
     with_iam: bool,
+    sign_in: bool | None,
     s3: bool,
     flaredb: bool,
 ) -> None:
@@ -114,6 +121,9 @@ def up(
 
     The first run creates the data directory, and later runs reuse it. Crashed nodes are restarted. To watch the cluster
     survive a failure, run `kill -9 PID` on a node. A cluster that was once started with --tls keeps using TLS.
+
+    Without --tls, every user of this machine can reach the store. For a cluster that is closed to them, use `plasma
+    cluster init`.
     """
     reporter = TerminalReporter(settings.output)
     services = ["s3"] * s3 + ["flaredb"] * flaredb
@@ -129,9 +139,12 @@ def up(
                 ready_timeout_s=ready_timeout,
                 reporter=reporter,
                 iam=with_iam,
+                sign_in=settings.output == "table" if sign_in is None else sign_in,
                 services=services,
             )
         click.get_current_context().exit(code)
+    if sign_in:
+        raise click.UsageError("--sign-in needs --vms, which starts the web console")
     with _only_one(data_dir):
         plan, existed = load_plan(data_dir, port_base, tls=tls)
         check_ports(plan, fixed=existed)

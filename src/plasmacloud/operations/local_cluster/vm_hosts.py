@@ -18,7 +18,7 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.client import Client, ClientError
 from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.operations.local_cluster.data_services import data_servers, suggest_data, urls_of
-from plasmacloud.operations.local_cluster.iam import identity_server, suggest_login
+from plasmacloud.operations.local_cluster.iam import LOCAL_USER, identity_server, sign_in_link, suggest_login
 from plasmacloud.operations.local_cluster.machine import Machine
 from plasmacloud.operations.local_cluster.plan import late_hint
 from plasmacloud.operations.local_cluster.reporter import Reporter, Table
@@ -52,6 +52,7 @@ def up_vms(
     ready_timeout_s: float,
     reporter: Reporter,
     iam: bool = False,
+    sign_in: bool = False,
     services: Sequence[str] = (),
 ) -> int:
     """Run the machines until a stop signal, and return the exit code.
@@ -70,7 +71,9 @@ def up_vms(
     save_machines(plan, data_dir)
     reporter.say(f"{'continuing with' if existed else 'creating'} the hosts in {data_dir}, {qemu}")
     return asyncio.run(
-        VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, reporter, iam=iam, services=services).run()
+        VmsSupervisor(
+            plan, data_dir.absolute(), ready_timeout_s, reporter, iam=iam, sign_in=sign_in, services=services
+        ).run()
     )
 
 
@@ -86,6 +89,7 @@ class VmsSupervisor:
         *,
         iam: bool,
         services: Sequence[str],
+        sign_in: bool = False,
     ) -> None:
         self._plan = plan
         self._data_dir = data_dir
@@ -93,9 +97,12 @@ class VmsSupervisor:
         self._reporter = reporter
         self._machines: list[Machine] = []
         store = ["--endpoints", ",".join(plan.endpoints)]
-        self._console = ServerProcess("console", plan.console, store, data_dir, reporter)
-        self._iam = identity_server(plan.endpoints, data_dir, reporter) if iam else None
-        self._servers = [server for server in (self._console, self._iam) if server is not None]
+        identity = identity_server(plan.endpoints, data_dir, reporter, any_port=not iam) if iam or sign_in else None
+        flags = ["--iam", "--iam-server", identity.url] if identity is not None and sign_in else []
+        self._console = ServerProcess("console", plan.console, store, data_dir, reporter, flags=flags)
+        self._iam = identity if iam else None
+        self._sign_in = sign_in
+        self._servers = [server for server in (self._console, identity) if server is not None]
         self._servers += data_servers(services, plan.endpoints, data_dir, reporter)
         self._addresses: dict[str, str] = {}
         self._stop = asyncio.Event()
@@ -129,8 +136,9 @@ class VmsSupervisor:
                 self._start(machine, client)
             watching = asyncio.create_task(self._watch(client))
             if await self._become_ready(watching):
+                link = await sign_in_link(self._plan.endpoints, self._console.url) if self._sign_in else ""
                 await asyncio.gather(*(server.start() for server in self._servers))
-                self._announce()
+                self._announce(link)
                 stopping = asyncio.create_task(self._stop.wait())
                 await asyncio.wait({watching, stopping}, return_when=asyncio.FIRST_COMPLETED)
                 stopping.cancel()
@@ -202,7 +210,7 @@ class VmsSupervisor:
 
     # -- output -----------------------------------------------------------------------------------------------------
 
-    def _announce(self) -> None:
+    def _announce(self, link: str) -> None:
         endpoints = ",".join(self._plan.endpoints)
         hosts = {host.name: host for host in self._plan.hosts}
         facts: list[dict[str, Any]] = [
@@ -218,15 +226,21 @@ class VmsSupervisor:
         document = {"endpoints": endpoints, "page": self._console.url, "data_dir": str(self._data_dir)}
         if self._iam is not None:
             document["iam"] = self._iam.url
+        if link:
+            document["sign_in_link"] = link
         table = Table(["MACHINE", "CLIENTS", "CONSOLES", "PID", "LOGS"], [list(each.values()) for each in facts])
         self._reporter.describe({**document, **urls_of(self._servers), "machines": facts}, [table])
         self._reporter.say(f"\nWeb console: {self._console.url}", color="green")
+        if link:
+            self._reporter.say(f"Sign in with this link, which works once: {link}", color="green")
         self._reporter.say("Three hosts and their storage are ready. Try, in another terminal:")
         self._reporter.say(f"  export PLASMA_ENDPOINTS={endpoints}")
         self._reporter.say("  plasma vm launch ticker t1        # a guest that counts on its disk")
         self._reporter.say("  plasma vm console t1              # watch it tick")
         self._reporter.say("  plasma vm show t1                 # its host and placement history")
         self._reporter.say("  kill -9 PID                       # that host's PID, from above, cuts its power")
+        if link:
+            self._reporter.say(f"  plasma iam sign-in-link {LOCAL_USER} --console {self._console.url}  # a new link")
         if self._iam is not None:
             suggest_login(self._iam, self._reporter)
         suggest_data(self._servers, self._reporter)
