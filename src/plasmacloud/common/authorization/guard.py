@@ -15,7 +15,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.certificate_callers import identify_certificate
-from plasmacloud.common.authorization.decisions import CREATE_CREDENTIAL, IN_PROJECTS, Decision
+from plasmacloud.common.authorization.decisions import CREATE_CREDENTIAL, IN_PROJECTS, NEEDED, Decision
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.authorization.secret_tokens import without_secrets
@@ -215,6 +215,14 @@ def require(scope: Scope, action: str, name: str) -> None:
         decision = admission.verifier.decide(admission.judge(0.0), action, *resource_of(action, name))
         if not decision.allowed:
             raise Problem(FORBIDDEN, f"this request also needs {action} for {name}, but {decision.why}")
+
+
+def require_no_gain(scope: Scope, old_name: str, new_name: str) -> None:
+    """Raise `Problem` if renaming a VM would free it from a policy that restricts the caller."""
+    actor = actor_of(scope)
+    for action in NEEDED:
+        if action.startswith(("vm.", "backup.")) and actor.may(action, new_name):
+            require(scope, action, old_name)
 
 
 def require_lasting(scope: Scope) -> None:

@@ -8,7 +8,7 @@ import time
 from typing import Final
 from urllib.parse import parse_qsl
 
-from plasmacloud.common.authorization.access_tokens import LIFETIME_S, TokenRefused
+from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.verifier import Stale
 from plasmacloud.common.s3_protocol.documents import Xml, fields
 from plasmacloud.lightningstor import sessions
@@ -64,9 +64,8 @@ def _for_token(request: S3Request, given: dict[str, str]) -> Xml:
     except Stale as error:
         raise S3Error("ServiceUnavailable", str(error)) from None
     name, (nonce, expires_s, policy) = caller.name, _terms(given, _LONGEST_BY_TOKEN_S)
-    if not identities.may_grant(caller):  # An expired token gets here only while IAM cannot renew it.
-        now_s = time.time()
-        expires_s = min(expires_s, int(caller.expires_s if caller.expires_s > now_s else now_s + LIFETIME_S))
+    if caller.by_api_token and not identities.may_grant(caller):  # A login, unlike its access token, lasts longer.
+        expires_s = min(expires_s, int(caller.expires_s))
     epoch, token = identities.directory.users[name].epoch, caller.token_id if caller.by_api_token else ""
     session = sessions.Session(nonce, expires_s, policy, iam_user=name, iam_epoch=epoch, iam_token=token)
     return Xml(_credentials(request, session, name, "") + fields(SubjectFromWebIdentityToken=name))
