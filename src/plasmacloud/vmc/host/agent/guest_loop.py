@@ -55,6 +55,7 @@ from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, q
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
+from plasmacloud.vmc.host.qemu.user_net import without_hub_warnings
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
@@ -525,7 +526,7 @@ class GuestLoop:
         try:
             with log_file.open("rb") as file:
                 file.seek(max(0, file.seek(0, os.SEEK_END) - _SAID_BYTES))
-                return file.read().decode(errors="replace").strip().rpartition("\n")[2]
+                return without_hub_warnings(file.read().decode(errors="replace")).strip().rpartition("\n")[2]
         except OSError:
             return ""
 

@@ -19,7 +19,7 @@ from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_ta
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.host.qemu import device_options, nbd_connection
+from plasmacloud.vmc.host.qemu import device_options, user_net, nbd_connection
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError, check_devices
 from plasmacloud.vmc.host.qemu.confinement import pass_tap
 from plasmacloud.vmc.host.qemu.device_options import CD_DRIVE, DISK_PREFIX, Drive, cd_drive, disk_drive
@@ -177,8 +177,9 @@ class _Pass:
             return
         if before is None and wanted is None:
             return
-        with contextlib.suppress(MonitorError):  # It exists only if the slot was in use.
-            await self._monitor.execute("netdev_del", {"id": f"net{slot}"})
+        for netdev in user_net.netdev_ids(slot):
+            with contextlib.suppress(MonitorError):  # It exists only if the slot was in use.
+                await self._monitor.execute("netdev_del", {"id": netdev})
         remove_nic_tap(self._vms, guest.vm, guest.uuid, slot)
         await self._record(nics=others)
         if wanted is not None:
@@ -193,7 +194,7 @@ class _Pass:
             tap = tap_name(self._guest.uuid, nic.network, nic.slot)
             return {"type": "tap", "fd": await pass_tap(self._monitor, tap)}
         if not uses_switch(nic):
-            return {"type": "user", "net": device_options.user_subnet(nic)}
+            return await user_net.add_user_network(self._monitor, nic.slot, device_options.user_subnet(nic))
         path = device_options.link_path(f"vms/{stem_of(self._guest)}", nic)
         ends = {"local": f"{path}.nic", "remote": f"{path}.port"}
         return {"type": "dgram", **{end: {"type": "unix", "path": file} for end, file in ends.items()}}

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
+from plasmacloud.vmc.host.qemu.user_net import filter_user_networks
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP, Qemu
 from plasmacloud.vmc.sandbox import can_become, landlock_version, open_tap, sandbox_command
 
@@ -106,13 +107,14 @@ class GuestSandbox:
                 number = _FIRST_TAP_FD + index % 300
                 taps.append((number, tap[2], not tap[3]))
                 words[index] = f"{tap[1]},fd={number}{word[tap.end() :]}"
-        return self._wrap(stem, words, tuple(taps))
+        words, pairs = filter_user_networks(words)
+        return self._wrap(stem, words, tuple(taps), pairs)
 
     def helper(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
         """Return the command line of a program that serves one VM, such as swtpm. Raises `ConfigError`."""
         return self._wrap(stem, argv, ())
 
-    def _wrap(self, stem: str, argv: Sequence[str], taps: tuple[tuple[int, str, bool], ...]) -> tuple[str, ...]:
+    def _wrap(self, stem: str, argv: Sequence[str], taps: tuple[tuple[int, str, bool], ...], pairs: tuple[tuple[int, bytes], ...] = ()) -> tuple[str, ...]:
         vms = self._directory / "vms"
         (self._directory / CREDENTIALS).mkdir(mode=0o700, exist_ok=True)  # Landlock needs it to exist at the start.
         read = (*self._qemu.own_files, str(self._directory / CREDENTIALS), *_RESOLVER, *_RESOLVER_DIRECTORIES)
@@ -133,7 +135,7 @@ class GuestSandbox:
             user = (guest_user(stem), GUEST_GROUP, *([kvm_group] if kvm_group else []))
             read += ("/etc",)  # A rule for resolv.conf alone ends when the file is replaced. Keys are private to root.
         write = (str(vms), *([str(_KVM)] if self._kvm else []))
-        return tuple(sandbox_command(tuple(argv), read=read, write=write, user=user, taps=taps))
+        return tuple(sandbox_command(tuple(argv), read=read, write=write, user=user, taps=taps, pairs=pairs))
 
     def _why_no_user(self) -> str:
         if not (can_become(_USERS[0]) and can_become(_USERS[-1])):
