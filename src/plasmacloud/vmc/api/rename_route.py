@@ -7,7 +7,7 @@ from litestar.params import QueryParameter
 from litestar.types import Scope
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs, require
+from plasmacloud.common.authorization.guard import needs, require, require_no_gain
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.http_api import problems
 from plasmacloud.vmc.api.bodies import VmAnswer
@@ -36,8 +36,10 @@ async def rename_vm(name: str, to: NewName, client: Client, orders: VmActions, s
     """Rename a VM, which keeps its disks, snapshots, addresses and security groups.
 
     Policies select VMs by name, so this needs the permissions to delete the old name and to create the new one.
+    It is refused if the caller may do more with the new name than with the old one.
     """
     new_name = qualify(to, project_of(name))
     require(scope, "vm.delete", name)
     require(scope, "vm.put", new_name)
+    require_no_gain(scope, name, new_name)
     return await orders.carry_out(new_name, lambda: rename(client, name, new_name), "")
