@@ -41,10 +41,11 @@ async def ask_what_if(rig: VmRig) -> tuple[str, ...]:
     """Return the running machines that may die according to `plasma host what-if`."""
     transcript = await rig.plasma("host", "what-if", "-o", "json", "--endpoints", ",".join(rig.hosts.endpoints))
     printed = transcript.partition("\n")[2].rpartition("\nexit status")[0]
-    if not printed.startswith("{"):
+    try:
+        hosts = msgspec.json.decode(printed)["hosts"]
+    except (msgspec.DecodeError, KeyError):  # An error, such as a timeout of the store, claims nothing.
         rig.note(transcript)
         return ()
-    hosts = msgspec.json.decode(printed)["hosts"]
     yes = {host["name"] for host in hosts if host["may_die"]}
     reasons = [f"{host['name']} must not die: {risk['why']}" for host in hosts for risk in host["risks"]]
     rig.note(f"what-if: {'; '.join(reasons) or 'every host may die'}")
