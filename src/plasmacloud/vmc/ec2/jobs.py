@@ -59,8 +59,10 @@ class Jobs:
         task = asyncio.create_task(job())
         self._tasks.add(task)
         task.add_done_callback(self._finished)
+        task.add_done_callback(lambda _: stored.set())
+        await stored.wait()  # Each call to the store has its own deadline.
         await asyncio.wait([task], timeout=_ANSWER_S)
-        if task.done() or answered.is_set() or not stored.is_set():
+        if task.done() or answered.is_set():
             await asyncio.shield(task)
         answered.set()
 

@@ -1,0 +1,510 @@
+"""The EC2 API as boto3 sees it. Snapshots and images need real storage, and are in `test_ec2_cluster`."""
+
+import asyncio
+import base64
+import concurrent.futures
+import contextlib
+import itertools
+import re
+import secrets
+
+import msgspec
+import pytest
+from botocore.exceptions import ClientError
+from cryptography.hazmat.primitives import serialization
+
+from plasmacloud.client import Client
+from plasmacloud.common.audit.entries import ENTRIES
+from plasmacloud.common.authorization import records as iam
+from plasmacloud.common.authorization.decisions import NEEDED
+from plasmacloud.common.network_model import records as network
+from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import Router
+from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
+from plasmacloud.vmc.ec2 import call as calls
+from plasmacloud.vmc.ec2 import images, jobs
+from plasmacloud.vmc.ec2.actions import ACTIONS, is_read_only
+from plasmacloud.vmc.ec2.authentication import read_key
+from plasmacloud.vmc.ec2.records import PREFIX
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.cloud_init import stored_seed
+from plasmacloud.vmc.model.configuration import Configuration
+from plasmacloud.vmc.model.snapshots import Snapshot
+from plasmacloud.vmc.service import vms
+from served_cluster import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f ann"
+SMALL = {"ImageId": "ticker", "InstanceType": "c1m64mb", "MinCount": 1, "MaxCount": 1}
+SSH = {"IpProtocol": "tcp", "FromPort": 22, "ToPort": 22, "IpRanges": [{"CidrIp": "10.0.0.0/8"}]}
+
+
+@contextlib.contextmanager
+def refused(code, text=""):
+    with pytest.raises(ClientError, match=re.escape(text) or None) as raised:
+        yield
+    assert raised.value.response["Error"]["Code"] == code
+
+
+def tagged(kind, **tags):
+    return [{"ResourceType": kind, "Tags": [{"Key": key, "Value": value} for key, value in tags.items()]}]
+
+
+def run(ec2, name="", **more):
+    more |= {"TagSpecifications": tagged("instance", Name=name)} if name else {}
+    return ec2.run_instances(**SMALL | more)["Instances"][0]["InstanceId"]
+
+
+def instances(ec2, **more):
+    return [it for each in ec2.describe_instances(**more)["Reservations"] for it in each["Instances"]]
+
+
+def reach(ec2, state, instance):
+    eventually(state, lambda: instances(ec2, InstanceIds=[instance])[0]["State"]["Name"] == state)
+
+
+def specs(cloud, project):
+    found = cloud.do(vms.read_inventory).vms.values()
+    return {vm.name.partition("@")[0]: vm.spec for vm in found if vm.name.endswith(f"@{project}") and vm.spec}
+
+
+def subnet(ec2, cidr="10.0.0.0/24", name="lan"):
+    (vpc,) = ec2.describe_vpcs()["Vpcs"]
+    made = ec2.create_subnet(VpcId=vpc["VpcId"], CidrBlock=cidr, TagSpecifications=tagged("subnet", Name=name))
+    return made["Subnet"]["SubnetId"]
+
+
+def add_router(cloud, project):
+    router = Router((f"lan@{project}",), f"192.0.2.{project.removeprefix('team')}/24")
+    cloud.do(lambda client: change(client, lambda it: it.with_one("router", f"gw@{project}", router)))
+
+
+def add_snapshot(cloud, spec):
+    """Record a snapshot, as a storage server would."""
+    snapshot = Snapshot(
+        id=secrets.token_hex(8), name="old", uuid=spec.uuid, disk=spec.disk, pool="default", taker="s1",
+        sizes={"": 1 << 20}, holders=("s1",),
+    )  # fmt: skip
+    cloud.put(snapshot.key, snapshot)
+
+
+@pytest.fixture
+def project(cloud):
+    return cloud.add_project()
+
+
+@pytest.fixture
+def ec2(cloud, project):
+    return cloud.ec2(project)
+
+
+def test_an_instance_is_a_vm_of_the_project_from_launch_to_termination(cloud, project, ec2, monkeypatch):
+    ec2.import_key_pair(KeyName="Ann's key", PublicKeyMaterial=KEY)
+    web = run(ec2, "Web 1", KeyName="Ann's key", UserData="#cloud-config\n# é", Placement={"GroupName": "front"})
+    reach(ec2, "running", web)
+    spec = specs(cloud, project)["web-1"]
+    seed = cloud.do(lambda client: stored_seed(client, spec))
+    assert (spec.cpus, spec.memory_mib, spec.network, seed.ssh_keys) == (1, 64, "user", (KEY,))
+    (shown,) = instances(ec2)
+    assert (shown["KeyName"], shown["SubnetId"], shown["Placement"]["GroupName"]) == (
+        "Ann's key",
+        "subnet-user",
+        "front",
+    )
+    user_data = ec2.describe_instance_attribute(InstanceId=web, Attribute="userData")["UserData"]["Value"]
+    assert base64.b64decode(user_data).decode() == seed.user_data == "#cloud-config\n# é"
+    assert ec2.describe_instance_status()["InstanceStatuses"][0]["InstanceStatus"]["Status"] == "ok"
+
+    with refused("IncorrectInstanceState"):
+        ec2.modify_instance_attribute(InstanceId=web, InstanceType={"Value": "c2m1"})
+    ec2.reboot_instances(InstanceIds=[web])
+    assert specs(cloud, project)["web-1"].restarts == 1
+    ec2.stop_instances(InstanceIds=[web])
+    reach(ec2, "stopped", web)
+    ec2.modify_instance_attribute(InstanceId=web, InstanceType={"Value": "c2m1"})
+    ec2.modify_instance_attribute(InstanceId=web, UserData={"Value": b"new"})
+    assert ec2.start_instances(InstanceIds=[web])["StartingInstances"][0]["CurrentState"]["Name"] == "pending"
+    reach(ec2, "running", web)
+    spec = specs(cloud, project)["web-1"]
+    seed = cloud.do(lambda client: stored_seed(client, spec))
+    assert (spec.cpus, spec.memory_mib, seed.user_data, seed.ssh_keys) == (2, 1024, "new", (KEY,))
+
+    ec2.modify_instance_attribute(InstanceId=web, DisableApiTermination={"Value": True})
+    with refused("OperationNotPermitted", "protected"):
+        ec2.terminate_instances(InstanceIds=[web])
+    ec2.modify_instance_attribute(InstanceId=web, DisableApiTermination={"Value": False})
+    ec2.terminate_instances(InstanceIds=[web])
+    reach(ec2, "terminated", web)
+    assert not specs(cloud, project)
+    assert ec2.terminate_instances(InstanceIds=[web])["TerminatingInstances"][0]["CurrentState"]["Name"] == "terminated"
+
+    monkeypatch.setattr(calls, "TERMINATED_S", -1)
+    monkeypatch.setattr(calls, "TOKEN_S", -1)
+    volume = ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]
+    left = cloud.do(lambda client: client.get(f"{PREFIX}{project}/", prefix=True))
+    assert [kv.key.decode().split("/")[-1].partition("-")[0] for kv in left] == ["key", "token", "vol"], volume
+
+
+def test_a_client_token_is_stored_with_the_vm_and_creates_it_once(cloud, project, ec2):
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        (web,) = set(pool.map(lambda _: run(ec2, "web", ClientToken="once"), range(4)))
+    assert list(specs(cloud, project)) == ["web"]
+    stored = [*cloud.do(lambda client: client.get(f"{PREFIX}{project}/", prefix=True))]
+    stored += cloud.do(lambda client: client.get(f"{records.VMS}web@{project}"))
+    assert (len(stored), len({kv.create_revision for kv in stored})) == (4, 1)
+    with refused("IdempotentParameterMismatch"):
+        run(ec2, "other", ClientToken="once")
+    assert run(ec2, "web") != web
+    volumes = [ec2.create_volume(AvailabilityZone="plasmaa", Size=1, ClientToken="v")["VolumeId"] for _ in range(2)]
+    assert volumes[0] == volumes[1]
+
+
+def test_quotas_apply_and_a_launch_below_its_minimum_leaves_nothing(cloud, project, ec2):
+    cloud.set_limits(project, vms=2)
+    with refused("ResourceLimitExceeded", "quota"):
+        ec2.run_instances(**SMALL | {"MinCount": 3, "MaxCount": 3})
+    eventually("the VMs are gone", lambda: not specs(cloud, project))
+    assert len(ec2.run_instances(**SMALL | {"MaxCount": 3})["Instances"]) == 2
+
+
+def test_tags_filters_and_pages_also_cover_vms_that_were_launched_in_other_ways(cloud, project, ec2):
+    tags = Configuration(tags=("tier=db",))
+    cloud.do(lambda client: vms.launch(client, "ticker", f"db@{project}", configuration=tags))
+    web = run(ec2, "web")
+    ec2.create_tags(Resources=[web], Tags=[{"Key": "tier", "Value": "<web> [1] & é"}, {"Key": "empty", "Value": ""}])
+
+    def names(**filters):
+        found = instances(ec2, Filters=[{"Name": name, "Values": values} for name, values in filters.items()])
+        return sorted(tag["Value"] for it in found for tag in it["Tags"] if tag["Key"] == "Name")
+
+    assert names(**{"tag:tier": ["d?"]}) == ["db"]
+    assert names(**{"tag:tier": ["<web> [1]*"]}) == names(**{"tag-key": ["empty"]}) == ["web"]
+    assert names(**{"tag:tier": ["db", "<*"], "image-id": ["ticker"]}) == ["db", "web"]
+    assert names(**{"tag:tier": ["\\*"]}) == []
+    pages = ec2.get_paginator("describe_tags").paginate(PaginationConfig={"PageSize": 2})
+    assert [len(page["Tags"]) for page in pages] == [2, 2, 1]
+    ec2.delete_tags(Resources=[web], Tags=[{"Key": "tier", "Value": "other"}, {"Key": "empty"}])
+    assert [tag["Key"] for tag in instances(ec2, InstanceIds=[web])[0]["Tags"]] == ["Name", "tier"]
+    with refused("TagLimitExceeded"):
+        ec2.create_tags(Resources=[web], Tags=[{"Key": str(number), "Value": ""} for number in range(49)])
+
+
+def test_a_volume_stays_with_its_instance_and_is_never_deleted_by_surprise(cloud, project, ec2):
+    db, other = run(ec2, "db"), run(ec2, "other")
+    for each in (db, other):
+        ec2.stop_instances(InstanceIds=[each])
+        reach(ec2, "stopped", each)
+    volume = ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]
+    ec2.attach_volume(VolumeId=volume, InstanceId=db, Device="/dev/sdf")
+    ec2.modify_volume(VolumeId=volume, Size=2)
+    (stored,) = specs(cloud, project)["db"].volumes
+    assert (stored.name, stored.size_bytes) == (volume.replace("-", ""), 2 << 30)
+    (shown,) = ec2.describe_volumes(Filters=[{"Name": "attachment.device", "Values": ["/dev/sdf"]}])["Volumes"]
+    assert (shown["VolumeId"], shown["State"], shown["Size"]) == (volume, "in-use", 2)
+    with refused("InvalidParameterValue", "shrink"):
+        ec2.modify_volume(VolumeId=volume, Size=1)
+    with refused("VolumeInUse"):
+        ec2.delete_volume(VolumeId=volume)
+    with refused("OperationNotPermitted", volume):
+        ec2.terminate_instances(InstanceIds=[other, db])
+    assert not any(spec.deleted for spec in specs(cloud, project).values())
+    ec2.detach_volume(VolumeId=volume)
+    with refused("OperationNotPermitted", f"belongs to {db}"):
+        ec2.attach_volume(VolumeId=volume, InstanceId=other, Device="/dev/sdf")
+    with refused("OperationNotPermitted", volume):
+        ec2.terminate_instances(InstanceIds=[db])
+    ec2.attach_volume(VolumeId=volume, InstanceId=db, Device="/dev/sdg")
+    mapping = {"DeviceName": "/dev/sdg", "Ebs": {"DeleteOnTermination": True}}
+    ec2.modify_instance_attribute(InstanceId=db, BlockDeviceMappings=[mapping])
+    ec2.terminate_instances(InstanceIds=[db])
+
+    add_snapshot(cloud, specs(cloud, project)["other"])
+    (snapshot,) = (it["SnapshotId"] for it in ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"])
+    with refused("OperationNotPermitted", snapshot):
+        ec2.terminate_instances(InstanceIds=[other])
+    copy = ec2.create_volume(AvailabilityZone="plasmaa", SnapshotId=snapshot)["VolumeId"]
+    with refused("InvalidSnapshot.InUse", copy):
+        ec2.delete_snapshot(SnapshotId=snapshot)
+    ec2.delete_volume(VolumeId=copy)
+    ec2.delete_snapshot(SnapshotId=snapshot)
+    ec2.terminate_instances(InstanceIds=[other])
+
+
+def test_subnets_groups_and_addresses_are_the_projects_topology(cloud, project, ec2):
+    def topology():
+        return cloud.do(read_state).topology.of_project(project)
+
+    lan = subnet(ec2)
+    add_router(cloud, project)
+    back = subnet(ec2, "10.0.1.0/24", "back")
+    assert topology().router[f"gw@{project}"].networks == (f"lan@{project}", f"back@{project}")
+    group = ec2.create_security_group(GroupName="web", Description="Web servers")["GroupId"]
+    other = ec2.create_security_group(GroupName="Other Servers", Description="")["GroupId"]
+    with refused("InvalidGroup.Duplicate"):
+        ec2.create_security_group(GroupName="Other Servers", Description="")
+    peers = {
+        "IpProtocol": "udp",
+        "FromPort": 0,
+        "ToPort": 65535,
+        "UserIdGroupPairs": [{"GroupId": other, "Description": "d"}],
+    }
+    ec2.authorize_security_group_ingress(GroupId=group, IpPermissions=[SSH, peers])
+    with refused("InvalidPermission.Duplicate"):
+        ec2.authorize_security_group_ingress(GroupId=group, IpPermissions=[SSH])
+    everything = {"IpProtocol": "-1", "IpRanges": [{"CidrIp": "0.0.0.0/0"}]}
+    ec2.revoke_security_group_egress(GroupId=group, IpPermissions=[everything])
+    (shown,) = ec2.describe_security_groups(GroupNames=["web"])["SecurityGroups"]
+    assert SSH.items() <= shown["IpPermissions"][0].items()
+    assert shown["IpPermissions"][1]["UserIdGroupPairs"] == [{"GroupId": other, "UserId": project, "Description": "d"}]
+    assert (shown["IpPermissions"][1]["FromPort"], shown["IpPermissionsEgress"]) == (0, [])
+
+    with refused("InvalidParameterCombination", "OVN"):
+        run(ec2, SecurityGroupIds=[group])
+    web = run(ec2, "web", NetworkInterfaces=[{"DeviceIndex": 0, "SubnetId": lan, "Groups": [group]}])
+    reach(ec2, "running", web)
+    stored = topology().group[f"web@{project}"]
+    assert (stored.members, stored.allow[0], stored.allow_out) == ((f"web@{project}",), "tcp/22 from 10.0.0.0/8", ())
+    joined = cloud.do(lambda client: client.get(network.TOPOLOGY)).first.mod_revision
+    assert joined < cloud.do(lambda client: client.get(f"{records.VMS}web@{project}")).first.mod_revision, "its start"
+
+    address = ec2.allocate_address(Address="192.0.2.200")["AllocationId"]
+    association = ec2.associate_address(AllocationId=address, InstanceId=web)["AssociationId"]
+    (shown,) = instances(ec2)
+    assert (shown["PrivateIpAddress"], shown["PublicIpAddress"], shown["SubnetId"]) == ("10.0.0.2", "192.0.2.200", lan)
+    with refused("InvalidIPAddress.InUse"):
+        ec2.release_address(AllocationId=address)
+    ec2.disassociate_address(AssociationId=association)
+    assert "InstanceId" not in ec2.describe_addresses(PublicIps=["192.0.2.200"])["Addresses"][0]
+    ec2.associate_address(AllocationId=address, InstanceId=web)
+    for used in (group, other):
+        with refused("DependencyViolation"):
+            ec2.delete_security_group(GroupId=used)
+    with refused("DependencyViolation"):
+        ec2.delete_subnet(SubnetId=lan)
+    ec2.modify_instance_attribute(InstanceId=web, Groups=[other])
+    assert [it["GroupName"] for it in instances(ec2)[0]["SecurityGroups"]] == ["Other Servers"]
+
+    ec2.terminate_instances(InstanceIds=[web])
+    reach(ec2, "terminated", web)
+    assert f"web@{project}" not in [it.to for it in topology().floating.values()]
+    assert not topology().groups_of(f"web@{project}")
+    ec2.release_address(AllocationId=address)
+    for each in (group, other):
+        ec2.delete_security_group(GroupId=each)
+    for each in (back, lan):
+        ec2.delete_subnet(SubnetId=each)
+    assert msgspec.to_builtins(topology()).keys() == {"router"}
+
+
+@pytest.mark.parametrize("kind", ["rsa", "ed25519"])
+def test_a_created_key_pair_matches_its_private_key_which_is_not_stored(cloud, project, ec2, kind):
+    material = ec2.create_key_pair(KeyName="k", KeyType=kind)["KeyMaterial"].encode()
+    load = serialization.load_pem_private_key if kind == "rsa" else serialization.load_ssh_private_key
+    (shown,) = ec2.describe_key_pairs(KeyNames=["k"], IncludePublicKey=True)["KeyPairs"]
+    assert serialization.load_ssh_public_key(shown["PublicKey"].encode()) == load(material, None).public_key()
+    assert b"PRIVATE" not in cloud.do(lambda client: client.get(f"{PREFIX}{project}/", prefix=True)).first.value
+    with refused("InvalidKeyPair.Duplicate"):
+        ec2.import_key_pair(KeyName="k", PublicKeyMaterial=KEY)
+    with refused("InvalidKey.Format"):
+        ec2.import_key_pair(KeyName="private", PublicKeyMaterial=material)
+    ec2.delete_key_pair(KeyName="k")
+    with refused("InvalidKeyPair.NotFound"):
+        run(ec2, KeyName="k")
+
+
+def test_what_cannot_be_honoured_is_refused_by_name(cloud, project, ec2):
+    with refused("InvalidAction", "CreateVpc"):
+        ec2.create_vpc(CidrBlock="10.0.0.0/16")
+    with refused("InvalidParameterValue", "'platform'"):
+        ec2.describe_instances(Filters=[{"Name": "platform", "Values": ["windows"]}])
+    with refused("MissingParameter", "Address"):
+        ec2.allocate_address()
+
+    def root(**ebs):
+        return {"BlockDeviceMappings": [{"DeviceName": "/dev/vda", "Ebs": ebs}]}
+
+    for more, code, text in (
+        ({"IamInstanceProfile": {"Name": "x"}}, "UnknownParameter", "IamInstanceProfile"),
+        (root(Iops=3000), "UnknownParameter", "BlockDeviceMapping.1.Ebs.Iops"),
+        (root(Encrypted=True), "InvalidParameterValue", "BlockDeviceMapping.1.Ebs.Encrypted"),
+        (root(DeleteOnTermination=False), "InvalidParameterValue", "DeleteOnTermination"),
+        ({"InstanceType": "t3.micro"}, "InvalidInstanceType", "c2m4"),
+        ({"InstanceType": "c1m1024mb"}, "InvalidInstanceType", "as c1m1"),
+        ({"ImageId": "ami-123"}, "InvalidAMIID.NotFound", "ami-123"),
+        ({"UserData": b"\x1f\x8b\x08"}, "InvalidParameterValue", "UserData"),
+        ({"Placement": {"AvailabilityZone": "moon"}}, "InvalidParameterValue", "plasmaa"),
+        ({"TagSpecifications": tagged("network-interface", a="b")}, "InvalidParameterValue", "network-interface"),
+    ):
+        with refused(code, text):
+            run(ec2, **more)
+    assert not specs(cloud, project)
+
+
+def test_only_current_keys_of_iam_users_are_accepted(cloud, project):
+    user = f"viewer.{project}"
+    cloud.add_key("s3-only", user=user)
+    cloud.add_key("of-an-earlier-user", user=user, iam_since_s=0.5)
+    cloud.add_key("restricted", user=user, iam_since_s=1.0, policies={"p": "{}"})
+    clients = [cloud.ec2(project, key) for key in ("unknown", "s3-only", "of-an-earlier-user", "restricted")]
+    for ec2 in (*clients, cloud.ec2(project, user, "wrong secret"), cloud.ec2(project, user, token="session")):
+        with refused("AuthFailure"):
+            ec2.describe_instances()
+    cloud.ec2(project, user).describe_instances()
+    cloud.change_iam({iam.USERS + user: iam.User(name=user, epoch="e", created_s=1.0, disabled=True)})
+    with refused("AuthFailure", "disabled"):
+        cloud.ec2(project, user).describe_instances()
+
+
+def test_keys_are_read_from_a_separate_metadata_store(cloud, project):
+    asked = []
+
+    def connect(endpoints):
+        asked.append(endpoints)
+        return Client(cloud.plane.endpoints)
+
+    cloud.put(STORE_LINK, {"endpoints": ["metadata.test:2379"], "safe": True})
+    try:
+        assert cloud.do(lambda client: read_key(client, connect, f"admin.{project}")).user == f"admin.{project}"
+    finally:
+        cloud.do(lambda client: client.delete(STORE_LINK))
+    assert asked == [["metadata.test:2379"]]
+
+
+@pytest.mark.parametrize(
+    ("failure", "reason"), [(vms.VmError("the pool is full"), "pool is full"), (asyncio.CancelledError(), "stopped")]
+)
+def test_a_slow_job_is_pending_and_then_reports_its_failure(cloud, project, ec2, monkeypatch, failure, reason):
+    instance = run(ec2)
+    monkeypatch.setattr(jobs, "_ANSWER_S", 60.0)
+    with refused("OperationNotPermitted", "online"):
+        ec2.create_image(InstanceId=instance, Name="new", NoReboot=True)
+    assert not ec2.describe_images(Owners=["self"])["Images"]
+    go_on = []
+
+    async def save_image(*_):
+        while not go_on:
+            await asyncio.sleep(0.01)
+        raise failure
+
+    def image():
+        return ec2.describe_images(ImageIds=["new"])["Images"][0]
+
+    monkeypatch.setattr(images, "save_image", save_image)
+    monkeypatch.setattr(jobs, "_ANSWER_S", 0.0)
+    ec2.create_image(InstanceId=instance, Name="new", NoReboot=True)
+    assert image()["State"] == "pending"
+    go_on.append(True)
+    eventually("it has failed", lambda: image()["State"] == "failed")
+    assert reason in image()["StateReason"]["Message"]
+    ec2.deregister_image(ImageId="new")
+    assert not ec2.describe_images(Owners=["self"])["Images"]
+
+
+def test_policies_apply_to_single_vms_and_changes_and_denials_are_audited(cloud, project, ec2):
+    """This precedes the test of all roles, which exhausts the audit log's budget for denials."""
+    web = run(ec2, "vault")
+    text = 'forbid (principal, action == Action::"vm.stop", resource) when { resource.name == "vault" };'
+    cloud.change_iam({iam.POLICIES + "vault": iam.Policy(name="vault", text=text)})
+    for action in (ec2.stop_instances, ec2.terminate_instances):
+        with refused("UnauthorizedOperation", "a policy forbids it"):
+            action(InstanceIds=[web])
+    ec2.describe_instances()
+
+    def audited():
+        log = b"\n".join(kv.value for kv in cloud.do(lambda client: client.get(ENTRIES, prefix=True)))
+        entries = (msgspec.json.decode(line) for line in log.splitlines() if line)
+        return [(it["what"], it["outcome"]) for it in entries if it["who"] == f"admin.{project}"]
+
+    eventually("the denials are audited", lambda: len(audited()) >= 3)
+    outcomes = {"RunInstances": "done", "StopInstances": "refused", "TerminateInstances": "refused"}
+    assert sorted(audited()) == [(f"ec2:{name} {project}/vault", result) for name, result in outcomes.items()]
+
+
+def requests_for_all_actions(cloud, project):
+    """Create one resource of each kind, and return valid parameters for each action that needs any."""
+    ec2 = cloud.ec2(project)
+    lan = subnet(ec2)
+    add_router(cloud, project)
+    instance = run(ec2, "web", SubnetId=lan, UserData="a password")
+    reach(ec2, "running", instance)
+    add_snapshot(cloud, specs(cloud, project)["web"])
+    ec2.import_key_pair(KeyName="k", PublicKeyMaterial=KEY)
+    one, vpc = {"InstanceId": instance}, {"VpcId": ec2.describe_vpcs()["Vpcs"][0]["VpcId"]}
+    volume = {"VolumeId": ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]}
+    group = {"GroupId": ec2.create_security_group(GroupName="g", Description="")["GroupId"]}
+    address = {
+        "AllocationId": ec2.allocate_address(Address=f"192.0.2.1{project.removeprefix('team'):0>2}")["AllocationId"]
+    }
+    rule_actions = ("AuthorizeSecurityGroup", "RevokeSecurityGroup", "UpdateSecurityGroupRuleDescriptions")
+    return {
+        "RunInstances": SMALL,
+        "DescribeInstanceAttribute": one | {"Attribute": "instanceType"},
+        "ModifyInstanceAttribute": one | {"DisableApiTermination": {"Value": True}},
+        **{f"{verb}Instances": {"InstanceIds": [instance]} for verb in ("Start", "Stop", "Reboot", "Terminate")},
+        "CreateImage": one | {"Name": "new"},
+        "DeregisterImage": {"ImageId": "own"},
+        "CreateVolume": {"AvailabilityZone": "plasmaa", "Size": 1},
+        "AttachVolume": one | volume | {"Device": "/dev/sdf"},
+        "ModifyVolume": volume | {"Size": 2},
+        **dict.fromkeys(("DetachVolume", "DeleteVolume", "CreateSnapshot"), volume),
+        "DeleteSnapshot": {"SnapshotId": ec2.describe_snapshots()["Snapshots"][0]["SnapshotId"]},
+        "CreateKeyPair": {"KeyName": "new"},
+        "ImportKeyPair": {"KeyName": "new", "PublicKeyMaterial": KEY},
+        "DeleteKeyPair": {"KeyName": "k"},
+        **{f"{verb}Tags": {"Resources": [instance], "Tags": [{"Key": "Name"}]} for verb in ("Create", "Delete")},
+        "DescribeVpcAttribute": vpc | {"Attribute": "enableDnsSupport"},
+        "CreateSubnet": vpc | {"CidrBlock": "10.9.0.0/24"},
+        "DeleteSubnet": {"SubnetId": lan},
+        "CreateSecurityGroup": {"GroupName": "new", "Description": ""},
+        "DeleteSecurityGroup": group,
+        **{verb + way: group | {"IpPermissions": [SSH]} for verb in rule_actions for way in ("Ingress", "Egress")},
+        "AllocateAddress": {"Address": "192.0.2.250"},
+        "AssociateAddress": one | address,
+        "DisassociateAddress": {"AssociationId": ec2.associate_address(**one | address)["AssociationId"]},
+        "ReleaseAddress": address,
+    }
+
+
+def outcome(ec2, action, parameters):
+    method = {name: method for method, name in ec2.meta.method_to_api_mapping.items()}[action]
+    try:
+        getattr(ec2, method)(**parameters)
+    except ClientError as error:
+        return error.response["Error"]["Code"]
+    return "done"
+
+
+@pytest.mark.extended
+def test_every_action_against_every_role(cloud, project):
+    pool = records.PoolRecord(name="default", address="127.0.0.1:10809", images=("ticker", f"own@{project}"))
+    cloud.put(records.POOLS + "default", pool)
+    requests, stranger = requests_for_all_actions(cloud, project), cloud.add_project()
+    assert all(is_read_only(name) or name in requests for name in ACTIONS)
+
+    def stored():
+        prefixes = (PREFIX, records.VMS, network.TOPOLOGY, "/plasmacloud/vmc/snapshots/")
+        return [[*cloud.do(lambda client, prefix=prefix: client.get(prefix, prefix=True))] for prefix in prefixes]
+
+    before, ranks = stored(), list(iam.Role)
+    for (name, action), role in itertools.product(ACTIONS.items(), ranks):
+        needs = action.needs + (("vm.put",) if name in ("CreateTags", "DeleteTags") else ())
+        allowed = all(ranks.index(role) >= ranks.index(NEEDED[permission]) for permission in needs)
+        parameters = requests.get(name, {}) | {"DryRun": allowed and not is_read_only(name)}
+        expected = "UnauthorizedOperation" if not allowed else "done" if is_read_only(name) else "DryRunOperation"
+        assert outcome(cloud.ec2(project, f"{role}.{project}"), name, parameters) == expected, (name, role)
+
+    # Another project's administrator can neither enter this project, nor use its IDs from their own.
+    for name in ACTIONS:
+        parameters = requests.get(name, {})
+        assert outcome(cloud.ec2(project, f"admin.{stranger}"), name, parameters) == "UnauthorizedOperation", name
+        if any(key.endswith(("Id", "Ids", "Resources")) for key in parameters) and name != "RunInstances":
+            assert outcome(cloud.ec2(stranger), name, parameters).endswith("NotFound"), name
+    theirs = cloud.ec2(stranger)
+    assert not instances(theirs) + theirs.describe_tags()["Tags"] + theirs.describe_addresses()["Addresses"]
+    assert [image["ImageId"] for image in theirs.describe_images()["Images"]] == ["ticker"]
+    with refused("UnauthorizedOperation", "vm.read-cloud-init"):
+        secret = requests["DescribeInstanceAttribute"] | {"Attribute": "userData"}
+        cloud.ec2(project, f"operator.{project}").describe_instance_attribute(**secret)
+    assert stored() == before
