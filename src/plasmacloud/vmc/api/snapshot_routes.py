@@ -190,6 +190,8 @@ class SnapshotRoutes(Controller):
         """
         data = msgspec.structs.replace(data, name=qualify(data.name, project_of(name)))
         require(scope, "image.put", data.name)
+        if data.replace:
+            require(scope, "image.delete", data.name)
         _, image = await copies.save_image(
             client, name, data.name, pools.tls, snapshot=data.snapshot, disk=data.disk, replace=data.replace
         )

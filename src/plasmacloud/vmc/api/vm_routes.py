@@ -146,9 +146,13 @@ class VmRoutes(Controller):
         "/{name:str}/start", status_code=200, summary="Start a VM", responses=_ACTION_RESPONSES, opt=needs("vm.start")
     )
     async def start_vm(
-        self, name: str, client: Client, orders: VmActions, key: IdempotencyKey = "", wait: Wait = ""
+        self, name: str, client: Client, orders: VmActions, scope: Scope, key: IdempotencyKey = "", wait: Wait = ""
     ) -> Response[VmAnswer]:
         """Start a VM, including one that is paused or has failed too often."""
+        if not actor_of(scope).may("vm.resume", name):
+            spec = (await _find(client, name))[0].spec
+            if spec is not None and spec.paused:
+                require(scope, "vm.resume", name)
         return await orders.once(key, "start", name, lambda: vm_service.start(client, name), wait)
 
     @post(
