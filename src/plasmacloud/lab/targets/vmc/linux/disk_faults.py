@@ -67,6 +67,7 @@ class BrokenDisk(StorageFault):
     def __init__(self, *actions: SyncAction) -> None:
         self._actions = actions
         self._broken: list[str] = []
+        self._filled = ""  # the VM that has written a file to meet a full disk
 
     def choose(self, rig: VmRig, vm: str) -> tuple[SyncAction, Sequence[int]]:
         """Return this trial's fault, and the positions of its victims among the disk's replicas."""
@@ -78,6 +79,9 @@ class BrokenDisk(StorageFault):
         at_ns = self.begin(rig, *self._broken)
         for machine in self._broken:
             await rig.hosts.disk_fault(machine, action, delay_ms=_SLOW_MS)
+        if action is SyncAction.FULL:  # Its database may go on for minutes without needing new space.
+            self._filled = vms[0]
+            await rig.hosts.type(rig.host_of(vms[0]), vms[0], "fill")
 
         async def affected() -> list[int]:
             seen: list[Syncs] = [await rig.hosts.disk_fault(machine, SyncAction.LOOK) for machine in self._broken]
@@ -104,6 +108,9 @@ class BrokenDisk(StorageFault):
             expect(rig, "server-survived", running, f"the server on {machine} {'runs' if running else 'exited'}")
         await self._repair(rig)
         await all_healthy(rig)
+        if filled := self._filled:
+            self._filled = ""
+            await rig.hosts.type(rig.host_of(filled), filled, "trim")
 
     async def _repair(self, rig: VmRig) -> None:
         for machine in self._broken:
