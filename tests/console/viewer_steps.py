@@ -143,7 +143,7 @@ def graphs_show_usage_to_the_project_only(cloud: BrowserCloud, vm: str) -> None:
         before = eventually(
             "the VM's counters", lambda: (found := _usage(page, cloud.url)).get(sent) is not None and found
         )
-        run(page, "ping -c 200 -i 0.01 -s 1000 -W 1 -q 255.255.255.255")
+        run(page, "ping -I eth0 -c 200 -i 0.01 -s 1000 -W 1 -q 255.255.255.255")
         eventually("200 kB more", lambda: _usage(page, cloud.url)[sent] >= before[sent] + 200_000)
         assert before["plasma_vmc_vm_cpu_seconds_total"] > 0
         assert before["plasma_vmc_vm_memory_used_bytes"] > 16 << 20

@@ -28,4 +28,4 @@ async def connect_to_host(place: VmLocation, path: str, tls: TlsFiles | None) ->
         why = bytes(error.response.body or b"").decode(errors="replace").strip() or str(error)
         raise NoConsole(f"{place.host} refused the connection: {why}") from error
     except (OSError, WebSocketException) as error:
-        raise NoConsole(f"cannot reach {place.host} at {place.address}: {error or 'timed out'}") from error
+        raise NoConsole(f"cannot reach {place.host} at {place.address}: {str(error) or 'timed out'}") from error

@@ -92,7 +92,7 @@ def render_usage(inventory: Inventory, disks: ReplicaStatus, reports: Mapping[st
         gauges: dict[tuple[str, str], dict[str, int]] = {
             ("host_usage_reported", "1 if the host has answered"): {name: name in reports for name in inventory.hosts},
             ("host_physical_cpus", "CPUs of the machine"): {name: each.cpus for name, each in reports.items()},
-            ("host_physical_memory_bytes", "Its memory"): {name: each.memory_bytes for name, each in reports.items()},
+            ("host_physical_memory_bytes", "RAM size"): {name: each.memory_bytes for name, each in reports.items()},
             ("pool_used_bytes", "Used space of the live servers"): {name: each[0] for name, each in pools.items()},
             ("pool_size_bytes", "Capacity of the live servers"): {name: each[1] for name, each in pools.items()},
         }

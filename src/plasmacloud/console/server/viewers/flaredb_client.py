@@ -69,7 +69,7 @@ class FlareDb:
                     body=urlencode(form).encode(),
                     headers=headers,
                     timeout_s=_ANSWER_S,
-                    tls=self._tls and self._tls.context,
+                    tls=None if self._tls is None else self._tls.context,
                     max_answer_bytes=_MAX_ANSWER_BYTES,
                 )
                 said = msgspec.json.decode(answer.body, type=dict[str, Any])

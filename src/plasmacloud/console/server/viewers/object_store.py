@@ -77,7 +77,7 @@ class ObjectStore:
         why, headers = "no LightningStor server is running", {"content-type": "application/x-www-form-urlencoded"}
         for url in sorted(server.url for server in self._layout().servers.values() if server.url):
             try:
-                tls = self._tls and self._tls.context
+                tls = None if self._tls is None else self._tls.context
                 answer = await fetch(
                     method, parse_url(url).below(path), body=body, headers=headers, timeout_s=_ANSWER_S, tls=tls
                 )

@@ -62,7 +62,7 @@ class UsageGraphs:
                 else chart
                 for chart in charts
             ]
-        charts[1] = msgspec.structs.replace(charts[1], note="As the host sees it, including QEMU's own memory.")
+        charts[1] = msgspec.structs.replace(charts[1], note="On the host, including QEMU itself.")
         return self._page(charts, range_s, note)
 
     async def of_host(self, name: str, range_s: int) -> Charts:
