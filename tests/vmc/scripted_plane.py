@@ -27,6 +27,8 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.service.vms import PREFIXES, read_inventory
 
+POOL_ADDRESS = "127.0.0.1:10809"
+FEATURES: tuple[str, ...] = ()
 LEASE_S = 2
 
 
@@ -44,7 +46,7 @@ class ScriptedPlane:
         self._pool: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        record = PoolRecord(name="default", address="127.0.0.1:10809", images=("ticker",))
+        record = PoolRecord(name="default", address=POOL_ADDRESS, images=("ticker",))
         await self.client.put(records.POOLS + "default", encode_record(record))
         for name in self.names:
             await self.power_on(name)
@@ -106,7 +108,7 @@ class ScriptedPlane:
             uuid=owner.uuid,
             generation=owner.generation,
             name="" if gone else records.export_name(vm.name, owner.uuid, owner.generation),
-            address="127.0.0.1:10809",
+            address=POOL_ADDRESS,
             closed=(before,) if before else (),
             closed_ns=now,
             opened_ns=now,
@@ -118,7 +120,14 @@ class ScriptedPlane:
         granted = await self.client.lease_grant(self.lease_s)
         qemu = "7.2" if self.alike else f"7.{int(name[1:]) + 1}"
         record = HostRecord(
-            name=name, incarnation=life, boot_id="b", accelerator="tcg", qemu=qemu, cpus=4, memory_mib=1024
+            name=name,
+            incarnation=life,
+            boot_id="b",
+            accelerator="tcg",
+            qemu=qemu,
+            cpus=4,
+            memory_mib=1024,
+            features=FEATURES,
         )
         await self.client.put(records.HOSTS + name, encode_record(record))
         lease = encode_record(HostLease(incarnation=life, since_ns=time.time_ns()))

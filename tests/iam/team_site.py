@@ -1,0 +1,46 @@
+"""A cloud with scripted hosts, IAM and the administrator ann, whose servers are processes."""
+
+from pathlib import Path
+from typing import Any
+
+import httpx
+from console_cloud import Cloud
+
+PASSWORD = "correct horse"
+
+
+class TeamSite(Cloud):
+    """``iam`` is the identity server's URL, and ``admin`` an API token of ann."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.http = httpx.Client(timeout=30, trust_env=False)
+
+    def start_iam(self) -> None:
+        self.plasma("iam", "init", "ann", "--new-password-file", "-", stdin=PASSWORD)
+        self.iam = self.serve("iam", "serve")
+        login = self.log_in("ann").json()["access_token"]
+        self.admin = self.ok("POST", f"{self.iam}/v1/api-tokens", {}, login)["token"]
+
+    def __exit__(self, *error: object) -> None:
+        self.http.close()
+        super().__exit__(*error)
+
+    def call(self, method: str, url: str, body: object = None, token: str = "") -> httpx.Response:
+        return self.http.request(method, url, json=body, headers={"Authorization": f"Bearer {token}"} if token else {})
+
+    def ok(self, method: str, url: str, body: object = None, token: str = "") -> Any:
+        """Return the answer to a call that must succeed, by default as ann."""
+        answer = self.call(method, url, body, token or self.admin)
+        assert answer.is_success, answer.text
+        return answer.json() if answer.content else None
+
+    def log_in(self, name: str, password: str = PASSWORD, **more: str) -> httpx.Response:
+        grant = {"grant_type": "password", "username": name, "password": password}
+        return self.call("POST", f"{self.iam}/v1/token", grant | more)
+
+    def add_account(self, name: str, role: str, project: str) -> str:
+        """Create a service account with a role, and return an API token for it."""
+        self.ok("POST", f"{self.iam}/v1/users/{name}", {"machine": True})
+        self.ok("PUT", f"{self.iam}/v1/bindings/{project}/{name}", {"role": role})
+        return str(self.ok("POST", f"{self.iam}/v1/api-tokens", {"user": name})["token"])
