@@ -86,7 +86,11 @@ def plan_rename(view: Mapping[str, KeyValue], networks: NetworkState, name: str,
     removed = [kind + name for kind in (*_MOVED, *_DROPPED)]
     read = {*writes, *removed, records.OWNERS + new_name, records.COPIES + spec.disk}
     compares = (mod_revision(key) == (view[key].mod_revision if key in view else 0) for key in sorted(read))
-    ops = (*(put(key, value) for key, value in writes.items()), *map(delete, removed), delete(moves, prefix=True))
+    ops: tuple[Op, ...] = (
+        *(put(key, value) for key, value in writes.items()),
+        *map(delete, removed),
+        delete(moves, prefix=True),
+    )
     return renamed, unchanged(networks).when(*compares).then(*ops, *_network_changes(networks, name, new_name))
 
 
