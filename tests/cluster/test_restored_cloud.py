@@ -65,6 +65,8 @@ def test_a_cloud_begins_with_a_backup(tmp_path: Path) -> None:
         assert plasma("kv", "get", "greeting", "--print-value-only", **here).stdout.strip() == "hello"
         machines = json.loads(plasma("cluster", "members", "-o", "json", **here).stdout)
         assert [machine["name"] for machine in machines] == ["n1"], "those that are lost may come in anew"
+        assert machines[0]["status"]["closed"]
+        wait_for(log, "The administrator is admin", new)
     finally:
         new.stop(30.0)
     assert new.returncode == 0, log.read_text()

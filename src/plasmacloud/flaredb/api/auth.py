@@ -37,7 +37,7 @@ def admit(http: web.BaseRequest, access: Access, verifier: Verifier | None, acti
     token = _token(http.headers.get("Authorization", ""))
     if access.token and hmac.compare_digest(token.encode(errors="replace"), access.token.encode()):
         return
-    tls, roster = http.get_extra_info("ssl_object"), roster_of(access.tls and access.tls.certificate)
+    tls, roster = http.get_extra_info("ssl_object"), roster_of(access.tls.certificate if access.tls else None)
     certificate = (tls.getpeercert(binary_form=True) or b"") if access.certificates and tls else None
     personal = bool(certificate) and not roster.admits(certificate)
     if verifier is not None and (token or personal):
@@ -65,7 +65,7 @@ def admit(http: web.BaseRequest, access: Access, verifier: Verifier | None, acti
 
 def admit_scraper(http: web.BaseRequest, access: Access, verifier: Verifier | None) -> None:
     """Authorize a request for this server's own metrics, which only a closed cluster restricts."""
-    if roster_of(access.tls and access.tls.certificate).closed:
+    if roster_of(access.tls.certificate if access.tls else None).closed:
         admit(http, access, verifier, "metrics.read", EVERYWHERE)
 
 

@@ -1,5 +1,6 @@
 """The steps of ``disaster-recovery``: all machines and disks are destroyed, and rebuilt from a backup and its key."""
 
+import secrets
 import time
 from typing import Any
 
@@ -62,12 +63,12 @@ async def _populate(rig: ClusterRig) -> None:
         text = rig.config(host).read_text()
         rig.config(host).write_text(text.replace("[host]\n", f'[host]\nstop-timeout = "3{host[1]}s"\n'))
     (image := rig.data / "image.raw").write_bytes(slow_guest.IMAGE)
-    (password := rig.data / "password").write_text("a password for the lab")
+    (password := rig.data / "password").write_text(secrets.token_urlsafe(18))
     (samples := rig.data / "samples.txt").write_text(
         "".join(f"lab count={number} {time.time_ns() - number * 10**9}\n" for number in range(_SAMPLES))
     )
     await rig.plasma("h1", "image", "import", image, "--as", "golden")
-    await rig.plasma("h1", "iam", "init", "ann", "--new-password-file", password)
+    await rig.plasma("h1", "iam", "init", "ann", "--again", "--new-password-file", password)
     await rig.plasma("h1", "network", "create", "lan", "--subnet", "10.9.0.0/24", "--backend", "socket")
     await rig.plasma("h1", "vm", "launch", "ticker", "unused", "--network", "lan", "--stopped")
     await rig.plasma("h1", "vm", "launch", "ticker", "db", "--network", "lan")

@@ -1,4 +1,7 @@
-"""The steps of ``cluster-upgrade``: three machines go from the previous release to this one under Linux guests."""
+"""The steps of ``cluster-upgrade``: three machines go from the previous release to this one under Linux guests.
+
+The upgraded cluster is then closed, while the supervisors of the previous release are still running.
+"""
 
 import asyncio
 import time
@@ -31,6 +34,10 @@ async def drive_upgrade(rig: ClusterRig) -> None:
         await _until_committing(rig)
 
     rig.python = str(new / "bin" / "python")
+    await rig.plasma("h1", "cluster", "close")
+    for machine in await rig.ask("h1", "cluster", "members"):
+        rig.observe("upgraded", f"{machine['name']} has closed its ports", ok=machine["status"]["closed"])
+    await _until_committing(rig)
     await rig.until_protected()
     for vm in _VMS:
         await rig.plasma("h1", "vm", "stop", vm)
