@@ -4,18 +4,21 @@ Everything that belongs to the second team has the word ``zebra`` in its name, s
 """
 
 import asyncio
+import base64
 import contextlib
+import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from typing import Any, get_args
 
 import httpx
 import msgspec
 import pytest
-from running_plane import Store
+from running_plane import Plasma, Store
 from scripted_plane import ScriptedPlane
 
 from plasmacloud.base.address import Address
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.actor import Actor
@@ -26,6 +29,7 @@ from plasmacloud.iam import plans
 from plasmacloud.iam.changes import change as change_iam
 from plasmacloud.iam.project_contents import release_project
 from plasmacloud.operations.api.app import make_app
+from plasmacloud.operations.api.state import Part
 from plasmacloud.vmc.api.events import _events
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.controller.task import run_controller
@@ -164,7 +168,17 @@ async def test_no_route_shows_or_changes_the_objects_of_the_other_team(cloud: Cl
                 response = await cloud.send("ann", method, re.sub(r"\{\w+\}", "x", path), {})
                 assert response.status_code == 403 or ("/tasks/" in path and response.is_client_error), (method, path)
     assert shown >= 5
+    everything = "&".join(f"part={part}" for part in get_args(Part))
+    for user in ROLES:
+        state = await cloud.ok(user, "GET", f"/v1/state?{everything}&protections=true")
+        values = b"".join(base64.b64decode(record["value"]) for record in state["records"])
+        assert (b"zebra" in values) == ("zebra" in str(state)) == (user != "ann")
+        counts = re.findall(r"(?m)^plasma_vmc_vms\S* (\S+)", (await cloud.send(user, "GET", "/metrics")).text)
+        assert sum(map(float, counts)) == {"root": 4, "ann": 1, "bob": 3}[user]
     assert {kv.key: kv.value for kv in await cloud.client.get(records.VMS, prefix=True)} == before
+    launched = await cloud.ok("ann", "POST", "/v1/vms", VM | {"name": "big@shop", "memory_mib": 900})
+    assert "zebra" not in str(launched)  # Its warnings are about the capacity of the whole cluster.
+    await cloud.ok("ann", "DELETE", "/v1/vms/big@shop?force=true&wait=50s")
     assert [vm["name"] for vm in await cloud.ok("ann", "GET", "/v1/vms")] == ["web@shop"]
     assert len(await cloud.ok("root", "GET", "/v1/vms")) == 4
     assert len(await cloud.ok("root", "GET", "/v1/vms?project=zebra")) == 3
@@ -369,3 +383,17 @@ async def test_a_project_is_deleted_only_when_it_is_empty(cloud: Cloud) -> None:
     await delete()
     assert not (await cloud.client.get("/plasmacloud/projects/", prefix=True)).kvs
     await cloud.refused("root", "PUT", "/v1/networks/lan@shop", LAN, "there is no project")
+
+
+def test_the_quota_commands(vm_store: Store, plasma: Plasma) -> None:
+    plasma("kv", "del", "/", "--prefix")
+    assert "there is no project" in plasma("quota", "show", "shop").output
+    plasma("kv", "put", iam.PROJECTS + "shop", '{"name": "shop"}')
+    said = plasma("quota", "set", "shop", "--cpus", "4", "--memory", "1GiB", "--allow-network", "bridge:br0/7").output
+    assert re.search(r"shop +0 +0 of 4 .* of 1(\.0)? GiB .* bridge:br0/7", said), said
+    plasma("quota", "set", "shop", "--cpus", "unlimited", "--deny-network", "bridge:br0/7")
+    limits = json.loads(plasma("quota", "show", "shop", "-o", "json").output)["limits"]
+    assert (limits["cpus"], limits["memory_mib"], limits["networks"]) == (None, 1024, [])
+    for wrong in ((), ("--cpus", "-1"), ("--allow-network", "user/7"), ("--allow-addresses", "10.0.0.1/24")):
+        result = plasma("quota", "set", "shop", *wrong)
+        assert result.exit_code in (ExitCode.USAGE, ExitCode.CONFIG), result.output

@@ -19,7 +19,7 @@ _UNLIMITED = "unlimited"
 class _Limit(ParamType[int | str]):
     """A count or a size, or the word ``unlimited``."""
 
-    def __init__(self, amount: click.ParamType) -> None:
+    def __init__(self, amount: "click.ParamType[int]") -> None:
         self.name = amount.name
         self._amount = amount
 
