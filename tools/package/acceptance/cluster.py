@@ -59,14 +59,14 @@ class Cluster:
         return self.machines[int(wait_for(f"{vm} to run", find)[1]) - 1]
 
 
-def last_commit(machine: Machine, vm: str, after: int = 0) -> Commit:
-    """Wait until a database guest has acknowledged a transaction above ``after``, and return its newest."""
+def last_commit(machine: Machine, vm: str) -> Commit:
+    """Wait for a database guest's next transaction, and return it. Saved output may be from an earlier boot."""
 
-    def find() -> Commit | None:
-        commits = [record for record in _console(machine, vm) if isinstance(record, Commit)]
-        return commits[-1] if commits and commits[-1].number > after else None
+    def newest() -> Commit | None:
+        return next((record for record in reversed(_console(machine, vm)) if isinstance(record, Commit)), None)
 
-    return wait_for(f"{vm} to commit a transaction above {after}", find)
+    saved = wait_for(f"the first transaction of {vm}", newest)
+    return wait_for(f"{vm} to commit another transaction", lambda: now if (now := newest()) != saved else None)
 
 
 def expect_restart_without_loss(machine: Machine, vm: str, before: Commit) -> None:
@@ -82,7 +82,7 @@ def expect_restart_without_loss(machine: Machine, vm: str, before: Commit) -> No
 
 def expect_no_restart(machine: Machine, vm: str, before: Commit) -> None:
     """Check that a database guest still commits, and has not been restarted."""
-    now = last_commit(machine, vm, after=last_commit(machine, vm, after=before.number).number)
+    now = last_commit(machine, vm)
     expect(now.boot == before.boot, f"{vm} was restarted")
     print(f"{vm} kept running, from transaction {before.number} to {now.number}\n")
 

@@ -21,14 +21,17 @@ _HEADERS = 28
 _BLOCK = 64 * 1024
 
 
+def add_network_role(machine: Machine) -> None:
+    """Configure and start the network role."""
+    table = f'[network]\ntunnel-interface = "eth1"\ntunnel-address = "10.1.0.{machine.number}/24"\nuplink = ["eth2"]'
+    machine.run(f"cat >>/etc/plasma/server.toml <<END\n\n{table}\nEND\nplasma server --reload")
+
+
 def set_up_networks(cluster: Cluster) -> None:
     """Set up OVN, a network with two VMs, a router, a security group and a floating address."""
     first = cluster.first
     for machine in cluster.machines:
-        table = (
-            f'[network]\ntunnel-interface = "eth1"\ntunnel-address = "10.1.0.{machine.number}/24"\nuplink = ["eth2"]'
-        )
-        machine.run(f"cat >>/etc/plasma/server.toml <<END\n\n{table}\nEND\nplasma server --reload")
+        add_network_role(machine)
     first.retry("plasma network status", "any one host may die")
     cluster.wait_until_ready()
     first.run("plasma image import /mnt/nas/web.img --as web")
@@ -60,6 +63,14 @@ def check_networks(cluster: Cluster) -> None:
         first.in_guest("web2", f"ping -c 3 -W 10 -s {size} {REMOTE_SERVER}")
     _migrate_under_load(cluster)
     first.run("plasma network status")
+    first.run("plasma vm delete web2 --force")
+
+
+def expect_floating_address(cluster: Cluster) -> None:
+    """Check that web1 answers from outside, if the networks have been set up."""
+    if "web1" in cluster.first.read("plasma vm list"):
+        wait_for("web1 to answer at its floating address", lambda: _ping(_MTU)[0] == 0)
+        print(f"outside: web1 answers at {_FLOATING}\n")
 
 
 def _check_nat(machine: Machine, vm: str, source: str) -> None:
@@ -134,7 +145,9 @@ def _check_path_mtu() -> None:
 def _ping(size: int) -> tuple[int, int]:
     """Send an echo request that must not be fragmented. Return the answer's ICMP type and its next-hop MTU field."""
     ip_mtu_discover, ignore_known_path_mtu = 10, 3
-    request = struct.pack("!BBH", 8, 0, 0xF7FF).ljust(size - 20, b"\0")  # The zeros do not change the checksum.
+    identifier = 1  # The userspace switch's connection tracker drops echo requests with the identifier 0.
+    checksum = 0xFFFF - 0x0800 - identifier
+    request = struct.pack("!BBHH", 8, 0, checksum, identifier).ljust(size - 20, b"\0")
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as raw:
         raw.setsockopt(socket.IPPROTO_IP, ip_mtu_discover, ignore_known_path_mtu)
         raw.settimeout(5)

@@ -11,6 +11,7 @@ from tools.package.acceptance.cluster import (
     on_each,
 )
 from tools.package.acceptance.machines import POOL, Machine
+from tools.package.acceptance.networks import add_network_role, expect_floating_address
 
 _APT = "apt-get -y -qq -o Dpkg::Use-Pty=0"
 _BACKUPS = "/mnt/nas/plasma"
@@ -39,15 +40,15 @@ def reboot(cluster: Cluster) -> None:
     host.reboot()
     expect_restart_without_loss(host, "db1", before)
     cluster.wait_until_protected()
+    expect_floating_address(cluster)
 
 
 def replace_disk(cluster: Cluster) -> None:
     """Break the drive with the VM's primary replica, and replace it."""
     before, first = last_commit(cluster.first, "db1"), cluster.first
     first.run("plasma pool list")
-    primary = re.search(r"(?m)^ *(?:disk|storage|primary)\b.*?10\.0\.0\.(\d)", first.run("plasma vm show db1"), re.I)
-    assert primary is not None
-    broken = cluster.machines[int(primary[1]) - 1]
+    details = first.run("plasma vm show db1")
+    (broken,) = [machine for machine in cluster.machines if f" at {machine.address}:" in details]
     broken.break_drive("first")
     expect_no_restart(first, "db1", before)
     broken.run("plasma status", check=False)
@@ -58,7 +59,7 @@ def replace_disk(cluster: Cluster) -> None:
     broken.run(f"umount {POOL}; sed -i s/first/spare/ /etc/fstab; systemctl daemon-reload; mount {POOL}")
     broken.run(f"plasma disk replaced {POOL}")
     broken.run("systemctl start plasma")
-    broken.retry(f"plasma host undrain {broken.name} --bring-back")
+    broken.run(f"plasma host undrain {broken.name} --bring-back")
     cluster.wait_until_protected()
     broken.retry(f"ls {POOL}/images", "database")
     broken.run("plasma image list")
@@ -79,7 +80,7 @@ def restore_vm(cluster: Cluster) -> None:
         machine.run(f"sed -i 's|^\\[backup\\]|{table}|' /etc/plasma/server.toml; plasma server --reload")
     first.retry("plasma backup status | grep '^vms/db1 .* ok'")
     first.retry("plasma backup status")
-    first.run("plasma vm delete db1 --yes")
+    first.run("plasma vm delete db1 --force")
     first.run(f"plasma backup restore-vm {_BACKUPS} db1 {_KEY} --start")
     expect_restart_without_loss(first, "db1", before)
     cluster.wait_until_protected()
@@ -101,6 +102,7 @@ def upgrade(cluster: Cluster) -> None:
     first.run("plasma cluster members")
     expect_no_restart(first, "db1", before)
     cluster.wait_until_protected()
+    expect_floating_address(cluster)
 
 
 def replace_machine(cluster: Cluster) -> None:
@@ -116,6 +118,9 @@ def replace_machine(cluster: Cluster) -> None:
     _install_package(lost, "new.deb")
     token = re.findall(r"\S{40,}", other.run("plasma cluster token"))[0]
     lost.run(f"plasma cluster join {token} --systemd")
+    if "[network]" in other.read("cat /etc/plasma/server.toml"):
+        add_network_role(lost)
+    cluster.wait_until_protected()
     lost.retry(f"ls {POOL}/images", "database")
     lost.run("plasma cluster members")
     lost.run("plasma doctor", check=False)
@@ -125,7 +130,7 @@ def restore_cluster(cluster: Cluster) -> None:
     """Lose all three machines, and restore the cluster from its backups."""
     first = cluster.first
     before = last_commit(first, "db1")
-    first.run(f"plasma backup run --to {_BACKUPS} {_KEY}")
+    first.run(f"plasma backup run {_BACKUPS} {_KEY}")
     on_each(cluster.machines, Machine.cut_power)
     on_each(cluster.machines, Machine.replace)
     on_each(cluster.machines, lambda machine: _install_package(machine, "new.deb"))
@@ -134,8 +139,11 @@ def restore_cluster(cluster: Cluster) -> None:
         cluster, first.run(f"plasma cluster init --address {first.address} --systemd {flags} --disks-lost"), flags
     )
     first.run(f"plasma backup restore-all {_BACKUPS} --key-file /mnt/nas/backup.key")
+    if "[network]" in first.read("cat /etc/plasma/server.toml"):
+        first.run("plasma network rebuild --yes")
     expect_restart_without_loss(first, "db1", before)
     cluster.wait_until_protected()
+    expect_floating_address(cluster)
     first.run("plasma doctor", check=False)
 
 

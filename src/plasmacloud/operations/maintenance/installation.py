@@ -38,6 +38,7 @@ def install(source: Path, directory: Path) -> Release:
     ``source`` is a Debian package, the directory of an installed package, or a wheel. Any other virtual environment is
     used where it is.
     """
+    installer: Callable[[Path, Path], Path]
     if (source / NAME_FILE).is_file() and source.resolve().parent != directory.resolve():
         installer = _install_copy
     elif (source / "pyvenv.cfg").is_file():

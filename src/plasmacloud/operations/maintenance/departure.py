@@ -1,0 +1,12 @@
+"""Remove what the store remembers about the directories of a machine that leaves the cluster."""
+
+from plasmacloud.client import Client, Txn
+from plasmacloud.client.ops import delete
+from plasmacloud.operations.backup.records import FOLDERS, REPORTS
+from plasmacloud.vmc.storage.main import DIRECTORIES
+
+
+async def forget_directories_of(client: Client, machine: str) -> None:
+    """Let a new machine of this name start with empty directories, which would otherwise count as unmounted disks."""
+    identities = (delete(f"{prefix}{machine}:", prefix=True) for prefix in (DIRECTORIES, FOLDERS))
+    await client.txn(Txn().then(*identities, delete(REPORTS + machine)))
