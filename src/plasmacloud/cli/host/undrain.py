@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
 
+_START_TIMEOUT_S = 180
 _MIGRATION_TIMEOUT_S = 3600.0
 """Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
 
@@ -40,6 +41,8 @@ def undrain(settings: CloudSettings, name: str, bring_back: bool) -> None:
     async def work(cloud: "Cloud") -> tuple[bool, tuple[str, ...]]:
 
         away = await cloud.evacuated_vms(name) if bring_back else ()
+        if away:
+            await _wait_until_ready(cloud, name)
         return await cloud.undrain(name), away
 
     was_drained, away = settings.run(work)
@@ -53,6 +56,20 @@ def undrain(settings: CloudSettings, name: str, bring_back: bool) -> None:
         click.echo(f"VMs moved back: {', '.join(safe(vm) for vm in away if vm not in stayed) or 'none'}")
     if stayed:
         raise _NotBack("\n  ".join(["not all VMs could move back", *map(safe, stayed.values())]))
+
+
+async def _wait_until_ready(cloud: "Cloud", name: str) -> None:
+    """Wait for a host that is still starting, because undraining it forgets which VMs should return."""
+    import asyncio
+
+    for waited_s in range(_START_TIMEOUT_S):
+        host = (await cloud.inventory()).hosts.get(name)
+        if host is None or host.ready:
+            return
+        if not waited_s:
+            errors.say(f"waiting for {safe(name)} to start")
+        await asyncio.sleep(1)
+    raise PlasmaError(f"{name} is not running, so it stays drained", hint="start it, and run this command again")
 
 
 def _bring_back(settings: CloudSettings, host: str, away: tuple[str, ...]) -> dict[str, str]:
