@@ -21,7 +21,12 @@ def hosts_page(scene: PageContext) -> Page:
     lines = tuple(sorted(now.hosts, key=lambda line: (line.may_die is not False, line.may_die is None)))
     alive = [line for line in lines if line.may_die is not None]
     safe = sum(bool(line.may_die) for line in alive)
-    level = Level.PASS if safe == len(alive) else Level.WARN
+    level, said = Level.PASS, "Any one host may die"
+    if safe < len(alive) or not alive:
+        level, said = (
+            Level.WARN,
+            f"{len(alive) - safe} of {len(alive)} hosts must not die" if alive else "No host is alive",
+        )
     count = [f"{len(alive)} of {len(lines)} ", el("small", "alive")]
     rows: list[list[Child]] = [
         [
@@ -37,13 +42,16 @@ def hosts_page(scene: PageContext) -> Page:
     return Page(
         title="Hosts",
         at="/hosts",
-        said=f"{safe} of {len(alive)} hosts may die",
+        said=said,
         hint="host drain h1 --reason 'new memory'",
         top={
-            "verdict": components.banner(level, f"{safe} of {len(alive)} hosts may die", count),
+            "verdict": components.banner(level, said, count),
             "hosts": components.host_map(lines),
-            "table": components.table(
-                ["host", "state", "acceleration", "QEMU", "drain reason", components.ACTIONS], rows, label="Hosts"
+            "table": components.listing(
+                "Details",
+                ["host", "state", "acceleration", "QEMU", "drain reason", components.ACTIONS],
+                rows,
+                "There are no hosts yet.",
             ),
         },
     )

@@ -22,7 +22,7 @@ def projects_page(scene: PageContext) -> Page:
         title="Projects",
         at="/projects",
         top={
-            "verdict": components.heading("Projects", "What each project uses, of its quota if it has one."),
+            "verdict": components.heading("Projects", "The usage and the quota of each project."),
             "tools": el("div", paging.search_box(scene, "Search projects"), actions(create), class_="tools"),
             "quotas": paging.paged_table(
                 scene,

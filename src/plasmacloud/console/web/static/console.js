@@ -43,6 +43,11 @@ setInterval(() => {
 }, 100);
 
 let source, again;
+let requests = 0; // in progress, from forms or the command bar
+
+function reload() { // a reload would discard what the user has typed, or the result that they are waiting for
+  if (!requests && !$("dialog").open) location.reload();
+}
 
 function follow() { // browsers allow only six connections per server, so hidden tabs poll instead of streaming
   clearTimeout(again);
@@ -55,10 +60,10 @@ function follow() { // browsers allow only six connections per server, so hidden
     $("icon").href = BASE + news.icon;
     for (const [id, html] of Object.entries(news.parts)) show(id, html);
   });
-  source.addEventListener("gone", () => location.reload());
+  source.addEventListener("gone", reload);
   source.addEventListener("tick", (event) => {
     const tick = JSON.parse(event.data);
-    if (tick.version !== document.body.dataset.version) location.reload();
+    if (tick.version !== document.body.dataset.version) reload();
     heard = performance.now() - tick.age_ms;
     $("live").textContent = tick.now;
     if (document.hidden) { source.close(); again = setTimeout(follow, HIDDEN_MS); }

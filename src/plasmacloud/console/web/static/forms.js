@@ -45,13 +45,22 @@ function say(text, failed = false) {
 }
 
 async function execute(plan, file, options) {
+  requests += 1;
+  try {
+    return await carryOut(plan, file, options);
+  } finally {
+    requests -= 1;
+  }
+}
+
+async function carryOut(plan, file, options) {
   const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"), ...plan.request.headers };
   const result = await send({ ...plan.request, headers, body: file ?? plan.request.body }, options);
-  const vm = result, status = vm.status?.state ? vm.status : null, notes = [...result.warnings ?? [], ...result.remarks ?? []];
+  const status = result.status?.state ? result.status : null, notes = [...result.warnings ?? [], ...result.remarks ?? []];
   if (result.verified === false) throw new Error(sentence(`The backup ${result.name} failed its test restore: ${result.problem}`));
   if (status?.needs_restart?.length) notes.push(`Restart the VM to apply: ${status.needs_restart.join(", ")}`);
-  if (status?.stayed && plan.request.path.includes("/migrate")) throw new Error(sentence(`${vm.name} was not migrated: ${status.stayed}`));
-  const state = status && `${vm.name} is ${status.state}${status.reason ? `: ${status.reason}` : ""}`;
+  if (status?.stayed && plan.request.path.includes("/migrate")) throw new Error(sentence(`${result.name} was not migrated: ${status.stayed}`));
+  const state = status && `${result.name} is ${status.state}${status.reason ? `: ${status.reason}` : ""}`;
   const message = [plan.done, state, ...notes].filter(Boolean).map(sentence).join(" ");
   if (plan.then) await visit(plan.then, message);
   else say(message);
@@ -61,6 +70,7 @@ async function execute(plan, file, options) {
 async function visit(path, message) { // the console learns of a new object a moment after the API has stored it
   for (let tries = 0; tries < 25 && (await fetch(BASE + path)).status === 404; tries++) await new Promise((done) => setTimeout(done, 200));
   sessionStorage.setItem("plasma-notice", message);
+  source.close();
   location.assign(BASE + path);
 }
 
