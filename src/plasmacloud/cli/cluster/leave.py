@@ -120,9 +120,10 @@ def _stop(machine: "MachineConfig") -> None:
 
 
 async def _forget_roles(client: "Client", name: str) -> None:
-    """Delete the host and network records of a stopped machine."""
+    """Delete the host, network and directory records of a stopped machine."""
     from plasmacloud.common.network_model.changes import remove_host
     from plasmacloud.common.network_model.errors import UnknownName
+    from plasmacloud.operations.maintenance.departure import forget_directories_of
     from plasmacloud.vmc.service import hosts
 
     try:
@@ -131,6 +132,7 @@ async def _forget_roles(client: "Client", name: str) -> None:
         pass  # never a host, or already removed
     with contextlib.suppress(UnknownName):
         await remove_host(client, name)
+    await forget_directories_of(client, name)
 
 
 async def _remove_lost(client: "Client", name: str) -> None:
