@@ -61,6 +61,10 @@ def _storm(turn: Turn, *options: str, scenario: str = "storm") -> Sequence[str]:
     return (*PLASMA, "lab", "run", scenario, turn.minutes, f"--seed={turn.seed}", f"--out={turn.out}", *options)
 
 
+def _client(name: str, turn: Turn) -> Sequence[str]:
+    return (sys.executable, "tests/vmc/ec2_clients_run.py", name, f"--out={turn.out}")
+
+
 STAGES = {
     "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(1))),
     "sim-vms": Stage("simulated VM failovers and migrations", lambda turn: (*PLASMA, "sim", "vms", turn.seeds(50))),
@@ -74,6 +78,12 @@ STAGES = {
     "vm-disks": Stage(
         "random power cuts, disk errors, hangs and full disks under Linux guests",
         lambda turn: _storm(turn, scenario="vm-disk-storm"),
+    ),
+    "opentofu": Stage(
+        "the OpenTofu example, with a host failure between two empty plans", lambda turn: _client("opentofu", turn)
+    ),
+    "ansible": Stage(
+        "the Ansible example, which must change nothing the second time", lambda turn: _client("ansible", turn)
     ),
 }
 
