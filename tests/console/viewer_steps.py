@@ -190,7 +190,8 @@ def query_box_draws_and_lists_alerts(cloud: BrowserCloud) -> None:
         expect(page.locator(".query i")).to_have_count(0)
     with cloud.page(OUTSIDER, "/series") as page:
         expect(page.locator(".query")).to_contain_text("no tenant that you can read")
-        assert page.request.get(f"{cloud.url}/series/alerts?tenant=default").status == 403
+        assert page.request.get(f"{cloud.url}/series/alerts").json()["count"] == 0
+        assert page.request.get(f"{cloud.url}/series/query?tenant=default&promql=up").status == 403
     assert cloud.script_errors == []
 
 

@@ -66,7 +66,7 @@ def pool_chart(pool: str, points: Sequence[PoolPoint], ahead_s: float) -> Chart:
     """Return the chart of a pool's usage, with its trend extended by ``ahead_s``. ``points`` must not be empty."""
     (now_s, used, size), rate = points[-1], growth(points)
     times, gap = [at_s for at_s, _, _ in points], list[float | None]([None] * len(points))
-    lines = [Line("used", [*(each[1] for each in points), None])]
+    lines = [Line("used on all servers", [*(each[1] for each in points), None])]
     end_s = now_s + ahead_s
     if rate is None:
         note = "The forecast needs ten minutes of history at the current capacity."

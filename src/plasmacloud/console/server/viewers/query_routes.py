@@ -1,5 +1,6 @@
 """The query box and the firing alerts of the Metrics page. As in FlareDB, a tenant is the project of its name."""
 
+import asyncio
 import time
 from typing import Annotated, Final
 
@@ -25,10 +26,11 @@ class FiringAlert(msgspec.Struct, frozen=True, rename={"since": "activeAt"}):
     state: str
     since: str = ""
     annotations: dict[str, str] = {}
+    tenant: str = ""
 
 
 class FiringAlerts(msgspec.Struct, frozen=True):
-    """The first alerts of a tenant, critical ones first, and the number of all that fire."""
+    """The first alerts, critical ones first, and the number of all that fire."""
 
     alerts: list[FiringAlert]
     count: int
@@ -37,7 +39,7 @@ class FiringAlerts(msgspec.Struct, frozen=True):
 @get("/series/tenants", opt=lists(_READ), sync_to_thread=False)
 def list_tenants(request: AnyRequest, flaredb: FlareDb) -> list[str]:
     """Return the tenants that the user may read."""
-    return [tenant for tenant in flaredb.tenants if actor_of(request.scope).may_in(_READ, tenant)]
+    return _readable(request, flaredb)
 
 
 @get("/series/query", opt=lists(_READ))
@@ -59,10 +61,15 @@ async def run_query(
 
 
 @get("/series/alerts", opt=lists(_READ))
-async def list_alerts(request: AnyRequest, flaredb: FlareDb, tenant: str) -> FiringAlerts:
-    """Return the firing alerts of a tenant."""
-    data = await flaredb.ask(tenant, "/api/v1/alerts", {}, _admit(request, flaredb, tenant))
-    firing = [each for each in msgspec.convert(data["alerts"], list[FiringAlert]) if each.state == "firing"]
+async def list_alerts(request: AnyRequest, flaredb: FlareDb) -> FiringAlerts:
+    """Return the firing alerts of all tenants that the user may read."""
+
+    async def of(tenant: str) -> list[FiringAlert]:
+        data = await flaredb.ask(tenant, "/api/v1/alerts", {}, _admit(request, flaredb, tenant))
+        return msgspec.convert([each | {"tenant": tenant} for each in data["alerts"]], list[FiringAlert])
+
+    found = await asyncio.gather(*map(of, _readable(request, flaredb)))
+    firing = [each for alerts in found for each in alerts if each.state == "firing"]
     firing.sort(key=lambda each: (each.labels.get("severity") != "critical", each.labels.get("alertname", "")))
     return FiringAlerts(firing[:_MAX_ALERTS], len(firing))
 
@@ -77,6 +84,10 @@ def series_name(labels: dict[str, str]) -> str:
     )
     name = labels.get("__name__", "")
     return f"{name}{{{pairs}}}" if pairs or not name else name
+
+
+def _readable(request: AnyRequest, flaredb: FlareDb) -> list[str]:
+    return [tenant for tenant in flaredb.tenants if actor_of(request.scope).may_in(_READ, tenant)]
 
 
 def _admit(request: AnyRequest, flaredb: FlareDb, tenant: str) -> str:

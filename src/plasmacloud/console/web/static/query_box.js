@@ -30,12 +30,12 @@ export async function start(section, signal) {
     show(answer);
   });
   let listed = "";
-  const listAlerts = regularly(signal, () => 10000, async (wanted) => {
-    const answer = await call("/series/alerts", { tenant: tenant.value }).catch((error) => ({ alerts: [], problem: error.message }));
-    if (!wanted() || listed === (listed = JSON.stringify([tenant.value, answer]))) return;
+  regularly(signal, () => 10000, async (wanted) => {
+    const answer = await call("/series/alerts").catch((error) => ({ alerts: [], problem: error.message }));
+    if (!wanted() || listed === (listed = JSON.stringify(answer))) return;
     const part = answer.count > answer.alerts.length ? `; the first ${answer.alerts.length} are shown` : "";
-    alertStatus.textContent = answer.problem ? `Unknown: ${answer.problem}.` : `${answer.count || "None"} in the tenant ${tenant.value}${part}`;
-    alerts.replaceChildren(answer.alerts.length ? table("Firing alerts", ["alert", "since", "summary", "labels"], answer.alerts.map(alertRow)) : "");
+    alertStatus.textContent = answer.problem ? `Unknown: ${answer.problem}.` : `${answer.count || "None"} in the tenants that you can read${part}`;
+    alerts.replaceChildren(answer.alerts.length ? table("Firing alerts", ["alert", "since", "summary", "tenant", "labels"], answer.alerts.map(alertRow)) : "");
   });
 
   form.addEventListener("submit", (event) => {
@@ -46,15 +46,15 @@ export async function start(section, signal) {
     runQuery();
   });
   for (const choice of [tenant, period]) choice.addEventListener("change", () => promql.value && form.requestSubmit());
-  tenant.addEventListener("change", listAlerts);
 }
 
-function alertRow({ labels: { alertname, severity, ...labels }, annotations, activeAt }) {
+function alertRow({ labels: { alertname, severity, ...labels }, annotations, activeAt, tenant }) {
   const critical = severity === "critical", command = annotations.command ? element("code", {}, visible(annotations.command)) : null;
   return [
     element("b", { className: critical ? "fail" : "warn" }, `${critical ? "✕" : "!"} ${visible(alertname ?? "")}`),
     activeAt ? utc(new Date(activeAt)) : "",
     element("span", {}, visible(annotations.summary ?? annotations.description ?? ""), command && element("br"), command),
+    tenant,
     visible(Object.entries(labels).map(([name, value]) => `${name}=${value}`).join(", ")),
   ];
 }
