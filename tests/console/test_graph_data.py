@@ -16,6 +16,8 @@ from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.console.server.viewers.charts import growth, pool_chart
 from plasmacloud.console.server.viewers.flaredb_client import times_of
 from plasmacloud.console.server.viewers.object_store import attachment, presign
+from plasmacloud.flaredb.records import USAGE_TENANT
+from plasmacloud.operations.backup.coverage import sources_of
 from plasmacloud.vmc.api.usage import render_usage
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
 
@@ -45,6 +47,10 @@ def test_the_forecast_says_when_a_pool_is_full(used: list[float], note: str) -> 
 def test_a_server_that_was_down_does_not_look_like_growth() -> None:
     assert growth([(0, 400, 1000), (HOUR, 200, 500), (2 * HOUR, 400, 1000)]) == 0
     assert growth([(0, 200, 500), (HOUR, 400, 1000)]) is None
+
+
+def test_nobody_is_asked_to_back_up_the_history_of_the_graphs() -> None:
+    assert list(sources_of(Story(1).snapshot().inventory, {}, ["default", USAGE_TENANT])) == ["metrics/default"]
 
 
 def test_refreshes_query_the_same_times() -> None:
