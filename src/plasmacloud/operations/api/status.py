@@ -79,8 +79,8 @@ def project_report(inventory: Inventory, protections: Mapping[str, Protection], 
         return Advice(subject=name, says=says, command=f"plasma vm show {name}", down=name in down)
 
     up = len(wanted) - len(down)
-    outlook = f"{len(exposed)} would not survive" if exposed else "they would survive"
-    sentence = f"{up} of your {len(wanted)} VMs {'is' if up == 1 else 'are'} running"
+    outlook = f"{len(exposed)} would not survive" if exposed else f"{'it' if up == 1 else 'all'} would survive"
+    sentence = f"Your VMs: {up} of {len(wanted)} running"
     return StatusReport(
         time=_moment(now_ns),
         may_die=not down and not exposed,

@@ -7,6 +7,7 @@ another server only if it certainly changed nothing. Otherwise the error says th
 import asyncio
 import contextlib
 import functools
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
@@ -21,7 +22,7 @@ from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.client.errors import OutcomeUnknown, Unavailable
 from plasmacloud.common.http_api.http_client import MAX_ANSWER_BYTES, Url
-from plasmacloud.common.http_api.http_session import Attempt, HttpFailed
+from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 from plasmacloud.vmc.service.vms import VmError
 
 T = TypeVar("T")
@@ -72,6 +73,35 @@ def _refusal(server: Url, status: int, body: bytes) -> Exception:
 def _target(path: str, query: Query | None) -> str:
     pairs = {name: str(it).lower() if isinstance(it, bool) else it for name, it in (query or {}).items() if it != ""}
     return f"{path}?{urlencode(pairs, doseq=True)}" if pairs else path
+
+
+class _Connector(aiohttp.TCPConnector):
+    """Remembers its connections, because aiohttp forgets one that it has begun to close."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.transports = weakref.WeakSet[asyncio.Transport]()
+
+    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **kwargs)
+        if connection.transport is not None:
+            self.transports.add(connection.transport)
+        return connection
+
+
+@contextlib.asynccontextmanager
+async def open_api(target: ApiTarget) -> AsyncIterator["ApiConnection"]:
+    """Yield the API, and afterwards drop all connections without waiting for the servers to end their TLS sessions."""
+    connector = _Connector()
+    try:
+        async with open_session(connector) as session:
+            yield ApiConnection(target, session)
+    finally:
+        for transport in list(connector.transports):
+            with contextlib.suppress(
+                AttributeError
+            ):  # Python 3.11 raises it for a TLS transport that was closed twice.
+                transport.abort()
 
 
 class ApiConnection:

@@ -66,17 +66,16 @@ class CloudSettings:
         """Run ``work`` with the API, which on a cluster machine is that machine's. Without any, raise `ConfigError`."""
         import asyncio
 
-        from plasmacloud.cli.common.cloud.api_connection import ApiConnection
+        from plasmacloud.cli.common.cloud.api_connection import open_api
         from plasmacloud.cli.common.cloud.choice import own_api
-        from plasmacloud.common.http_api.http_session import open_session
 
         target = self._api or own_api(self._settings)
         if target is None:
             raise ConfigError("this command works only through the API", hint=hint)
 
         async def main() -> T:
-            async with open_session() as session:
-                return await work(ApiConnection(target, session))
+            async with open_api(target) as api:
+                return await work(api)
 
         return asyncio.run(main())
 

@@ -1,11 +1,15 @@
 """Requests to upload, list and delete the images of a pool."""
 
+import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_file, list_everywhere, until_known
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.storage.images.ova import Appliance
@@ -16,6 +20,8 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 DEFAULT_MAX_BYTES: Final = 100 << 30
+_UNLISTED_S: Final = 5.0
+_LOOK_S: Final = 0.05
 
 
 class ImageUpload(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,3 +119,14 @@ async def delete_image(
         hint = "start or delete the VM first, or use --force"
         raise ImageRefused(f"{who} still needs image {name} to create its disk", hint=hint)
     await delete_everywhere(places, name)
+    await _until_unlisted(client, pool, name)
+
+
+async def _until_unlisted(client: "Client", pool: str, name: str) -> None:
+    """Wait until the pool's record has no file of this name. An import that follows would trust the outdated entry."""
+    with contextlib.suppress(TimeoutError, ClientError):  # The image is deleted even if the wait fails.
+        async with asyncio.timeout(_UNLISTED_S):
+            while (record := (await client.get(POOLS + pool)).first) is not None:
+                if name not in decode_record(record.value, PoolRecord).image_bytes:
+                    return
+                await asyncio.sleep(_LOOK_S)
