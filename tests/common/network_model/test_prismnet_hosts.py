@@ -10,7 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from plasmacloud.cli.main import cli
-from plasmacloud.client import Client
+from plasmacloud.client import Client, SyncClient
+from plasmacloud.common.authorization.project_limits import LIMITS
+from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.network_model.health import gateways
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
@@ -144,6 +146,38 @@ def arrives(cloud, source, machine, address, *flags):
     assert cloud.on(machine, "nft", f"add table inet t; delete table inet t; {rule}").returncode == 0
     cloud.on(source, "curl", "--noproxy", "*", "-m", "0.7", *flags, f"http://{address}:22/")
     return "packets 0 " not in cloud.on(machine, "nft", "list table inet t").stdout
+
+
+def test_a_project_with_the_same_subnet_meets_others_only_at_public_addresses(cloud):
+    """The guest c moves to a project, keeps its address, and makes the other project's router its next hop."""
+    lines = """create back@shop --subnet 10.0.2.0/24
+    port create c@shop --network back@shop --host h3
+    router create gw@shop --network back@shop --address 192.0.2.40/24 --via 192.0.2.10
+    group create db@shop --member c@shop --allow tcp/22 --allow tcp/80 --allow 'tcp/81 from db'
+    floating create www@shop --address 192.0.2.41 --to c@shop""".splitlines()
+    with SyncClient(cloud.endpoints) as client:
+        client.put(PROJECTS + "shop", b'{"name": "shop"}')
+        client.put(LIMITS + "shop", b'{"uplink_addresses": ["public:192.0.2.40/30"]}')
+    for line in lines:
+        cloud.enter(f"{line} --no-wait")
+    members = cloud.settle().members
+    assert members["c@shop"].address == members["c"].address
+    try:
+        asyncio.run(cloud.site.plug("c", members["c@shop"], "10.0.2.1"))
+        eventually("its floating address", lambda: cloud.fetch(OUTSIDE, "192.0.2.41", 80) == "c")
+        eventually("the other's floating address", lambda: cloud.fetch("c", "192.0.2.20", 80) == "a")
+        assert cloud.fetch(OUTSIDE, "192.0.2.41", 81) == ""
+        assert not arrives(cloud, "c", "b", "10.0.1.3")
+        assert not arrives(cloud, "a", "c", "10.0.2.2")
+        assert "Address: 10.0.2.2" in cloud.on("c", "busybox", "nslookup", "-type=a", "c.internal", "10.0.2.1").stdout
+    finally:
+        asyncio.run(cloud.site.plug("c", members["c"], "10.0.2.1"))
+        for words in map(str.split, reversed(lines)):
+            cloud.enter(
+                " ".join(words[: words.index("create") + 2]).replace("create", "delete") + " --confirm --no-wait"
+            )
+        cloud.settle()
+    cloud.carries()
 
 
 def test_a_guest_cannot_take_another_address_or_reach_its_host(cloud):
