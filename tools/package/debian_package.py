@@ -3,6 +3,7 @@
 The package is for the Debian release on which it is built, because its binaries are for that release's Python.
 """
 
+import fcntl
 import hashlib
 import os
 import platform
@@ -47,7 +48,12 @@ def package_version(revision: int) -> str:
 
 def build_package(directory: Path, wheel: Path, lock: str, revision: int, cache: Path) -> Path:
     """Write the package into ``directory``. ``cache`` keeps the installed dependencies for the next build."""
-    version = package_version(revision)
+    with (cache / "lock").open("w") as turn:
+        fcntl.flock(turn, fcntl.LOCK_EX)  # Another build would link the cached files while tar reads them.
+        return _build_alone(directory, wheel, lock, package_version(revision), cache)
+
+
+def _build_alone(directory: Path, wheel: Path, lock: str, version: str, cache: Path) -> Path:
     dependencies = _dependencies(lock, cache)
     with tempfile.TemporaryDirectory(prefix="unfinished-", dir=cache) as scratch:
         root = Path(scratch, "root")

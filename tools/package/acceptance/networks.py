@@ -21,7 +21,7 @@ _HEADERS = 28
 _BLOCK = 64 * 1024
 
 
-def add_network_role(machine: Machine) -> None:
+def _add_network_role(machine: Machine) -> None:
     """Configure and start the network role."""
     table = f'[network]\ntunnel-interface = "eth1"\ntunnel-address = "10.1.0.{machine.number}/24"\nuplink = ["eth2"]'
     machine.run(f"cat >>/etc/plasma/server.toml <<END\n\n{table}\nEND\nplasma server --reload")
@@ -31,7 +31,7 @@ def set_up_networks(cluster: Cluster) -> None:
     """Set up OVN, a network with two VMs, a router, a security group and a floating address."""
     first = cluster.first
     for machine in cluster.machines:
-        add_network_role(machine)
+        _add_network_role(machine)
     first.retry("plasma network status", "any one host may die")
     cluster.wait_until_ready()
     first.run("plasma image import /mnt/nas/web.img --as web")

@@ -11,7 +11,7 @@ from tools.package.acceptance.cluster import (
     on_each,
 )
 from tools.package.acceptance.machines import POOL, Machine
-from tools.package.acceptance.networks import add_network_role, expect_floating_address
+from tools.package.acceptance.networks import expect_floating_address
 
 _APT = "apt-get -y -qq -o Dpkg::Use-Pty=0"
 _BACKUPS = "/mnt/nas/plasma"
@@ -74,10 +74,8 @@ def restore_vm(cluster: Cluster) -> None:
     before = last_commit(first, "db1")
     first.run("plasma backup key /etc/plasma/backup.key")
     first.run("cp /etc/plasma/backup.key /mnt/nas/")
-    table = f'[backup]\\nto = "{_BACKUPS}"\\nkey-file = "/etc/plasma/backup.key"\\nevery = "6h"'
     for machine in cluster.machines:
-        machine.read("install -m 600 /mnt/nas/backup.key /etc/plasma/")
-        machine.run(f"sed -i 's|^\\[backup\\]|{table}|' /etc/plasma/server.toml; plasma server --reload")
+        _schedule_backups(machine)
     first.retry("plasma backup status | grep '^vms/db1 .* ok'")
     first.retry("plasma backup status")
     first.run("plasma vm delete db1 --force")
@@ -115,11 +113,10 @@ def replace_machine(cluster: Cluster) -> None:
     other.run("plasma cluster members", check=False)
     other.retry(f"plasma cluster leave {lost.name}")
     lost.replace()
-    _install_package(lost, "new.deb")
+    _install_package(lost, "old.deb")
     token = re.findall(r"\S{40,}", other.run("plasma cluster token"))[0]
     lost.run(f"plasma cluster join {token} --systemd")
-    if "[network]" in other.read("cat /etc/plasma/server.toml"):
-        add_network_role(lost)
+    _schedule_backups(lost)
     cluster.wait_until_protected()
     lost.retry(f"ls {POOL}/images", "database")
     lost.run("plasma cluster members")
@@ -130,7 +127,8 @@ def restore_cluster(cluster: Cluster) -> None:
     """Lose all three machines, and restore the cluster from its backups."""
     first = cluster.first
     before = last_commit(first, "db1")
-    first.run(f"plasma backup run {_BACKUPS} {_KEY}")
+    for machine in cluster.machines:  # Each machine backs up its own configuration.
+        machine.run(f"plasma backup run {_BACKUPS} {_KEY}")
     on_each(cluster.machines, Machine.cut_power)
     on_each(cluster.machines, Machine.replace)
     on_each(cluster.machines, lambda machine: _install_package(machine, "new.deb"))
@@ -161,7 +159,7 @@ def remove(cluster: Cluster) -> None:
     host.run(
         "test ! -e /usr/lib/plasmacloud; test ! -e /usr/bin/plasma; test ! -e /etc/systemd/system/plasma.service.d"
     )
-    host.run(f"{_APT} install /mnt/nas/new.deb")
+    host.run(f"{_APT} install /mnt/nas/old.deb")
     host.run("systemctl enable --now plasma")
     expect_restart_without_loss(host, "db1", before)
     cluster.wait_until_protected()
@@ -172,6 +170,12 @@ def _install_package(machine: Machine, package: str) -> None:
     machine.run(f"mount {POOL}")
     machine.run(f"{_APT} --no-install-recommends install /mnt/nas/{package}")
     machine.read("systemctl disable --now ovn-host ovn-central openvswitch-switch")
+
+
+def _schedule_backups(machine: Machine) -> None:
+    table = f'[backup]\\nto = "{_BACKUPS}"\\nkey-file = "/etc/plasma/backup.key"\\nevery = "6h"'
+    machine.read("install -m 600 /mnt/nas/backup.key /etc/plasma/")
+    machine.run(f"sed -i 's|^\\[backup\\]|{table}|' /etc/plasma/server.toml; plasma server --reload")
 
 
 def _join_others(cluster: Cluster, invitation: str, flags: str = "") -> None:

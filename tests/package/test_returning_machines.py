@@ -1,0 +1,56 @@
+"""A machine that returns after a repair, or that replaces a lost one. `./dev package test` does both for real."""
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from etcd_process import ChainFire
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.files.identity import WrongDirectoryError
+from plasmacloud.cli.cluster.leave import _forget_roles
+from plasmacloud.cli.host import undrain
+from plasmacloud.client import Client
+from plasmacloud.control.directory_identity import claim_in_store
+from plasmacloud.operations.backup.mounts import claim_folder
+from plasmacloud.vmc.storage.main import DIRECTORIES
+
+
+def test_a_new_machine_with_a_departed_machines_name_may_have_empty_directories(tmp_path: Path) -> None:
+    async def start(client: Client, machine: str) -> None:
+        await claim_in_store(client, DIRECTORIES, machine, tmp_path / machine / "pool", what="pool directory")
+        await claim_folder(client, machine, tmp_path / machine / "backup")
+
+    async def main(store: ChainFire) -> None:
+        async with Client(store.endpoints) as client:
+            for machine in ("n1", "n10"):
+                await start(client, machine)
+                (tmp_path / machine).rename(tmp_path / f"lost-{machine}")
+            await _forget_roles(client, "n1")
+            await start(client, "n1")
+            with pytest.raises(WrongDirectoryError):
+                await start(client, "n10")
+
+    store = ChainFire(tmp_path / "store")
+    try:
+        store.start()
+        asyncio.run(main(store))
+    finally:
+        store.stop()
+
+
+def test_vms_are_brought_back_only_to_a_host_that_has_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def inventory() -> SimpleNamespace:
+        return SimpleNamespace(hosts={"n1": SimpleNamespace(ready=answers.pop(0))})
+
+    async def no_wait(_seconds: float) -> None:
+        pass
+
+    monkeypatch.setattr(asyncio, "sleep", no_wait)
+    answers = [False, False, True]
+    asyncio.run(undrain._wait_until_ready(SimpleNamespace(inventory=inventory), "n1"))
+    assert not answers
+    answers = [False] * 1000
+    with pytest.raises(PlasmaError, match="n1 is not running, so it stays drained"):
+        asyncio.run(undrain._wait_until_ready(SimpleNamespace(inventory=inventory), "n1"))
