@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from plasmacloud.flaredb.records import USAGE_TENANT
 from plasmacloud.operations.backup.records import EXCLUDED, LOST, Report
 from plasmacloud.vmc.model.inventory import Inventory
 
@@ -40,11 +41,14 @@ def vms_with_disks(inventory: Inventory) -> dict[str, int]:
 
 
 def sources_of(inventory: Inventory, buckets: Mapping[str, int], tenants: Iterable[str]) -> dict[str, int]:
-    """Return the creation time in nanoseconds (0 if unknown) of each source, by a name such as ``vms/web1``."""
+    """Return the creation time in nanoseconds (0 if unknown) of each source, by a name such as ``vms/web1``.
+
+    The tenant behind the usage graphs is no source: the platform creates it by itself, and its samples expire.
+    """
     return {
         **{f"vms/{name}": created_ns for name, created_ns in sorted(vms_with_disks(inventory).items())},
         **{f"buckets/{name}": created_ns for name, created_ns in sorted(buckets.items())},
-        **{f"metrics/{name}": 0 for name in sorted(tenants)},
+        **{f"metrics/{name}": 0 for name in sorted(tenants) if name != USAGE_TENANT},
     }
 
 
