@@ -184,4 +184,6 @@ async def _read_placement(cloud: "Cloud") -> "Placement":
     from plasmacloud.vmc.storage.placement import Placement
 
     state = await cloud.state("inventory", "replicas")
+    if not state.complete:
+        say("the numbers of disks and replicas, and the promised space, cover only your projects")
     return Placement(state.inventory, replica_status_in(state.view))
