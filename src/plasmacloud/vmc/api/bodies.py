@@ -69,12 +69,6 @@ class CdRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     image: Annotated[str, Meta(min_length=1)]
 
 
-class DrainRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A request to drain a host. ``reason`` is shown with the host."""
-
-    reason: str = ""
-
-
 class DrainAnswer(msgspec.Struct, frozen=True):
     """Whether the host is marked as drained now, and whether it was before the call."""
 
