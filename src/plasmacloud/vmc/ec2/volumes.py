@@ -113,7 +113,7 @@ def snapshot_source(call: Call, snapshot_id: str, size_bytes: int) -> tuple[str,
     volume = volume_named(stored.sizes, call.view.record(snapshot_id).disk, snapshot_id)
     if 0 < size_bytes < stored.sizes[volume]:
         raise invalid(f"a volume from {snapshot_id} needs at least {in_gib(stored.sizes[volume])} GiB")
-    return snapshot_image(stored.id, volume), size_bytes or stored.sizes[volume]
+    return snapshot_image(stored.id, volume), size_bytes or in_gib(stored.sizes[volume]) * GIB
 
 
 def _size_bytes(call: Call, name: str) -> int:
