@@ -98,7 +98,7 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
                 level,
                 headline,
                 count,
-                el("p", el("span", why, "."), cure, class_="why") if why else None,
+                el("p", el("span", f"Reason: {why}."), cure, class_="why") if why else None,
                 components.figures(_figures(scene, vm)),
             ),
             "facts": _facts(vm, scene.snapshot.inventory),
