@@ -13,7 +13,7 @@ from tools.package.acceptance.cluster import (
 from tools.package.acceptance.machines import POOL, Machine
 from tools.package.acceptance.networks import expect_floating_address
 
-_APT = "apt-get -y -qq -o Dpkg::Use-Pty=0"
+_APT = "apt-get -y -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
 _BACKUPS = "/mnt/nas/plasma"
 _KEY = "--key-file /etc/plasma/backup.key"
 _ACCEPTED = "readlink /var/lib/plasma/server/release"
@@ -168,7 +168,7 @@ def remove(cluster: Cluster) -> None:
 def _install_package(machine: Machine, package: str) -> None:
     machine.run(f"mkdir -p {POOL}; echo '/drives/first {POOL} none bind' >>/etc/fstab; systemctl daemon-reload")
     machine.run(f"mount {POOL}")
-    machine.run(f"{_APT} --no-install-recommends install /mnt/nas/{package}")
+    machine.run(f"{_APT} install /mnt/nas/{package}")
     machine.read("systemctl disable --now ovn-host ovn-central openvswitch-switch")
 
 

@@ -13,14 +13,14 @@ from tools.package.acceptance.machines import Machine, create_switches
 
 STEPS: dict[str, Callable[[Cluster], None]] = {
     "install": servers.install,
-    "networks": networks.set_up_networks,
-    "traffic": networks.check_networks,
-    "reboot": servers.reboot,
     "disk": servers.replace_disk,
     "backup": servers.restore_vm,
-    "upgrade": servers.upgrade,
     "remove": servers.remove,
     "machine": servers.replace_machine,
+    "networks": networks.set_up_networks,
+    "traffic": networks.check_networks,
+    "upgrade": servers.upgrade,
+    "reboot": servers.reboot,
     "disaster": servers.restore_cluster,
 }
 
