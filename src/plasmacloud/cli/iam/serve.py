@@ -83,6 +83,11 @@ def init(settings: Settings, name: str, new_password_file: Path | None, again: b
     from plasmacloud.iam import server
 
     password = new_password(name, new_password_file)
+    if settings.tls is not None and settings.tls.roster.closed and name != "admin":
+        from plasmacloud.iam.changes import read_now
+
+        # Set-up scripts run this command after `plasma cluster init`, which now creates `admin` by itself.
+        again = again or list(settings.run(read_now).administrators()) == ["admin"]
     settings.run(lambda client: server.initialize(client, name, password, again=again))
     click.echo(f"{name} is administrator of everything")
 
