@@ -1,0 +1,251 @@
+"""An operator's daily work in a real browser, on a real cluster."""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import viewer_steps
+from browser_cloud import ADMIN, PASSWORD, BrowserCloud, browser_cloud
+from form_steps import AXE, open_form, problems_of, refused, row, submit
+from playwright.sync_api import Page, expect
+from vi_step import edit_in_vi, expect_line, run, wait_for_shell
+
+from plasmacloud.console.web.navigation import SECTIONS
+from plasmacloud.guests.linux import ensure_image, recipes
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not AXE.exists(), reason="axe-core is missing (run tools/bring_axe)"),
+]
+HOSTILE = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrowserCloud]:
+    with browser_cloud(tmp_path_factory.mktemp("cloud")) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def signed_in(cloud: BrowserCloud) -> Iterator[Page]:
+    with cloud.page(ADMIN) as page:
+        yield page
+
+
+@pytest.fixture
+def page(cloud: BrowserCloud, signed_in: Page) -> Iterator[Page]:
+    visit(signed_in, cloud.url + "/")
+    yield signed_in
+    errors, cloud.script_errors[:] = list(cloud.script_errors), []
+    assert errors == []
+
+
+def visit(page: Page, url: str) -> None:
+    """Open a page. If the access token has expired, the way there leads through the sign-in page, which renews it."""
+    page.goto(url)
+    page.wait_for_url(url)
+
+
+def go(page: Page, section: str) -> None:
+    page.get_by_role("navigation", name="Pages", exact=True).get_by_role("link", name=section, exact=True).click()
+    expect(page.locator("nav [aria-current]")).to_have_text(section)
+    page.wait_for_load_state()
+
+
+def type_command(page: Page, line: str) -> None:
+    page.locator("#command").fill(line)
+    page.keyboard.press("Enter")
+
+
+def shown(cloud: BrowserCloud, *argv: str) -> Any:
+    return json.loads(cloud.plasma(*argv, "-o", "json"))
+
+
+@pytest.fixture(scope="module")
+def web(cloud: BrowserCloud, signed_in: Page) -> str:
+    """Upload a Linux image and create a VM from it, in the browser. Return the VM's name once it has booted."""
+    page, image = signed_in, Path(ensure_image(recipe=recipes.NETWORK_GUEST))
+    visit(page, cloud.url + "/images")
+    submit(open_form(page, "Upload image", file=image, name="busybox"), "Uploaded busybox")
+    settings = {"name": "web", "memory": "128MiB", "network": "lan"}
+    dialog = open_form(row(page, "images", "busybox"), "Create VM", **settings, screen=True)
+    command = "plasma vm launch busybox web --cpus 1 --memory 128MiB --network lan --screen"
+    expect(dialog.locator("#equivalent")).to_have_text(command)
+    assert problems_of(page, "create-vm") == []
+    submit(dialog, "Created web")
+    wait_for_shell(page)
+    viewer_steps.add_users(cloud, "web")
+    return "web"
+
+
+@pytest.fixture(scope="module")
+def idle(cloud: BrowserCloud) -> str:
+    cloud.plasma("vm", "launch", "ticker", "idle", "--stopped", "--tag", "spare")
+    return "idle"
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        viewer_steps.viewers_share_a_vm_and_follow_it,
+        viewer_steps.consoles_need_the_operator_role,
+        viewer_steps.buckets_follow_the_users_rights,
+        viewer_steps.graphs_show_usage_to_the_project_only,
+    ],
+)
+def test_viewers(cloud: BrowserCloud, web: str, page: Page, step: Callable[[BrowserCloud, str], None]) -> None:
+    step(cloud, web)
+
+
+def test_the_query_box_draws_and_lists_alerts(cloud: BrowserCloud, web: str, page: Page) -> None:
+    viewer_steps.query_box_draws_and_lists_alerts(cloud)
+
+
+def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
+    cloud: BrowserCloud, web: str, page: Page
+) -> None:
+    visit(page, f"{cloud.url}/vms/{web}")
+    edit_in_vi(page)
+    submit(open_form(page, "Take snapshot", name="edited", description=HOSTILE), "Took the snapshot edited")
+    expect(row(page, "snapshots", "edited")).to_contain_text(HOSTILE)
+    assert [each["name"] for each in shown(cloud, "vm", "snapshot", "list", "web")] == ["edited"]
+
+    wait_for_shell(page)
+    run(page, r"PS1='before> '; printf '\033[2J\033[H'")  # The terminal keeps its text, so remove the old prompts.
+    expect(page.locator(".serial .xterm-rows")).not_to_contain_text("#")
+    host = cloud.host_of("web")
+    page.evaluate("window.sameDocument = true")
+    cloud.kill_host(host)
+    expect(page.locator("#moves")).to_contain_text(f"{host} → ")
+    expect(page.locator("#verdict .count")).to_have_text(re.compile(rf"Running on (?!{host}$)"))
+    wait_for_shell(page)
+    run(page, "echo back $((6 * 7))")
+    expect_line(page, "back 42")
+    assert page.evaluate("window.sameDocument")
+    go(page, "Overview")
+    expect(page.locator("#incidents")).to_contain_text(re.compile(rf"{host} died\s*(\d) of \1"))
+    assert problems_of(page, "overview-after-failover") == []
+    page.locator("#incidents a").first.click()
+    expect(page.locator("#race")).to_contain_text("web")
+    assert problems_of(page, "incident") == []
+
+
+def test_creating_a_vm_never_overwrites_one(cloud: BrowserCloud, idle: str, page: Page) -> None:
+    type_command(page, f"vm launch ticker {idle} --memory 256MiB")
+    expect(page.locator("#answer")).to_contain_text("exists")
+    go(page, "VMs")
+    refused(open_form(page, "Create VM", image="ticker", name=idle, memory="256MiB"), "exists")
+    assert shown(cloud, "vm", "show", idle)["memory_mib"] == 64
+
+
+def test_a_vm_is_edited_backed_up_deleted_and_restored(cloud: BrowserCloud, page: Page) -> None:
+    go(page, "VMs")
+    submit(open_form(page, "Create VM", image="ticker", name="clock"), "Created clock")
+    expect(page.locator("#verdict .count")).to_contain_text("Running")
+    host = cloud.host_of("clock")
+    submit(open_form(page, "Migrate"), "clock is running")
+    assert cloud.host_of("clock") != host
+    submit(open_form(page, "Stop", force=True), "clock is stopped")
+
+    dialog = open_form(page, "Edit", cpus="2")
+    expect(dialog.locator("#equivalent")).to_have_text("plasma vm set clock --cpus 2")
+    submit(dialog, "Saved clock")
+    submit(open_form(page, "Add disk", size="2MiB", name="data"), "Added a disk")
+    submit(open_form(row(page, "disks", "data"), "Grow", size="4MiB"), "Grew data")
+    expect(row(page, "disks", "data")).to_contain_text("4.0 MiB")
+    submit(open_form(page, "Back up"), "Backed up clock")
+
+    type_command(page, "vm delete clock")
+    dialog = page.get_by_role("dialog")
+    dialog.locator("#retype").fill("web")
+    dialog.locator("[type=submit]").click()
+    expect(dialog.locator("#retype:invalid")).to_be_visible()
+    assert problems_of(page, "delete-vm") == []
+    assert shown(cloud, "vm", "show", "clock")["cpus"] == 2
+    dialog.locator("#retype").fill("clock")
+    submit(dialog, "Deleted clock")
+    expect(row(page, "vms", "clock")).to_have_count(0)
+
+    go(page, "Backups")
+    dialog = open_form(page, "Restore a deleted VM", vm="clock")
+    page.keyboard.press("Tab")
+    expect(dialog.locator("[name=backup] option")).to_have_count(1)
+    submit(dialog, "Restored the backup")
+    assert shown(cloud, "vm", "show", "clock")["cpus"] == 2
+
+
+def test_a_host_is_drained(cloud: BrowserCloud, page: Page) -> None:
+    host = min(shown(cloud, "host", "list"), key=lambda each: (each["state"] != "ready", len(each["vms"])))["name"]
+    go(page, "Hosts")
+    submit(open_form(row(page, "table", host), "Drain", reason=HOSTILE, keep_disks=True), f"Draining {host}")
+    expect(row(page, "table", host)).to_contain_text(HOSTILE)
+    submit(open_form(row(page, "table", host), "Undrain"), f"{host} accepts VMs again")
+
+
+def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle: str, page: Page) -> None:
+    go(page, "Users")
+    submit(open_form(page, "Create user", name="bob", password=PASSWORD), "Created the user bob")
+    go(page, "Projects")
+    submit(open_form(page, "Create project", name="shop"), "Saved the project shop")
+    submit(open_form(row(page, "quotas", "shop"), "Set quota", vms="1"), "Saved the quota of shop")
+    submit(open_form(page, "Grant role", subject="bob", role="admin", scope="shop"), "Granted the role admin to bob")
+
+    with cloud.page("bob", "/networks") as bobs:
+        submit(open_form(bobs, "Create network", name="back", subnet="10.9.0.0/24"), "Created the network back@shop")
+        submit(open_form(bobs, "Create security group", name="front", allow="tcp/22"), "Created the security group")
+        submit(open_form(row(bobs, "described", "front@shop"), "Edit", allow="tcp/22\ntcp/443"), "Saved")
+        expect(row(bobs, "described", "front@shop")).to_contain_text("tcp/22, tcp/443")
+        refused(open_form(bobs, "Create security group", name="front"), "already exists")
+
+        go(bobs, "VMs")
+        submit(open_form(bobs, "Create VM", image="ticker", name="till", stopped=True), "Created till@shop")
+        go(bobs, "VMs")
+        refused(open_form(bobs, "Create VM", image="ticker", name="more"), "would exceed its quota")
+        expect(bobs.locator("#vms tbody th")).to_have_text(["till@shop"])
+        for path, status in ((f"/vms/{idle}", 404), ("/hosts", 403), ("/identity", 403)):
+            assert bobs.request.get(cloud.url + path).status == status
+            assert bobs.request.get(f"{cloud.url}/live?page={path}").text().startswith("event: gone")
+        go(bobs, "Overview")
+        assert problems_of(bobs, "project-overview") == []
+
+        go(bobs, "API tokens")
+        open_form(bobs, "Create token", description="deploy").locator("[type=submit]").click()
+        bearer = {"Authorization": f"Bearer {bobs.locator('#secret').input_value()}"}
+        assert [vm["name"] for vm in page.request.get(cloud.url + "/v1/vms", headers=bearer).json()] == ["till@shop"]
+
+        bobs.goto(cloud.url + "/vms/till@shop")
+        expect(bobs.get_by_role("button", name="Delete", exact=True)).to_be_visible()
+        submit(open_form(page, "Grant role", subject="bob", role="viewer", scope="shop"), "Granted the role viewer")
+        expect(bobs.locator("main [data-form]")).to_have_count(0)
+        type_command(bobs, "vm start till@shop")
+        expect(bobs.locator("#answer")).to_contain_text("vm.start needs operator")
+
+    go(page, "VMs")
+    page.locator("#project").select_option("shop")
+    expect(page.locator("#vms tbody th")).to_have_text(["till@shop"])
+    page.locator("#project").select_option("")
+    expect(row(page, "vms", idle)).to_be_visible()
+    page.get_by_role("searchbox").fill("spare")
+    page.keyboard.press("Enter")
+    expect(page.locator("#vms tbody th")).to_have_text([idle])
+
+
+def test_the_header_fits_a_desktop(page: Page) -> None:
+    tops = page.locator("header > :not(nav, output)").evaluate_all("all => all.map((each) => each.offsetTop)")
+    assert max(tops) - min(tops) < 15, "the header's controls are on one line"
+    assert len(set(page.locator("header nav a").evaluate_all("links => links.map((link) => link.offsetTop)"))) == 1
+
+
+@pytest.mark.parametrize("path", ["/vms/web", "/hosts/h1", "/account", *(each.path for each in SECTIONS)])
+def test_every_page_is_accessible_and_fits_the_screen(
+    cloud: BrowserCloud, web: str, signed_in: Page, path: str
+) -> None:
+    visit(signed_in, cloud.url + path)
+    if path == "/vms/web":
+        wait_for_shell(signed_in)
+    assert problems_of(signed_in, path.strip("/").replace("/", "-") or "overview") == []
+    assert cloud.script_errors == []
