@@ -34,7 +34,7 @@ _APIS: dict[str, tuple[str, Callable[[], object]]] = {
         lambda: identity.make_app(_ANY, _ANY, _ANY, _ACCESS, _ANY),
     ),
     "Election API": (
-        "`plasma ha serve` serves it. [Election API](election-api.md) explains the responses.",
+        "Each election server has it. [Election API](election-api.md) explains the responses.",
         lambda: election.make_app(MagicMock(config=MagicMock(listen=_ACCESS.listen, token="")), _ANY),
     ),
 }

@@ -53,6 +53,8 @@ def short_line(result: ScenarioResult) -> str:
 def progress_line(rig: AnyRig) -> str:
     """Describe the progress of the running scenario."""
     trial = f"trial {rig.progress.trial}/{rig.plan.trials}  " if rig.plan.trials > 1 and rig.progress.trial else ""
+    if rig.progress.trial > rig.plan.trials:  # The scenario runs for a given time.
+        trial = f"trial {rig.progress.trial}  "
     writes = f"{rig.workload.acknowledged:,} writes"
     return f"{trial}{rig.progress.doing}  {writes}"
 

@@ -15,17 +15,24 @@ SECOND_COPY = "second-copy"
 """The plan option that starts an unfenced second instance of each VM, for the lab's self-test."""
 AFTERMATH_TICKS = 10
 _BACK_S = 60.0
+LASTS_S = "lasts_s"
+"""The plan option for a minimum duration."""
 
 
 async def drive(rig: VmRig, fault: HostFault) -> None:
-    """Run all trials. Raises `WaitTimeout` if the hosts do not recover enough to start the next one."""
+    """Run all trials, and more until the plan's `LASTS_S` have passed.
+
+    Raises `WaitTimeout` if the hosts do not recover enough to start the next trial.
+    """
     await rig.start_all()
     with_leader = draw(rig.plan)
     with contextlib.closing(fault):
         await fault.prepare(rig)
-        for number in range(1, rig.plan.trials + 1):
-            rig.progress.trial = number
-            await _trial(rig, fault, number, leader_too=number in with_leader)
+        ends_s, number = time.monotonic() + float(rig.plan.options.get(LASTS_S, 0)), 0
+        while number < rig.plan.trials or time.monotonic() < ends_s:
+            number = rig.progress.trial = number + 1
+            leader_too = number in with_leader if number <= rig.plan.trials else number % 5 < 2
+            await _trial(rig, fault, number, leader_too=leader_too)
     rig.trial = 0
     rig.doing("finishing")
 

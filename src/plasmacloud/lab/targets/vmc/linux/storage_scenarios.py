@@ -21,14 +21,12 @@ from plasmacloud.lab.targets.vmc.linux.disk_faults import BrokenDisk, DiskStorm,
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.pool_faults import InterruptedResync, ManyDisks, Trim, UnmountedDisk
 from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.steps import LASTS_S
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
-
-_STORM_TRIAL_S: Final = 19
-"""The mean duration of a trial on two idle cores. A slower machine takes longer than ``--minutes``."""
 
 
 class VmDiskError(scenarios.VmPowerCut):
@@ -195,9 +193,10 @@ class VmDiskStorm(VmDiskError):
 
     def plan(self, request: "RunRequest") -> ScenarioPlan:
         plan = super().plan(request)
-        trials = max(1, round(request.minutes * 60 / _STORM_TRIAL_S)) if request.minutes else plan.trials
         options = {**plan.options, "vms": "2", "replicas": str(2 + plan.seed % 2)}
-        return replace(plan, trials=trials, clients=2, options=options)
+        if request.minutes:
+            plan, options = replace(plan, trials=1), {**options, LASTS_S: str(request.minutes * 60)}
+        return replace(plan, clients=2, options=options)
 
 
 STORAGE_SUITES: Final = (
