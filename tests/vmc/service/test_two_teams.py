@@ -197,6 +197,7 @@ async def test_events_are_those_of_the_own_project(cloud: Cloud) -> None:
                     break
 
 
+@pytest.mark.extended
 @with_cloud
 async def test_a_request_cannot_reach_into_another_project_or_the_hosts(cloud: Cloud) -> None:
     await _populate(cloud)
@@ -251,6 +252,7 @@ async def test_a_request_cannot_reach_into_another_project_or_the_hosts(cloud: C
     await cloud.refused("ann", "PUT", "/v1/vms/tagged@shop", VM | {"network": "bridge:br0", "vlan": 0}, "may not use")
 
 
+@pytest.mark.extended
 @with_cloud
 async def test_a_spec_reads_back_as_it_was_written(cloud: Cloud) -> None:
     await cloud.ok("ann", "PUT", "/v1/vms/db@shop", VM)
@@ -332,6 +334,7 @@ async def test_projects_wait_for_the_end_of_an_upgrade(cloud: Cloud) -> None:
     await cloud.refused("ann", "PUT", "/v1/networks/lan@shop", LAN, "newer release on the hosts h1")
 
 
+@pytest.mark.extended
 @with_cloud
 async def test_networks_have_their_own_uplink_addresses_and_trials(cloud: Cloud) -> None:
     router, ovn = {"networks": ["lan"], "address": "203.0.113.17/24"}, LAN | {"backend": "ovn"}
