@@ -1,0 +1,131 @@
+"""A cluster with real VMs, an identity server and two API servers, and users who have only its CA and a login."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from click.testing import CliRunner, Result
+from iam_server import ChainFire, IamServer, until
+
+from plasmacloud.base.pki import init_authority, issue
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.cli.main import cli
+
+PASSWORD = "tundra-violin-harbour-93"
+PLASMA = (sys.executable, "-m", "plasmacloud")
+
+
+class Shell:
+    """Runs commands with a configuration directory of its own, and with no settings but ``variables``."""
+
+    def __init__(self, directory: Path, **variables: str) -> None:
+        self.directory = directory
+        directory.mkdir()
+        own = {"XDG_CONFIG_HOME": str(directory), "PLASMA_SERVER_CONFIG": str(directory / "absent.toml")}
+        own |= {"PLASMA_TIMEOUT": "30s", **variables}
+        self._changes: dict[str, str | None] = {name: None for name in os.environ if name.startswith("PLASMA_")} | own
+
+    def run(self, *args: object, input: str | bytes | None = None) -> Result:
+        return CliRunner().invoke(cli, list(map(str, args)), input=input, env=self._changes, catch_exceptions=False)
+
+    def ok(self, *args: object, input: str | bytes | None = None) -> str:
+        result = self.run(*args, input=input)
+        assert result.exit_code == 0, (args, result.output)
+        return result.stdout
+
+    def json(self, *args: object) -> Any:
+        return json.loads(self.run(*args, "-o", "json").stdout or "null")
+
+    @contextmanager
+    def started(self, *args: object) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
+        """Run a command in the background, and yield its process and the file with all of its output."""
+        environment = {name: value for name, value in (os.environ | self._changes).items() if value is not None}
+        output = self.directory / f"{len(list(self.directory.glob('*.out')))}.out"
+        with output.open("wb") as file:
+            process = subprocess.Popen(
+                [*PLASMA, *map(str, args)], env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file
+            )
+        try:
+            yield process, output
+        finally:
+            process.kill()
+            process.wait()
+
+
+class Rig:
+    """``root`` reaches the store directly. ``admin`` has every role, and ``sam`` administers the project ``shop``."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.store = ChainFire(directory)
+        self.processes: list[ManagedProcess] = []
+        self.apis: dict[str, ManagedProcess] = {}
+        self.pki = directory / "pki"
+        init_authority(self.pki)
+        issue(self.pki, "server", ["127.0.0.1"])
+        self._tls = ["--tls-cert", str(self.pki / "server.crt"), "--tls-key", str(self.pki / "server.key")]
+
+    def start(self) -> None:
+        self.store.start()
+        self.root = Shell(self.directory / "root", PLASMA_ENDPOINTS=",".join(self.store.endpoints))
+        self.root.ok("iam", "init", "admin", "--new-password-file", "-", input=PASSWORD)
+        ports = free_ports(5)
+        self._serve("pool", "pool", "serve", "--data-dir", self.directory / "pool", "--listen", f"127.0.0.1:{ports[0]}")
+        for name, port in (("h1", ports[1]), ("h2", ports[2])):
+            flags = ["--data-dir", self.directory / name, "--listen", f"127.0.0.1:{port}", "--lease", "30s"]
+            self._serve(
+                name, "host", "run", "--name", name, "--memory", "1GiB", "--cpus", "8", "--stop-timeout", "5s", *flags
+            )
+        for port in ports[3:]:
+            flags = ["--listen", f"127.0.0.1:{port}", "--iam", *self._tls, "--backup-to", self.directory / "backups"]
+            self.apis[f"https://127.0.0.1:{port}"] = self._serve(f"api{port}", "vm", "serve", *flags)
+        self.iam = IamServer(self.store, self.directory, *self._tls, scheme="https")
+        self.processes.append(self.iam.process)
+        self.iam.start()
+        for api in self.apis.values():
+            until(lambda api=api: "serving" in api.log_path.read_text(), "an API server does not start")  # type: ignore[misc]
+        self.admin = self.log_in("admin")
+        self.admin.ok("iam", "project", "put", "shop")
+        self.sam = self.add_user("sam", "admin", "shop")
+        until(lambda: [host["state"] for host in self.root.json("host", "list")] == ["ready"] * 2, "no hosts")
+        until(lambda: bool(self.root.json("pool", "list")["pools"]), "no pool")
+
+    def stop(self) -> None:
+        for process in reversed(self.processes):
+            process.stop()
+        self.store.stop()
+
+    def add_user(self, name: str, role: str, project: str) -> Shell:
+        self.admin.ok("iam", "user", "add", name, "--new-password-file", "-", input=PASSWORD)
+        self.admin.ok("iam", "bind", name, role, project)
+        return self.log_in(name)
+
+    def log_in(self, name: str) -> Shell:
+        shell = Shell(self.directory / name)
+        shell.ok(
+            "login", name, "--server", self.iam.url, "--ca", self.pki / "ca.crt", "--password-file", "-", input=PASSWORD
+        )
+        assert set(self.servers_of(shell)) == set(self.apis), (
+            "without them, commands would try the default store address"
+        )
+        return shell
+
+    def servers_of(self, shell: Shell) -> list[str]:
+        found: list[str] = json.loads((shell.directory / "plasma" / "credentials.json").read_text())["api_servers"]
+        return found
+
+    def restart(self, api: ManagedProcess) -> None:
+        before = api.log_path.read_text().count("serving")
+        api.start()
+        until(lambda: api.log_path.read_text().count("serving") > before, "the API server does not start")
+
+    def _serve(self, name: str, *args: object) -> ManagedProcess:
+        argv = [*PLASMA, *map(str, args), "--endpoints", ",".join(self.store.endpoints)]
+        self.processes.append(process := ManagedProcess(name, argv, log_path=self.directory / f"{name}.log"))
+        process.start()
+        return process

@@ -1,0 +1,266 @@
+"""The commands from a laptop that has only a CA file and a login, compared with direct access to the store."""
+
+import hashlib
+import os
+import re
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from iam_server import until
+from laptop_rig import Rig, Shell
+
+from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.process import free_ports
+from plasmacloud.guests import ticker
+from plasmacloud.vmc.qemu_programs import find_qemu
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
+SMALL = ("--memory", "16MiB")
+IMAGE = ticker.IMAGE.ljust(1 << 20, b"\0")
+
+
+@pytest.fixture(scope="module")
+def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
+    try:
+        if find_qemu().storage is None:
+            pytest.skip("qemu-storage-daemon is not installed")
+    except ConfigError as error:
+        pytest.skip(str(error))
+    rig = Rig(tmp_path_factory.mktemp("laptop"))
+    try:
+        rig.start()
+        rig.root.ok("vm", "launch", "ticker", "payroll", *SMALL, "--stopped")
+        yield rig
+    finally:
+        rig.stop()
+
+
+def _session(shell: Shell, directory: Path, *flags: str) -> list[tuple[str, int, str]]:
+    """Take a VM through its life, and return each command with its exit code and its output without timings."""
+    (directory / "own.raw").write_bytes(IMAGE)
+    (directory / "more.toml").write_text(
+        '[vm.more]\nimage = "own"\nmemory = "16MiB"\nrunning = false\nafter = ["web"]\n'
+    )
+    script = f"""
+        image import {directory}/own.raw --as own --sha256 {hashlib.sha256(IMAGE).hexdigest()}
+        image import {directory}/own.raw --as own
+        image list
+        vm launch own web --memory 16MiB --tag a
+        vm launch own web
+        vm launch absent other
+        vm set web --priority -5 --tag b --untag a
+        vm pause web
+        vm resume web
+        vm delete web
+        vm snapshot create web clean
+        vm stop web --force
+        vm snapshot rollback web clean
+        vm clone web copy --snapshot clean --stopped
+        vm rename copy twin
+        vm disk add twin 1MiB --name data
+        vm disk grow twin data +1MiB
+        vm disk detach twin data
+        vm disk attach twin data
+        vm disk detach twin data
+        vm disk list twin
+        vm disk delete twin data
+        vm disk grow twin absent 1GiB
+        vm nic add twin lan --mac 52:54:00:00:00:09
+        vm nic list twin
+        vm nic remove twin nic1
+        vm cdrom eject twin
+        vm export-disk web {directory}/web.raw --snapshot clean --force
+        image create saved --from-vm web
+        vm snapshot delete web clean
+        vm snapshot list web
+        vm apply {directory}/more.toml --dry-run
+        vm apply {directory}/more.toml
+        vm apply {directory}/more.toml
+        vm export
+        vm list
+        vm start absent
+        vm migrate web --cancel
+        task list
+        task cancel start/web
+        image delete own
+        vm delete more
+        vm delete twin
+        vm delete web
+        image delete own
+        image delete saved
+        network create lan --subnet 10.1.0.0/24 --backend ovn
+        network create lan --subnet 10.2.0.0/24
+        network set lan --dns 192.0.2.53 --dns 192.0.2.54
+        network set lan --remove-dns 192.0.2.53
+        network group create web --member a --member b --allow tcp/22
+        network group set web --remove-member a
+        network list
+        network show lan
+        network export
+        network confirm
+        network group delete web
+        network delete lan
+    """
+    results = []
+    for line in script.strip().splitlines():
+        done = shell.run(*flags, *line.split())
+        said = done.stdout + "".join(re.findall(r"(?m)^(?:error|hint): .*", done.stderr))
+        results.append(
+            (line.strip(), done.exit_code, re.sub(r"(after|in) [\d.]+ ?m?s|\bh[12]\b|[0-9a-f]{16}", "…", said))
+        )
+    return results
+
+
+def test_a_project_admin_gets_the_same_results_as_direct_access(rig: Rig, tmp_path: Path) -> None:
+    direct = _session(rig.root, tmp_path, "--project", "shop")
+    remote = _session(rig.sam, tmp_path)
+    assert [(one, other) for one, other in zip(remote, direct, strict=True) if one != other] == []
+    assert [line for line, code, _ in remote if code] == [
+        f"image import {tmp_path}/own.raw --as own",
+        "vm launch own web",
+        "vm launch absent other",
+        "vm delete web",
+        "vm disk grow twin absent 1GiB",
+        "vm start absent",
+        "vm migrate web --cancel",
+        "task cancel start/web",
+        "image delete own",
+        "network create lan --subnet 10.2.0.0/24",
+        "network confirm",
+    ], remote
+    assert (tmp_path / "web.raw").read_bytes().startswith(ticker.IMAGE)
+
+
+def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> None:
+    rig.sam.ok("vm", "launch", "ticker", "mobile", *SMALL)
+    for command in ("host list", "host show h1", "host what-if", "host what-if h2", "host drain h1 --dry-run"):
+        assert rig.admin.json(*command.split()) == rig.root.json(*command.split()) != None, command  # noqa: E711
+    for command in ("host balance --dry-run", "vm show mobile@shop", "vm list", "network status", "pool rebalance"):
+        assert rig.admin.json(*command.split()) == rig.root.json(*command.split()) != None, command  # noqa: E711
+    assert rig.admin.json("status")["hosts"] == rig.root.json("status")["hosts"]
+    assert rig.admin.run("status").stdout.splitlines()[0] == rig.root.run("status").stdout.splitlines()[0]
+    assert [it["command"] for it in rig.admin.json("doctor")] == [it["command"] for it in rig.root.json("doctor")]
+    assert "mobile@shop" in rig.admin.ok("top")
+    assert "default" in rig.admin.ok("pool", "list")
+
+    host = rig.sam.json("vm", "show", "mobile")["host"]
+    assert list(rig.admin.json("host", "drain", host, "--keep-disks")["moved"]) == ["mobile@shop"]
+    assert rig.admin.json("host", "undrain", host, "--bring-back")["back"] == ["mobile@shop"]
+    assert "still has VMs" in rig.admin.run("host", "remove", host).stderr
+
+    for command in (
+        "vm list",
+        "host list",
+        "host show " + host,
+        "host what-if",
+        "status",
+        "top",
+        "pool list",
+        "task list",
+    ):
+        said = rig.sam.run("--project", "*", *command.split(), *(() if command == "top" else ("-o", "json")))
+        assert said.stdout, command
+        assert "payroll" not in said.output, command
+    assert rig.sam.run("status").stdout.startswith("✓ Your VMs: 1 of 1 running; it would survive")
+    rig.root.ok("vm", "launch", "ticker", "filler", "--memory", "1010MiB")  # This takes the spare capacity.
+    assert rig.sam.json("vm", "list") == rig.root.json("vm", "list", "--project", "shop")
+    exposed = rig.sam.run("status")
+    assert (exposed.exit_code, "1 would not survive" in exposed.stdout) == (ExitCode.FAILED, True), exposed.output
+    assert "filler" not in exposed.output + rig.sam.run("host", "what-if").output + rig.sam.ok(
+        "host", "list", "-o", "json"
+    )
+    rig.root.ok("vm", "delete", "filler", "--force")
+    for command in (
+        "vm start payroll@default",
+        "host drain h1",
+        "host balance",
+        "host remove h1",
+        "doctor",
+        "pool rebalance",
+    ):
+        refused = rig.sam.run(*command.split())
+        assert (refused.exit_code, "role" in refused.stderr) == (ExitCode.NOT_EXECUTED, True), (command, refused.output)
+    rig.sam.ok("vm", "delete", "mobile", "--force")
+
+
+def test_a_broken_upload_leaves_no_image(rig: Rig) -> None:
+    wrong = rig.sam.run("image", "import", "-", "--as", "piped", "--sha256", "0" * 64, input=IMAGE)
+    assert (wrong.exit_code, "SHA-256" in wrong.stderr) == (ExitCode.NOT_EXECUTED, True)
+    assert "needs admin" in rig.sam.run("image", "import", "-", "--as", "piped@default", input=IMAGE).stderr
+    assert not [image for image in rig.root.json("image", "list") if image["name"].startswith("piped")]
+    assert rig.sam.ok("image", "import", "-", "--as", "piped", input=IMAGE).startswith("piped@shop: raw")
+    rig.sam.ok("image", "delete", "piped")
+
+
+def test_a_project_admin_backs_up_and_restores_a_vm(rig: Rig) -> None:
+    rig.sam.ok("vm", "launch", "ticker", "db", *SMALL)
+    made = rig.sam.json("vm", "backup", "create", "db")
+    assert made["verified"]
+    rig.sam.ok("vm", "delete", "db", "--force")
+    assert rig.sam.json("vm", "backup", "list", "db") == [made]
+    assert rig.sam.run("vm", "backup", "restore", "db", made["name"], "--as", "db@default").exit_code != 0
+    assert rig.sam.ok("vm", "backup", "restore", "db", made["name"], "--as", "back", "--start").startswith(
+        "restored back@shop"
+    )
+    until(lambda: "boot" in rig.sam.ok("vm", "console", "back", "--log"), "the restored VM prints nothing")
+    rig.sam.ok("vm", "delete", "back", "--force")
+
+
+def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission(rig: Rig, tmp_path: Path) -> None:
+    olga = rig.add_user("olga", "operator", "shop")
+    rig.sam.ok("vm", "launch", "ticker", "desk", *SMALL, "--screen", "--network", "office")
+    olga.ok("vm", "screen", "desk", "--screenshot", tmp_path / "desk.png")
+    assert (tmp_path / "desk.png").read_bytes().startswith(b"\x89PNG")
+    first = rig.apis[rig.servers_of(olga)[0]]
+    vnc, forwarded = free_ports(2)
+
+    def ticks(output: Path) -> list[int]:
+        return [int(tick, 16) for tick in re.findall(rb"(?m)^T ?([0-9A-Fa-f]+)\r?\n", output.read_bytes())]
+
+    def greeting() -> bytes:
+        with socket.create_connection(("127.0.0.1", vnc), timeout=60) as viewer:
+            return viewer.recv(4)
+
+    with (
+        olga.started("vm", "console", "desk") as (console, serial),
+        olga.started("vm", "list", "--watch") as (watch, events),
+        olga.started("vm", "screen", "desk", "--port", vnc) as (_, screen),
+        olga.started("vm", "forward", "desk", f"{forwarded}:80") as (_, forward),
+    ):
+        until(lambda: bool(ticks(serial)) and b"desk@shop" in events.read_bytes(), "no console output, or no list")
+        until(lambda: b"VNC viewer" in screen.read_bytes() and b"forwards" in forward.read_bytes(), "no listeners")
+        assert greeting() == b"RFB "
+
+        first.kill()
+        until(lambda: not first.running, "the API server is still running")
+        seen = len(ticks(serial))
+        until(lambda: len(ticks(serial)) > seen + 40, "the console does not continue")
+        shown = ticks(serial)
+        assert shown == list(range(shown[0], shown[0] + len(shown))), "output was lost or repeated"
+        assert greeting() == b"RFB "
+        with socket.create_connection(("127.0.0.1", forwarded), timeout=60) as client:
+            assert (
+                client.recv(1) == b""
+            )  # The ticker has no network stack, so its host's reason is all that can arrive.
+        until(lambda: b"forwarded connection closed" in forward.read_bytes(), forward.read_text())
+        olga.ok("vm", "migrate", "desk")
+        until(
+            lambda: b"now runs on" in serial.read_bytes() and b"  vm  " in events.read_bytes(),
+            "the move is not followed",
+        )
+
+        rig.restart(first)
+        os.kill(first.pid, signal.SIGSTOP)  # A frozen server accepts connections, and must not be sent the request.
+        try:
+            assert olga.json("vm", "pause", "desk")["state"] == "paused"
+        finally:
+            os.kill(first.pid, signal.SIGCONT)
+
+        rig.admin.ok("iam", "unbind", "olga", "shop")
+        assert (console.wait(60), watch.wait(60)) == (ExitCode.NOT_EXECUTED, ExitCode.NOT_EXECUTED)
+        assert b"olga has no role" in serial.read_bytes()
+        assert greeting() == b""
+    rig.sam.ok("vm", "delete", "desk", "--force")
