@@ -139,7 +139,7 @@ class Ec2Api:
         """Log a request. As in the HTTP API, changes and denied requests also go to the audit log."""
         scope, caller, code = request.scope, request.caller, error.code if error else ""
         who, request_id = caller.name if caller else "", scope["state"]["request_id"]
-        changes = caller is not None and not is_read_only(request.action) and code != "DryRunOperation"
+        changes = request.action in ACTIONS and not is_read_only(request.action) and code != "DryRunOperation"
         unsupported = code in ("InvalidAction", "UnknownParameter")
         say = log.warning if unsupported else log.info if changes else log.debug
         say(
