@@ -17,7 +17,7 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.guests.ticker import find_flaws, read_disk
-from plasmacloud.vmc.service.rename import rename
+from plasmacloud.vmc.service.requests.rename import rename
 from plasmacloud.vmc.storage.nbd import PULSE, describe
 from plasmacloud.vmc.storage.tls import PoolTls
 

@@ -17,7 +17,7 @@ from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.records import CloudInit, Copies, DiskServer, Move, Owner, Phase, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.rename import rename
+from plasmacloud.vmc.service.requests.rename import rename
 
 SEED = CloudInit(user_data="#cloud-config\n")
 SERVER = DiskServer(name="s1", pool="default", address="a:1", renames=True)

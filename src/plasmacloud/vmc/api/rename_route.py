@@ -12,7 +12,7 @@ from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.http_api import problems
 from plasmacloud.vmc.api.bodies import VmAnswer
 from plasmacloud.vmc.api.vm_actions import VmActions
-from plasmacloud.vmc.service.rename import rename
+from plasmacloud.vmc.service.requests.rename import rename
 
 NewName = Annotated[str, QueryParameter(name="to", description="The new name, within the VM's project.")]
 

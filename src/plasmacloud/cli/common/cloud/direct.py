@@ -95,7 +95,7 @@ class DirectCloud(Cloud):
         return await vms.delete(self._client, vm, force=force)
 
     async def rename(self, vm: str, name: str) -> None:
-        from plasmacloud.vmc.service.rename import rename
+        from plasmacloud.vmc.service.requests.rename import rename
 
         await rename(self._client, vm, name)
 
