@@ -245,6 +245,9 @@ generation.max-examples = {examples}
 generation.no-shrink = true
 generation.database = "none"
 phases.coverage.enabled = false
+phases.examples.enabled = false
+# Names and IDs from earlier responses would let the run revoke its own token.
+phases.fuzzing.extra-data-sources.responses = false
 phases.stateful.enabled = false
 [parameters]
 "query.wait" = "0"
