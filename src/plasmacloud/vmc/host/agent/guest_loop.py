@@ -55,8 +55,8 @@ from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, q
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
-from plasmacloud.vmc.host.qemu.user_net import without_hub_warnings
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
+from plasmacloud.vmc.host.qemu.user_net import without_hub_warnings
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.hardware import has_hot_plug

@@ -19,7 +19,7 @@ from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_ta
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.host.qemu import device_options, user_net, nbd_connection
+from plasmacloud.vmc.host.qemu import device_options, nbd_connection, user_net
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError, check_devices
 from plasmacloud.vmc.host.qemu.confinement import pass_tap
 from plasmacloud.vmc.host.qemu.device_options import CD_DRIVE, DISK_PREFIX, Drive, cd_drive, disk_drive

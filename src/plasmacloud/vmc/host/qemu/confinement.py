@@ -114,7 +114,13 @@ class GuestSandbox:
         """Return the command line of a program that serves one VM, such as swtpm. Raises `ConfigError`."""
         return self._wrap(stem, argv, ())
 
-    def _wrap(self, stem: str, argv: Sequence[str], taps: tuple[tuple[int, str, bool], ...], pairs: tuple[tuple[int, bytes], ...] = ()) -> tuple[str, ...]:
+    def _wrap(
+        self,
+        stem: str,
+        argv: Sequence[str],
+        taps: tuple[tuple[int, str, bool], ...],
+        pairs: tuple[tuple[int, bytes], ...] = (),
+    ) -> tuple[str, ...]:
         vms = self._directory / "vms"
         (self._directory / CREDENTIALS).mkdir(mode=0o700, exist_ok=True)  # Landlock needs it to exist at the start.
         read = (*self._qemu.own_files, str(self._directory / CREDENTIALS), *_RESOLVER, *_RESOLVER_DIRECTORIES)
