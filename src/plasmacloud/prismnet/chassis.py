@@ -39,6 +39,7 @@ class Chassis:
         self._cables = {self._uplinks[name]: interface for name, interface in config.uplinks.items()}
         if config.tunnel_interface:
             self._cables[TUNNEL_BRIDGE] = config.tunnel_interface
+        self._relaxed_pid = 0
         self._plugged: dict[str, int] | None = None
         self.setup_problem = ""
         """Why the switch could not be configured, and so has not been started."""
@@ -73,6 +74,8 @@ class Chassis:
                 await self._run("ip", "address", "add", str(address), "dev", TUNNEL_BRIDGE)
             if not has_carrier(TUNNEL_BRIDGE):
                 await self._run("ip", "link", "set", TUNNEL_BRIDGE, "up")
+        if self._config.userspace and self.vswitchd.answers and self._relaxed_pid != self.vswitchd.pid:
+            await self._relax_connection_tracking()
         nics = {name: index for name, index in there.items() if name.startswith(INTERFACE_PREFIX)}
         if nics != self._plugged:
             await self._plug(nics)
@@ -105,6 +108,17 @@ class Chassis:
             )
         await self.vswitchd.stop()
         await self.conf.stop()
+
+    async def _relax_connection_tracking(self) -> None:
+        """Turn off the userspace datapath's TCP sequence checks, which every new ovs-vswitchd has on.
+
+        A migration's destination starts tracking a busy connection in mid-stream, without its window scale. It may then
+        drop the connection's segments as out of window for ever. The guests still check sequence numbers themselves.
+        """
+        pid, control = self.vswitchd.pid, f"--target={self._config.directory.absolute() / 'vswitchd.ctl'}"
+        with contextlib.suppress(OvnError):  # The datapath may not exist yet, and the next step tries again.
+            await self._run("ovs-appctl", "--timeout=2", "-vsyslog:off", control, "dpctl/ct-disable-tcp-seq-chk")
+            self._relaxed_pid = pid
 
     async def _run(self, *words: str) -> str:
         return await run_tool(self._config.directory, *words)
