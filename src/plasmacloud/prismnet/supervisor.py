@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import fcntl
 import secrets
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -22,12 +23,15 @@ from plasmacloud.control.duties import announce, repeat
 from plasmacloud.prismnet.chassis import Chassis
 from plasmacloud.prismnet.config import HostConfig
 from plasmacloud.prismnet.controller import Controller
+from plasmacloud.prismnet.credentials import HostCredentials
 from plasmacloud.prismnet.databases import Databases
 from plasmacloud.prismnet.membership import Membership
 from plasmacloud.prismnet.southbound_selection import SouthboundSelector
 
 _TURN_S: Final = 0.1
 _SLOW_TURN_S: Final = 0.5
+_CREDENTIALS_S: Final = 2.0
+"""How long a start waits for the store before it uses the credentials of the last run."""
 
 log = get_logger("network")
 
@@ -42,7 +46,20 @@ async def serve(client: Client, config: HostConfig) -> None:
             raise ConfigError(f"another `plasma network serve` uses {config.directory}") from None
         except OSError as error:
             raise ConfigError(f"cannot use {config.directory}: {error.strerror}") from None
-        await _Supervisor(client, config).run()
+        if config.tls is None:
+            await _Supervisor(client, config).run()
+            return
+        credentials = HostCredentials(client, config.directory, config.tls)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(credentials.update(), _CREDENTIALS_S)
+        while True:
+            await _serve_until_changed(client, config, credentials)
+
+
+async def _serve_until_changed(client: Client, config: HostConfig, credentials: HostCredentials) -> None:
+    files = credentials.files
+    supervisor = _Supervisor(client, msgspec.structs.replace(config, tls=files))
+    await run_until_first_ends(supervisor.run(lambda: credentials.files != files), credentials.changed())
 
 
 def check_newcomer(config: HostConfig, state: NetworkState) -> None:
@@ -73,8 +90,11 @@ class _Supervisor:
         self._registered: Host | None = None
         self._incarnation = secrets.token_hex(8)
 
-    async def run(self) -> None:
-        """Run all tasks. A host that has never joined starts nothing until it has registered in the store."""
+    async def run(self, has_successor: Callable[[], bool] = lambda: False) -> None:
+        """Run all tasks. A host that has never joined starts nothing until it has registered in the store.
+
+        The switch keeps forwarding after the end if VMs use it, or if another supervisor is about to adopt it.
+        """
         if not self._membership.central.voters:
             await self._enter()
         await self._membership.resume()
@@ -94,7 +114,7 @@ class _Supervisor:
                 await daemon.stop()
             if nics := [name for name in interfaces() if name.startswith(VM_INTERFACE_PREFIX) and has_carrier(name)]:
                 log.warning("leaving the switch running for local VMs; the next start adopts it", vms=len(nics))
-            else:
+            elif not has_successor():
                 await self._chassis.stop()
 
     async def _with_store(self) -> None:

@@ -1,5 +1,7 @@
 """Network operations that the command line needs beyond the routes for single resources."""
 
+import tempfile
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -79,6 +81,7 @@ async def trace_packet(
     actor: Actor = UNRESTRICTED,
 ) -> PacketTrace:
     """Trace a packet through the topology, and check the result against OVN. Raises `NetworkError`."""
+    from plasmacloud.prismnet.credentials import read_credentials
     from plasmacloud.prismnet.jsonrpc import OvnError
     from plasmacloud.prismnet.ovn_trace import trace_flows
 
@@ -86,7 +89,11 @@ async def trace_packet(
     packet = make_packet(state, source, destination, service, project or DEFAULT_PROJECT)
     steps, remarks = trace(state, packet), host_problems(state, packet)
     try:
-        flows = await trace_flows(state, packet, tls)
+        credentials = await read_credentials(client)
+        with tempfile.TemporaryDirectory() as private:
+            flows = await trace_flows(
+                state, packet, tls if credentials is None else credentials.write_to(Path(private))
+            )
     except OvnError as error:
         flows, remarks = None, [*remarks, f"could not check against OVN: {error}"]
     arrives = steps[-1].passes if flows is None else flows.delivered

@@ -50,10 +50,9 @@ class Cloud(Hosts):
             "tunnel-interface": "eth1",
             "tunnel-address": self.site.tunnel_address(host),
             "uplink": "eth2",
-            "endpoints": self._inside(host),
         }
         words = (f"--{flag}={value}" for flag, value in flags.items())
-        self._run(host, SUPERVISOR, [*PROGRAM, "network", "serve", "--insecure", *words])
+        self._run(host, SUPERVISOR, [*PROGRAM, "network", "serve", *words, *self._access(host)])
 
     def directory(self, host: str) -> Path:
         return self.data / f"{host}-network"

@@ -1,0 +1,90 @@
+"""Real OVN over TLS on three hosts: once the cluster is closed, only its current machines reach the databases."""
+
+import asyncio
+import re
+import shutil
+
+import pytest
+from test_prismnet_hosts import Hosts
+
+from plasmacloud.base import pki
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import SyncClient
+from plasmacloud.cluster import records as cluster_records
+from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
+from plasmacloud.lab.targets.prismnet.machines import GUESTS, site_problem
+from plasmacloud.prismnet import credentials
+from plasmacloud.prismnet.config import tls_flags
+from served_cluster import eventually
+
+
+def test_the_keys_are_those_of_the_cluster():
+    assert (credentials.CLOSED, credentials.MACHINES) == (cluster_records.CLOSED, cluster_records.MACHINES)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
+    if problem := site_problem() or (None if shutil.which("busybox") else "there is no busybox"):
+        pytest.skip(problem)
+    cloud = Hosts(["a", "b"], tmp_path, tmp_path / "logs")
+    cloud.tls = True
+
+    def admitted_by(files):
+        def answers(host):
+            remote = f"ssl:{cloud.site.address(host)}:6641"
+            return cloud.on("h1", "ovsdb-client", "--timeout=3", *tls_flags(files), "list-dbs", remote).returncode == 0
+
+        return sum(map(answers, GUESTS))
+
+    def copy_of_credentials(name):
+        (key,) = eventually("h1 has them", lambda: [*cloud.directory("h1").glob("tls/*/ovn.key")])
+        return TlsFiles.of(shutil.copytree(key.parent, tmp_path / name), "ovn")
+
+    def carries():
+        return cloud.on("a", "busybox", "ping", "-c1", "-W1", "10.0.1.3").returncode == 0
+
+    try:
+        for host in GUESTS:
+            cloud.start(host)
+        cloud.settle()
+        cloud.enter("create lan --subnet 10.0.1.0/24 --no-wait")
+        for port, host in (("a", "h1"), ("b", "h2")):
+            cloud.enter(f"port create {port} --network lan --host {host} --no-wait")
+        for name, member in cloud.settle().members.items():
+            asyncio.run(cloud.site.plug(name, member, "10.0.1.1"))
+        eventually("a reaches b", carries)
+        pki.issue(tmp_path / "pki", "ann", client_only=True)
+        person = TlsFiles.of(tmp_path / "pki", "ann")
+        assert admitted_by(person) == 3, "an open cluster works as before"
+        switches = [cloud.processes(host, "vswitchd") for host in GUESTS]
+
+        with SyncClient(cloud.endpoints, timeout=30) as store:
+            for machine in (*GUESTS, "leaver"):
+                store.put(credentials.MACHINES + machine, b"{}")
+            store.put(credentials.CLOSED, b"{}")
+            first = copy_of_credentials("first")
+            eventually("all use the new credentials", lambda: admitted_by(first) == 3, 120)
+            assert admitted_by(TlsFiles(person.certificate, person.key, first.authority)) == 0
+
+            store.delete(credentials.MACHINES + "leaver")
+            eventually("they are replaced", lambda: admitted_by(first) == 0, 120)
+            second = copy_of_credentials("second")
+            eventually("all use the next ones", lambda: admitted_by(second) == 3, 120)
+            assert admitted_by(TlsFiles(first.certificate, first.key, second.authority)) == 0
+
+        cloud.enter("group create closed --member b --allow tcp/22 --no-wait")
+        eventually("a change reaches the switches", lambda: not carries(), 120)
+        cloud.enter("group delete closed --no-wait")
+        eventually("a reaches b again", carries, 120)
+        assert [cloud.processes(host, "vswitchd") for host in GUESTS] == switches
+
+        for host in GUESTS:
+            cloud.kill_member(host)
+        cloud.programs["h3", SUPERVISOR].stop()
+        cloud.start_supervisor("h3")
+        eventually("a host starts without the store", lambda: admitted_by(second) == 3, 120)
+    finally:
+        cloud.close()
+    own_traceback = re.compile(r'File ".*plasmacloud/')  # uvloop logs one of its own for a probe that times out.
+    assert [log.name for log in (tmp_path / "logs").iterdir() if own_traceback.search(log.read_text())] == []
