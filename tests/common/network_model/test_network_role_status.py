@@ -55,3 +55,31 @@ def test_the_status_says_why_the_switch_cannot_start(tmp_path: Path, monkeypatch
 
     monkeypatch.setattr("plasmacloud.prismnet.chassis.run_tool", refuse)
     assert asyncio.run(status()).pieces["vswitchd"].state == "cannot start: no such device"
+
+
+def test_every_new_userspace_switch_stops_checking_tcp_sequence_numbers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a busy connection can stall permanently after a live migration, as `./dev package test` shows."""
+    asked = []
+
+    async def tool(_directory: Path, *words: str) -> str:
+        asked.append(words[-1])
+        if len(asked) == 1:
+            raise OvnError("datapath not found")
+        return ""
+
+    async def no_rows(_database: str, *reads: object) -> list[list[object]]:
+        return [[] for _ in reads]
+
+    async def main() -> None:
+        chassis = idle_supervisor(tmp_path)._chassis
+        chassis.conf, chassis._database = SimpleNamespace(answers=True), SimpleNamespace(transact=no_rows)
+        for pid, calls in ((7, 1), (7, 2), (7, 2), (8, 3)):
+            chassis.vswitchd = SimpleNamespace(answers=True, wanted=True, pid=pid)
+            await chassis.step()
+            assert asked == ["dpctl/ct-disable-tcp-seq-chk"] * calls
+
+    monkeypatch.setattr("plasmacloud.prismnet.chassis.run_tool", tool)
+    monkeypatch.setattr("plasmacloud.prismnet.chassis.interfaces", dict)
+    asyncio.run(main())

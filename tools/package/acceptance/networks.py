@@ -1,6 +1,7 @@
 """The steps that follow docs/how-to/set-up-networks.md with Linux guests."""
 
 import contextlib
+import functools
 import itertools
 import os
 import socket
@@ -51,6 +52,7 @@ def check_networks(cluster: Cluster) -> None:
     if cluster.host_of("web1") is cluster.host_of("web2"):  # Their traffic would use no tunnel.
         first.run("plasma vm migrate web2 --within 5m")
     for vm, address in (("web1", "10.10.0.2"), ("web2", "10.10.0.3")):
+        wait_for(f"the shell of {vm}", functools.partial(first.in_guest, vm, "hostname", 10))
         first.retry(f"plasma vm console {vm} --log | grep 'lease of'", address)
         expect(f"mtu {_MTU}" in first.in_guest(vm, "ip address show eth0"), f"{vm} has not received its MTU")
     expect("10.10.0.2" in first.in_guest("web2", "nslookup -type=a web1.internal"), "DNS gave another address")
