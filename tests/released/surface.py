@@ -461,8 +461,12 @@ CORRECTED = [
     (("plasma vm launch", "options", "--disk", "default"), "0", None),
     (("plasma vm launch", "options", "--network", "repeatable"), False, True),
     (("plasma vm launch", "options", "--network", "default"), "none", None),
+    # The document did not say that the event stream is text.
+    (("GET /v1/events", "answers", "200"), "anything", "string"),
 ]
 """Facts that were defects: the end of each one's path, and its old and new value."""
+NEVER_SENT = [("GET /readyz", "answers", "400", field) for field in ("extra", "status_code")]
+"""Fields of Litestar's error format that the documents listed, although the servers answered with problem documents."""
 
 
 def compare(old, new, path=()):
@@ -476,6 +480,8 @@ def compare(old, new, path=()):
         for name, value in old.items():
             if name not in new:
                 if name == "required" or (name == "default" and not new.get("required")):
+                    continue
+                if (*path[-3:], name) in NEVER_SENT:
                     continue
                 yield f"GONE     {where} › {name}"
             else:
