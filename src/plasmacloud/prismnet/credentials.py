@@ -89,7 +89,11 @@ def _new_credentials() -> Credentials:
         directory = Path(name)
         pki.init_authority(directory, name="PlasmaCloud OVN", days=_DAYS + 1)
         pki.issue(directory, _NAME, ["ovn.invalid"], days=_DAYS)
-        return Credentials(*((directory / file).read_text() for file in ("ca.crt", f"{_NAME}.crt", f"{_NAME}.key")))
+        return Credentials(
+            authority=(directory / "ca.crt").read_text(),
+            certificate=(directory / f"{_NAME}.crt").read_text(),
+            key=(directory / f"{_NAME}.key").read_text(),
+        )
 
 
 class HostCredentials:
