@@ -80,7 +80,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         default=REPOSITORY / "build" / "package" / "machines",
         help="where the machines' disks are kept until the last step has passed",
     )
-    parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="for debootstrap")
+    parser.add_argument("--mirror", metavar="URL", help="the Debian mirror (default: that of debootstrap)")
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.steps if name not in STEPS]:
         parser.error(f"unknown step {unknown[0]!r}; the steps are {', '.join(STEPS)}")

@@ -11,7 +11,7 @@ from tools.package.programs import run, say
 _SYSTEM = ("systemd", "systemd-sysv", "dbus")
 
 
-def debian_root(cache: Path, packages: Sequence[str], mirror: str) -> Path:
+def debian_root(cache: Path, packages: Sequence[str], mirror: str | None) -> Path:
     """Return a root that has ``packages`` and their dependencies, and nothing else. It is built once in ``cache``."""
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
     root = cache / f"{suite}-{hashlib.sha256(' '.join(sorted(packages)).encode()).hexdigest()[:8]}"
@@ -23,7 +23,7 @@ def debian_root(cache: Path, packages: Sequence[str], mirror: str) -> Path:
     (unfinished / "etc/dpkg/dpkg.cfg.d").mkdir(parents=True)
     (unfinished / "etc/dpkg/dpkg.cfg.d/unsafe-io").write_text("force-unsafe-io\n")
     private = ("unshare", "--mount", "--pid", "--fork", "--kill-child")  # No mount or process can stay behind.
-    run(*private, "debootstrap", "--variant=minbase", suite, unfinished, mirror)
+    run(*private, "debootstrap", "--variant=minbase", suite, unfinished, *([mirror] if mirror else []))
     no_services = unfinished / "usr/sbin/policy-rc.d"
     no_services.write_text("#!/bin/sh\nexit 101\n")
     no_services.chmod(0o755)
