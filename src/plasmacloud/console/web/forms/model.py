@@ -115,7 +115,7 @@ class Form:
     retype: str = ""
     """The field whose value the user has to type in order to confirm."""
     current: Callable[[PageContext, Values], Values] | None = None
-    """For a form that edits an object: return its values. Only those that the user changes are then sent."""
+    """Return the values of the object that the form edits. Only those that the user changes are then sent."""
     body: Callable[[dict[str, Any], "Entry"], object] | None = None
     """Builds the request's body from what the fields put into it, where that is not the body already."""
     headers: Mapping[str, str] = field(default_factory=dict)

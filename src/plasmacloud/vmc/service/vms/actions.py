@@ -1,0 +1,101 @@
+"""Starts, stops, pauses, migrates and deletes VMs."""
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
+from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host
+from plasmacloud.vmc.service.vms.reads import read_inventory
+from plasmacloud.vmc.service.vms.writes import Also, update_spec
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+async def start(client: "Client", name: str) -> VmSpec:
+    """Start a VM, or resume it if it is paused. Raises `VmError`."""
+
+    def started(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+        return msgspec.structs.replace(spec, running=True, force=False, paused=False, starts=spec.starts + 1)
+
+    return await update_spec(client, name, started)
+
+
+async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
+    """Pause a VM until it is resumed, started or restarted. With ``paused=False``, resume it. Raises `VmError`."""
+
+    def stands(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+        if not spec.running:
+            raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
+        return msgspec.structs.replace(spec, paused=paused)
+
+    return await update_spec(client, name, stands)
+
+
+async def restart(client: "Client", name: str) -> VmSpec:
+    """Shut a VM down and start it again, on the same host if it still fits. Raises `VmError`."""
+
+    def restarted(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+        if not spec.running:
+            raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
+        return msgspec.structs.replace(spec, restarts=spec.restarts + 1, force=False, paused=False)
+
+    return await update_spec(client, name, restarted)
+
+
+async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool = False) -> VmSpec:
+    """Live-migrate a running VM to the host ``to``, or by default to any other host. Raises `VmError`.
+
+    A migration that is already in progress is cancelled. ``with_disk`` sets `VmSpec.local_disk`.
+    """
+    if to and to not in (hosts := (await read_inventory(client)).hosts):
+        raise no_such_host(to, hosts)
+
+    def migrated(spec: VmSpec, owner: Owner | None) -> VmSpec:
+        if not spec.running or owner is None or owner.phase not in (Phase.RUNNING, Phase.MIGRATING):
+            state = owner.phase.value if owner is not None else Phase.STOPPED.value
+            raise VmStopped(f"{name} is {state}; only a running VM can migrate", hint=f"see `plasma vm show {name}`")
+        return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=to, local_disk=with_disk)
+
+    return await update_spec(client, name, migrated)
+
+
+async def stay(client: "Client", name: str) -> VmSpec:
+    """Cancel a VM's migration, unless it is too late. Raises `VmError`."""
+
+    def stays(spec: VmSpec, owner: Owner | None) -> VmSpec:
+        if owner is None or owner.phase is not Phase.MIGRATING:
+            raise VmError(f"{name} is not migrating", hint=f"see `plasma vm show {name}`")
+        return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=owner.host)
+
+    return await update_spec(client, name, stays)
+
+
+async def stop(client: "Client", name: str, *, force: bool = False) -> VmSpec:
+    """Ask the guest to shut down; with ``force``, cut its power. Raises `VmError`."""
+
+    def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+        return msgspec.structs.replace(spec, running=False, force=force)
+
+    return await update_spec(client, name, stopped)
+
+
+def may_run(owner: Owner) -> bool:
+    """Return whether a guest may exist. This includes a migrated guest that is waiting for its fence."""
+    return owner.phase in records.HAS_GUEST or (owner.phase is Phase.FENCING and owner.generation > 1)
+
+
+async def delete(client: "Client", name: str, *, force: bool = False, also: Also = None) -> VmSpec:
+    """Delete a VM and its disk. A running VM requires ``force``. Raises `VmError`."""
+
+    def deleted(spec: VmSpec, owner: Owner | None) -> VmSpec:
+        if owner is not None and may_run(owner) and not force:
+            raise VmRuns(
+                f"{name} is {owner.phase.value}, and its disk would be deleted with it",
+                hint=f"stop {name} first, or force the deletion",
+            )
+        return msgspec.structs.replace(spec, running=False, force=True, deleted=True)
+
+    return await update_spec(client, name, deleted, also)

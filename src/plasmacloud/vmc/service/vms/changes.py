@@ -1,0 +1,107 @@
+"""Changes a VM's settings."""
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from plasmacloud.client import Txn, put
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.admission import hosts_that_count
+from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, stored_seed
+from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
+from plasmacloud.vmc.model.cpu_models import check_model
+from plasmacloud.vmc.model.quotas import image_refusals
+from plasmacloud.vmc.model.records import CloudInit, Owner, VmSpec
+from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
+from plasmacloud.vmc.service.vms.actions import may_run
+from plasmacloud.vmc.service.vms.checks import (
+    UNCHANGED,
+    Warn,
+    admit,
+    allocate_address,
+    check_after,
+    check_hardware,
+    check_network,
+    stored_network,
+)
+from plasmacloud.vmc.service.vms.errors import NotAllowedInProject, VmRuns
+from plasmacloud.vmc.service.vms.reads import read_allocator
+from plasmacloud.vmc.service.vms.writes import Also, join_transactions, write_spec
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+async def change(
+    client: "Client",
+    name: str,
+    *,
+    cpus: int | None = None,
+    memory_mib: int | None = None,
+    priority: int | None = None,
+    after: Iterable[str] | None = None,
+    spread: str | None = None,
+    network: str | None = None,
+    screen: bool | None = None,
+    hardware: int | None = None,
+    cpu_model: str | None = None,
+    disk_bytes: int | None = None,
+    cloud_init: CloudInit | Callable[[CloudInit | None], CloudInit] | None = None,
+    configuration: Configuration | Callable[[VmSpec], Configuration] = UNCHANGED,
+    warn: Warn = None,
+    dry_run: bool = False,
+    also: Also = None,
+) -> VmSpec:
+    """Change the given settings. Raises `VmError` or `ConfigError`.
+
+    ``cloud_init`` and ``configuration`` may be functions of the stored state, which are called again after a conflict.
+    A running guest gets new disk sizes and hot-pluggable devices at once, and other hardware at its next start.
+    """
+    project = project_of(name)
+    card = None if network is None else stored_network(network, project)
+    wanted = {
+        "cpus": cpus,
+        "memory_mib": memory_mib,
+        "priority": priority,
+        "after": None if after is None else await check_after(client, name, after),
+        "spread": spread,
+        "network": None if card is None else card.network,
+        "segment": None if card is None else card.segment,
+        "screen": screen,
+        "hardware": None if hardware is None else check_hardware(hardware),
+    }
+
+    async def changed(before: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
+        now = await read_allocator(client, project)  # It is read after the spec, so it has every volume of the spec.
+        copies = now.placement.places.copies.get(before.disk)
+        spec = msgspec.structs.replace(before, **{field: value for field, value in wanted.items() if value is not None})
+        if card is not None:  # First, so that the allocation cannot tell about a network that is not allowed.
+            check_network(now, before, card.segment)
+        segment, txn = await allocate_address(client, name, card.segment if card is not None else "")
+        spec = msgspec.structs.replace(spec, segment=segment or spec.segment)
+        if cpu_model is not None:
+            spec = msgspec.structs.replace(spec, cpu_model=check_model(cpu_model, hosts_that_count(now.inventory)))
+        if disk_bytes and disk_bytes != before.disk_bytes:
+            before_bytes = (copies.size_bytes if copies else 0) or before.disk_bytes
+            spec = msgspec.structs.replace(spec, disk_bytes=grown_size("the root disk", disk_bytes, before_bytes))
+        settings = configuration(before) if callable(configuration) else configuration
+        pool = now.inventory.pools.get(spec.pool)
+        spec = configure(spec, settings, copies.volumes if copies else {}, pool.images if pool else ())
+        for refusal in image_refusals(before, spec, await snapshot_projects(client, before, spec)):
+            raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
+        spec = now.sized(before, spec)
+        seed = cloud_init(await stored_seed(client, before)) if callable(cloud_init) else cloud_init
+        if seed is not None and digest(check_size(seed)) != before.cloud_init:
+            if not before.cloud_init and owner is not None and may_run(owner):
+                raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
+            is_new = not is_same_text(seed, await stored_seed(client, before))
+            instance_id = f"{spec.uuid}-{digest(seed)}" if is_new else spec.instance_id
+            spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=instance_id)
+            txn = txn.then(put(records.SEEDS + name, records.encode_record(seed)))
+        await admit(client, now, before, spec, warn, new_seed=spec.cloud_init != before.cloud_init)
+        return spec, join_transactions(txn, now.transaction(spec), also(spec) if also else Txn())
+
+    async with in_turn(client):
+        return await write_spec(client, name, changed, dry_run=dry_run)

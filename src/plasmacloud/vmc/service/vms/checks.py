@@ -1,0 +1,119 @@
+"""The checks that creating and changing a VM have in common."""
+
+import re
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+from plasmacloud.client import Txn
+from plasmacloud.common.authorization.projects import is_full_name, project_of, qualify, short_name
+from plasmacloud.common.network_model.addresses import Allocation, allocate
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.admission import refusals
+from plasmacloud.vmc.model.configuration import Configuration, configure
+from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
+from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored, uses_switch
+from plasmacloud.vmc.model.quotas import allowance_refusals
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.references import full_network, is_named_network
+from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
+from plasmacloud.vmc.service.projects.allocation import Allocator
+from plasmacloud.vmc.service.vms.errors import BadName, NotAllowedInProject, QuotaExceeded, VmError, no_such_vm
+from plasmacloud.vmc.service.vms.reads import read_keys
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_MAX_FULL_NAME: Final = 60
+"""The sockets of a guest contain its full name, and their paths are limited to 107 bytes."""
+UNCHANGED: Final = Configuration()
+_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+
+Warn = Callable[[str], None] | None
+"""Receives warnings about a request that is accepted."""
+
+
+def check_name(name: str) -> str:
+    """Return ``name`` if it is a valid full name of a VM, which is also usable as a file and process name."""
+    if is_full_name(name, _NAME) and len(name) <= _MAX_FULL_NAME:
+        return name
+    hint = "use up to 40 lower-case letters, digits and hyphens, with a letter or digit at both ends"
+    if _NAME.fullmatch(short_name(name)):
+        hint = f"write NAME@PROJECT in up to {_MAX_FULL_NAME} characters, or only NAME in the project default"
+    raise BadName(f"{name!r} is not a valid VM name", hint=hint)
+
+
+def stored_network(network: str, project: str) -> StoredNetwork:
+    stored(network)  # An error quotes the name as it was given.
+    return stored(full_network(network, project))
+
+
+def check_network(now: Allocator, before: VmSpec | None, segment: str, name: str = "") -> None:
+    """Refuse a first NIC on another project's network."""
+    if is_named_network(network_of(segment)):
+        bare = VmSpec(name=before.name if before else name, uuid="", image="", segment=segment)
+        for refusal in allowance_refusals(before, bare, now.limits):
+            raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
+
+
+async def admit(
+    client: "Client",
+    now: Allocator,
+    before: VmSpec | None,
+    spec: VmSpec,
+    warn: Warn,
+    *,
+    new_seed: bool,
+    exempt: bool = False,
+) -> None:
+    """Refuse a spec that the project may not have or the cluster cannot provide. Raises `VmError` or `ConfigError`."""
+    configure(spec, UNCHANGED)  # Some checks depend on the kind of network, which is known only now.
+    for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
+        raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
+    for refusal in refusals(before, spec, now.inventory, now.placement.places.servers.values(), new_seed=new_seed):
+        raise VmError(refusal.problem, hint=refusal.hint)
+    for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
+        raise QuotaExceeded(refusal.problem, hint=refusal.hint)
+    try:
+        joined = [
+            nic for nic in spec.devices.nics if uses_switch(nic) and (not before or nic not in before.devices.nics)
+        ]
+        managed = (await read_state(client)).topology.network if joined else {}
+        for nic in (nic for nic in joined if nic.network in managed):
+            hint = "use it as the VM's first network"
+            raise VmError(f"{nic.name}: only the first NIC can join {nic.network}, which has a subnet", hint=hint)
+        for warning in judge_capacity(now.placement, [spec]):
+            if warn is not None:
+                warn(warning)
+    except (NetworkError, PoolFull) as error:
+        raise VmError(str(error), hint=error.hint) from error
+
+
+def check_hardware(version: int) -> int:
+    if version not in VERSIONS:
+        raise VmError(f"there is no hardware version {version}", hint=f"this release supports {OLDEST} to {NEWEST}")
+    return version
+
+
+async def allocate_address(client: "Client", vm: str, segment: str, preferred: str = "") -> Allocation:
+    """Allocate an address if ``segment`` names a network with a subnet."""
+    try:
+        return await allocate(client, vm, segment, preferred) if is_switched(segment) else Allocation(segment, Txn())
+    except NetworkError as error:
+        raise VmError(str(error), hint=error.hint) from error
+
+
+async def check_after(client: "Client", name: str, after: Iterable[str]) -> tuple[str, ...]:
+    """Validate and deduplicate start dependencies. They must exist now, but may safely be deleted later."""
+    names = tuple(dict.fromkeys(qualify(each, project_of(name)) for each in after))
+    for each in names:
+        if project_of(each) != project_of(name):
+            raise NotAllowedInProject(f"{name} cannot be started after {each}, which is not in its project")
+    if name in names:
+        raise VmError(f"{name} cannot be started after itself")
+    there = [key.removeprefix(records.VMS) for key in await read_keys(client, records.VMS)] if names else []
+    for each in names:
+        if each not in there:
+            raise no_such_vm(each, there)
+    return names

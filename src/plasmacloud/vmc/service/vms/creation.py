@@ -1,0 +1,236 @@
+"""Creates VMs from an image, from another VM or from a complete spec."""
+
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from plasmacloud.client import OutcomeUnknown, Txn, missing, put, still_unknown
+from plasmacloud.common.authorization.projects import project_of, usable_from
+from plasmacloud.common.network_model.addresses import back_off
+from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
+from plasmacloud.vmc.model.cloud_init import check_size, digest
+from plasmacloud.vmc.model.configuration import Configuration, configure
+from plasmacloud.vmc.model.cpu_models import check_model, default_model
+from plasmacloud.vmc.model.devices import for_clone
+from plasmacloud.vmc.model.hardware import default_version
+from plasmacloud.vmc.model.health_check import parse_check
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.network_names import network_of, new_uuid
+from plasmacloud.vmc.model.quotas import image_refusals
+from plasmacloud.vmc.model.records import CloudInit, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.model.references import full_image, moved_to
+from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
+from plasmacloud.vmc.service.vms.checks import (
+    UNCHANGED,
+    Warn,
+    admit,
+    allocate_address,
+    check_after,
+    check_hardware,
+    check_name,
+    check_network,
+    stored_network,
+)
+from plasmacloud.vmc.service.vms.errors import (
+    Busy,
+    NameTaken,
+    NoSuchImage,
+    NoSuchPool,
+    NotAllowedInProject,
+    UnbootableImage,
+)
+from plasmacloud.vmc.service.vms.reads import decode_or_none, read_allocator, read_inventory
+from plasmacloud.vmc.service.vms.writes import ATTEMPTS, Also, join_transactions
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+DEFAULT_MEMORY_MIB: Final = 64
+_INSTALLER_MEMORY_MIB: Final = 1024
+_NOT_COPIED: Final = (
+    *("name", "image", "running", "deleted", "force", "paused", "starts", "restarts", "migrations", "migrate_to"),
+    *("instance_id", "rollback", "original_name", "created_ns"),
+)
+"""The fields of `VmSpec` that describe one VM's history, and which a clone does not inherit."""
+
+
+async def launch(
+    client: "Client",
+    image: str,
+    name: str,
+    *,
+    cpus: int = 1,
+    memory_mib: int | None = None,
+    disk_bytes: int = 0,
+    pool: str = "default",
+    running: bool = True,
+    priority: int = 0,
+    after: Iterable[str] = (),
+    spread: str = "",
+    network: str = "none",
+    screen: bool = False,
+    hardware: int | None = None,
+    cpu_model: str | None = None,
+    cloud_init: CloudInit | None = None,
+    configuration: Configuration = UNCHANGED,
+    warn: Warn = None,
+    dry_run: bool = False,
+    also: Also = None,
+) -> VmSpec:
+    """Create a VM. The arguments are those of `WantedVm`. Raises `VmError` or `ConfigError`.
+
+    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image or firmware needs more. Without
+    ``hardware`` and ``cpu_model`` it gets the best that all hosts support. ``dry_run`` only checks the request.
+    """
+    project = project_of(check_name(name))
+    card = stored_network(network, project)
+    inventory = await read_inventory(client)
+    image = full_image(image, project, inventory.pools[pool].images if pool in inventory.pools else ())
+    hosts, record = hosts_that_count(inventory), _check_image(inventory, image, pool, disk_bytes, project)
+    if image in record.uefi_only and configuration.firmware == "bios":
+        raise UnbootableImage(
+            f"the image {image!r} boots only with UEFI", hint="leave the firmware out, or choose uefi"
+        )
+    if image in record.uefi_only and configuration.firmware is None:
+        configuration = msgspec.structs.replace(configuration, firmware="uefi")
+    if memory_mib is None:
+        large = _INSTALLER_MEMORY_MIB if configuration.cdrom or configuration.firmware not in (None, "bios") else 0
+        of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
+        memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
+    wanted = VmSpec(
+        name=name,
+        uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
+        image=image,
+        cpus=cpus,
+        memory_mib=memory_mib,
+        disk_bytes=disk_bytes,
+        pool=pool,
+        running=running,
+        priority=priority,
+        after=await check_after(client, name, after),
+        spread=spread,
+        network=card.network,
+        segment=card.segment,
+        screen=screen,
+        hardware=default_version(host.hardware for host in hosts) if hardware is None else check_hardware(hardware),
+        cpu_model=default_model(hosts) if cpu_model is None else check_model(cpu_model, hosts),
+        created_ns=time.time_ns(),
+    )
+    wanted = configure(wanted, configuration, images=record.images)
+    for refusal in image_refusals(None, wanted, await snapshot_projects(client, None, wanted)):
+        raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
+    return await create(client, wanted, cloud_init, warn=warn, dry_run=dry_run, also=also)
+
+
+async def create_like(
+    client: "Client",
+    template: VmSpec,
+    name: str,
+    *,
+    image: str,
+    volumes: Iterable[Volume],
+    running: bool,
+    cloud_init: CloudInit | None,
+    warn: Warn = None,
+) -> VmSpec:
+    """Create a VM with the settings of another, but with an identity and addresses of its own. Raises `VmError`."""
+    inventory = await read_inventory(client)
+    fresh = VmSpec(name=check_name(name), uuid="", image=image, running=running, created_ns=time.time_ns())
+    spec = msgspec.structs.replace(
+        template,
+        **{field: getattr(fresh, field) for field in _NOT_COPIED},
+        uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
+        volumes=tuple(volumes),
+        devices=for_clone(template.devices),
+        segment=network_of(template.segment),
+        after=tuple(first for first in template.after if first != name),
+        health_check=""
+        if template.health_check and parse_check(template.health_check).address
+        else template.health_check,
+    )
+    return await create(client, moved_to(spec, template.project), cloud_init, warn=warn)
+
+
+async def create(
+    client: "Client",
+    spec: VmSpec,
+    cloud_init: CloudInit | None = None,
+    *,
+    warn: Warn = None,
+    dry_run: bool = False,
+    also: Also = None,
+    exempt: bool = False,
+) -> VmSpec:
+    """Store a complete spec, whose references are full names, as a new VM, and return it. Raises `VmError`.
+
+    The root disk's image need not exist, and the caller authorises any snapshot. If the spec has an address on a
+    network, the VM keeps it if it is free. ``exempt`` lifts the project's limits, for disaster recovery.
+    """
+    name, card = check_name(spec.name), parse_nic(spec.segment)
+    key, owner = records.VMS + name, records.OWNERS + name
+    spec = msgspec.structs.replace(spec, cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "")
+    for refusal in image_refusals(None, spec, None):
+        raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
+    async with in_turn(client):
+        for attempt in range(ATTEMPTS):
+            await back_off(attempt)
+            now, warnings = await read_allocator(client, spec.project), list[str]()
+            if name in now.inventory.vms:
+                raise _taken(name, now.inventory.vms[name].spec)
+            if not exempt:
+                check_network(now, None, spec.segment, name)
+            segment, txn = await allocate_address(client, name, network_of(spec.segment), card.address if card else "")
+            wanted = now.sized(None, msgspec.structs.replace(spec, segment=segment))
+            new_seed = bool(cloud_init and cloud_init.ssh_keys)
+            await admit(client, now, None, wanted, warnings.append, new_seed=new_seed, exempt=exempt)
+            txn = join_transactions(txn, now.transaction(wanted), also(wanted) if also else Txn())
+            txn = txn.when(missing(key), missing(owner)).then(put(key, records.encode_record(wanted)))
+            if cloud_init is not None:
+                txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))
+            if dry_run or await _commit_new(client, txn, wanted):
+                for warning in warnings:
+                    if warn is not None:
+                        warn(warning)
+                return wanted
+    raise Busy(f"the creation of {name} kept conflicting with concurrent requests", hint="try again")
+
+
+async def _commit_new(client: "Client", txn: Txn, spec: VmSpec) -> bool:
+    """Commit the transaction that creates a VM, and return False if it has met a conflict."""
+    try:
+        return (await client.txn(txn)).succeeded
+    except OutcomeUnknown as unknown:
+        with still_unknown(unknown):  # safe to retry: at most one of the two attempts can succeed
+            if (await client.txn(txn)).succeeded:
+                return True
+            there = decode_or_none((await client.get(records.VMS + spec.name)).first, VmSpec)
+        return there is not None and there.uuid == spec.uuid
+
+
+def _check_image(inventory: Inventory, image: str, pool: str, disk_bytes: int, project: str) -> PoolRecord:
+    """Refuse a missing or unbootable image, and return the record of its pool."""
+    pools = inventory.pools
+    if pool not in pools:
+        hint = f"online pools: {', '.join(pools)}" if pools else "start one with `plasma pool serve`"
+        raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint=hint)
+    record = pools[pool]
+    if image == BLANK and image not in record.images:
+        if not disk_bytes:
+            raise NoSuchImage("a blank disk needs a size", hint="give one, such as 20GiB")
+    elif (record.images and image not in record.images) or not usable_from(image, project):
+        hint = f"available: {', '.join(usable_images(record.images, project))}"
+        raise NoSuchImage(f"the pool {pool!r} has no image {image!r}", hint=hint)
+    if image in record.unbootable:
+        problem, _, hint = record.unbootable[image].partition("; ")
+        raise UnbootableImage(problem, hint=hint or None)
+    return record
+
+
+def _taken(name: str, there: VmSpec | None) -> NameTaken:
+    if there is not None and not there.deleted:
+        return NameTaken(f"VM {name!r} already exists", hint=f"see `plasma vm show {name}`, or choose another name")
+    return NameTaken(f"VM {name!r} is still being deleted", hint="try again in a moment, or choose another name")

@@ -1,0 +1,95 @@
+"""The errors of requests about VMs."""
+
+import difflib
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.common.authorization.projects import project_of, short_name
+
+if TYPE_CHECKING:
+    pass
+
+
+class VmError(PlasmaError):
+    """A request about a VM was refused. Nothing has changed."""
+
+    exit_code = ExitCode.NOT_EXECUTED
+
+
+class BadName(VmError):
+    """The name is not a valid VM name."""
+
+    exit_code = ExitCode.USAGE
+
+
+class NoSuchVm(VmError):
+    """There is no VM of this name."""
+
+    exit_code = ExitCode.FAILED
+
+
+class NoSuchDevice(VmError):
+    """The VM has no disk or NIC of this name."""
+
+    exit_code = ExitCode.FAILED
+
+
+class NoSuchHost(VmError):
+    """There is no host of this name."""
+
+    exit_code = ExitCode.FAILED
+
+
+class NameTaken(VmError):
+    """A VM of this name exists, or is still being deleted."""
+
+
+class NoSuchPool(VmError):
+    """No pool of this name is online."""
+
+
+class NoSuchImage(VmError):
+    """The pool has no such image."""
+
+
+class UnbootableImage(VmError):
+    """A VM with this image would never get past its firmware."""
+
+
+class VmRuns(VmError):
+    """The operation requires a stopped VM."""
+
+
+class VmStopped(VmError):
+    """The operation requires a running VM."""
+
+
+class QuotaExceeded(VmError):
+    """The request needs more than the quota of its project leaves."""
+
+
+class NotAllowedInProject(VmError):
+    """The request reaches outside the VM's project, and a cluster administrator has not allowed that."""
+
+
+class NoSuchProject(VmError):
+    """The VM's project does not exist, or its limits cannot be read."""
+
+
+class Busy(VmError):
+    """The write kept conflicting with concurrent changes."""
+
+
+def no_such_vm(name: str, names: Iterable[str]) -> NoSuchVm:
+    """Build the error for an unknown VM, with a spelling suggestion from the same project."""
+    own = {short_name(each): each for each in names if project_of(each) == project_of(name)}
+    close = [own[each] for each in difflib.get_close_matches(short_name(name), own, n=1)]
+    return NoSuchVm(f"there is no VM {name!r}", hint=f"did you mean {close[0]!r}?" if close else "see `plasma vm list`")
+
+
+def no_such_host(name: str, names: Iterable[str]) -> NoSuchHost:
+    """Build the error for an unknown host, with a spelling suggestion."""
+    close = difflib.get_close_matches(name, names, n=1)
+    hint = f"did you mean {close[0]!r}?" if close else "see `plasma host list`"
+    return NoSuchHost(f"there is no host {name!r}", hint=hint)

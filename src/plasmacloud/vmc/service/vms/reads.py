@@ -1,0 +1,72 @@
+"""Consistent reads of the records of VMs, hosts and pools."""
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from plasmacloud.client import RangeResult, Txn, get
+from plasmacloud.common.authorization.project_limits import ProjectError, keys_of
+from plasmacloud.vmc.model import records, replica_status
+from plasmacloud.vmc.model.image_catalog import IMAGES
+from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
+from plasmacloud.vmc.model.records import Move
+from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
+from plasmacloud.vmc.service.projects.allocation import Allocator
+from plasmacloud.vmc.service.vms.errors import NoSuchProject
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client, KeyValue
+
+PREFIXES: Final = (
+    records.HOSTS,
+    records.ALIVE,
+    records.DRAINS,
+    records.DEATHS,
+    records.POOLS,
+    records.VMS,
+    records.OWNERS,
+    records.EXPORTS,
+    records.REPORTS,
+    records.ARRIVALS,
+    records.DEPARTURES,
+)
+"""The key prefixes from which an `Inventory` is built."""
+
+
+async def read_inventory(client: "Client") -> Inventory:
+    """Read all hosts, pools and VMs at one revision."""
+    return InventoryReader().read(await read_keys(client, *PREFIXES))
+
+
+async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
+    """Read a VM's recent moves, newest last, skipping any that cannot be decoded."""
+    moves = []
+    for kv in (await read_keys(client, f"{records.MOVES}{vm}/")).values():
+        try:
+            moves.append(records.decode_record(kv.value, Move))
+        except msgspec.MsgspecError:
+            continue
+    return tuple(moves)
+
+
+async def read_allocator(client: "Client", project: str) -> Allocator:
+    """Read hosts, VMs, storage and a project's limits at one revision. Raises `NoSuchProject`."""
+    prefixes = (*PREFIXES, *replica_status.PREFIXES, IMAGES, POOL_ALLOCATIONS)
+    try:
+        return Allocator(await read_keys(client, *prefixes, *keys_of(project)), project)
+    except ProjectError as error:
+        raise NoSuchProject(str(error), hint=error.hint) from error
+
+
+async def read_keys(client: "Client", *keys: str, prefix: bool = True) -> dict[str, "KeyValue"]:
+    """Read keys or prefixes at one revision, sorted by key."""
+    answer = await client.txn(Txn().then(*(get(key, prefix=prefix) for key in keys)))
+    found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
+    return {kv.key.decode(errors="surrogateescape"): kv for kv in sorted(found, key=lambda kv: kv.key)}
+
+
+def decode_or_none(kv: "KeyValue | None", kind: type[records.Record]) -> records.Record | None:
+    try:
+        return None if kv is None else records.decode_record(kv.value, kind)
+    except msgspec.MsgspecError:
+        return None
