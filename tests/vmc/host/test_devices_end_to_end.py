@@ -236,6 +236,27 @@ def test_a_hung_guest_is_reset_but_not_while_its_storage_stalls(cloud: Cloud, db
     assert "the agent shuts down" in cloud.console(db)
 
 
+def test_a_guest_whose_tcp_port_closes_is_reset_also_after_a_migration(cloud: Cloud) -> None:
+    options = ("--memory", MEMORY, "--network", "front", "--health-check", "tcp:80,timeout=6s")
+    cloud.plasma("vm", "launch", "shell", "web", *options)
+    cloud.wait_for_boot("web", 1)
+    lease = cloud.shell("web", "ifconfig eth0 up; udhcpc -i eth0 -q -n -t 20 -T 1 -s /bin/true")
+    (address,) = re.findall(r"lease of (\S+) obtained", lease)
+    cloud.until("web", "health", "starting")
+    cloud.shell("web", f"ifconfig eth0 {address} && httpd -p 80")
+    cloud.until("web", "health", "healthy")
+    cloud.plasma("vm", "migrate", "web", "--within", "120s")
+    cloud.until("web", "health", "healthy")
+    assert cloud.show("web")["resets"] == 0
+
+    cloud.shell("web", "killall httpd")
+    cloud.until("web", "resets", 1)
+    assert "80" in cloud.show("web")["last_reset"]
+    cloud.wait_for_boot("web", 2)
+    cloud.until("web", "health", "starting")
+    cloud.plasma("vm", "delete", "web", "--force")
+
+
 def tpm(command: int, handles: str, parameters: str) -> str:
     """Return a shell command that sends a TPM 2.0 command with an empty password, and prints the response."""
     body = f"{command:08x}{handles}00000009400000090000000000{parameters}"

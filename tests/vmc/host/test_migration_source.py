@@ -1,4 +1,4 @@
-"""A copy of a running guest that is broken off, and one that the store does not hear of."""
+"""The source of a live migration: cancellation, refusals, a store outage and auto-converge."""
 
 import asyncio
 import json
@@ -6,13 +6,19 @@ from pathlib import Path
 from typing import Any, cast
 
 import msgspec
+import pytest
+from host_rig import eventually, qemu_or_skip
+from test_host_drain import running
 
 from plasmacloud.base.logging import kept_events
+from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
+from plasmacloud.vmc.host.agent import migration_source
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, decode_record
 
 GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
@@ -85,8 +91,8 @@ def departures(store: Store, path: Path) -> OutgoingMigrations:
     )
 
 
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(10):
+async def until(condition: Any, within_s: float = 10) -> None:
+    async with asyncio.timeout(within_s):
         while not condition():
             await asyncio.sleep(0.001)
 
@@ -164,3 +170,48 @@ def test_a_store_that_does_not_answer_is_mentioned_once(tmp_path: Path) -> None:
     with kept_events() as events:
         asyncio.run(main())
     assert [event["problem"] for event in events if event["level"] == "warning"] == ["no leader"]
+
+
+MEMORY_WRITER = bytes.fromhex(
+    "ba f8 03 ee"  #      mov dx, 0x3f8; out dx, al   the guest has booted
+    "0f 20 e0 34 80"  #   again: mov eax, cr4; xor al, 0x80
+    "0f 22 e0"  #         mov cr4, eax                QEMU before 9 misses writes unless the TLB is flushed
+    "b8 00 10"  #         mov ax, 0x1000
+    "8e d8 ff 06 00 00"  # next: mov ds, ax; inc word [0]
+    "fe c4 80 fc 90"  #   inc ah; cmp ah, 0x90        each page of 512 KiB
+    "72 f3 eb e6"  #      jb next; jmp again
+)
+
+
+@pytest.mark.extended
+def test_a_guest_that_writes_faster_than_the_network_is_throttled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(migration_source, "_UNLIMITED", 512 << 10)
+    monkeypatch.chdir(tmp_path)
+    qemu, address = qemu_or_skip(), f"127.0.0.1:{free_ports(1)[0]}"
+
+    def machine(name: str, *more: str) -> ManagedProcess:
+        Path(f"{name}.raw").write_bytes(MEMORY_WRITER.ljust(510, b"\0") + b"\x55\xaa")
+        Path(f"{name}.out").touch()
+        argv = [str(qemu.system), *qemu.arguments, "-nodefaults", "-display", "none", "-m", "8", *more]
+        argv += ["-drive", f"file={name}.raw,format=raw", "-serial", f"file:{name}.out"]
+        argv += ["-qmp", f"unix:{name},server=on,wait=off"]
+        return ManagedProcess(name, argv, log_path=tmp_path / f"{name}.log", env=qemu.full_environment())
+
+    async def main() -> None:
+        store = Store()
+        async with connect("target") as target:
+            await target.execute("migrate-incoming", {"uri": f"tcp:{address}"})
+        async with asyncio.TaskGroup() as tasks:
+            source = departures(store, Path("source"))
+            source.begin(GUEST, msgspec.structs.replace(ARRIVAL, address=address), None, tasks)
+            await until(lambda: any(each.throttle_percent or each.problem or each.complete for each in store.said), 50)
+            assert store.said[-1].throttle_percent >= 30, store.said
+            source.check("web", None)
+        async with connect("source") as monitor:
+            assert (await monitor.execute("query-status"))["running"]
+
+    with running(machine("source"), machine("target", "-incoming", "defer")):
+        eventually("the guest has booted", lambda: Path("source.out").read_bytes() and Path("target").exists())
+        asyncio.run(main())
