@@ -15,6 +15,8 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.cli.main import cli
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.console.server.audience import Audience
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.operations.health.snapshot import Snapshot
 
@@ -83,6 +85,7 @@ class Busy:
         self.story = Story()
         self.story.run(**{f"v{number}": 1 for number in range(20)})
         self.looks = 0
+        self.view = {}
 
     def current(self) -> Snapshot:
         self.looks += 1
@@ -98,6 +101,7 @@ class Busy:
 def test_however_much_happens_the_newest_is_kept_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plasmacloud.console.server.live._PAUSE_S", 0.0)
     monkeypatch.setattr("plasmacloud.console.server.live._REST", 0)
+    audience = Audience((), reads_only=False, project="", actor=Actor(), directory=None)
 
     async def watch() -> LivePages:
         live = LivePages(Busy())  # type: ignore[arg-type]
@@ -105,7 +109,7 @@ def test_however_much_happens_the_newest_is_kept_and_no_more(monkeypatch: pytest
         while live.version < 120:
             before = live.version
             for number in range(30):
-                live.page(f"/vms/nobody-{before}-{number}")
+                live.page(audience, f"/vms/nobody-{before}-{number}")
             await live.changed(before, WITHIN_S)
             assert live.version > before
         running.cancel()

@@ -301,7 +301,7 @@ def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[s
         ("POST", "/v1/hosts/h9/drain", None, 404, "not-found", "there is no host 'h9'"),
         ("GET", "/v1/hosts/h9", None, 404, "not-found", "there is no host 'h9'"),
         ("GET", "/v1/hosts/h9/what-if", None, 404, "not-found", "there is no host 'h9'"),
-        ("PATCH", "/v1/vms/web1", None, 405, "method-not-allowed", "PATCH is not allowed at /v1/vms/web1"),
+        ("POST", "/v1/vms/web1", None, 405, "method-not-allowed", "POST is not allowed at /v1/vms/web1"),
         ("PUT", "/v1/vms/We%20b", {"image": "ticker"}, 400, "invalid-request", "'We b' is not a valid VM name"),
         ("PUT", "/v1/vms/a", {"image": "tiker"}, 409, "conflict", "the pool 'default' has no image 'tiker'"),
         ("PUT", "/v1/vms/a", {"image": "ticker", "cpu": 2}, 400, "invalid-request", "unknown field `cpu`"),
@@ -349,6 +349,6 @@ def test_the_description_names_every_call(plane: RunningPlane, api: Api) -> None
     assert {path for path in described if path.startswith("/v1/hosts")} == {
         "/v1/hosts",
         "/v1/hosts/{name}",
-        *(f"/v1/hosts/{{name}}/{order}" for order in ("what-if", "drain", "undrain", "confirm-dead")),
+        *(f"/v1/hosts/{{name}}/{order}" for order in ("what-if", "drain", "undrain", "confirm-dead", "evacuated-vms")),
     }
-    assert set(described["/v1/vms/{name}"]) == {"get", "put", "delete"}
+    assert set(described["/v1/vms/{name}"]) == {"get", "put", "patch", "delete"}
