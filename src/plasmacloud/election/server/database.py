@@ -39,7 +39,9 @@ class Database:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         try:
-            async with asyncio.timeout_at(deadline):
+            # Work that began just before its deadline would time out and cost its session. Under overload that would
+            # happen to every request in the queue, and none would ever finish.
+            async with asyncio.timeout(timeout_s / 2):
                 await self._places.acquire()
         except TimeoutError:
             raise ElectionUnavailable("all database sessions of this server are busy") from None
