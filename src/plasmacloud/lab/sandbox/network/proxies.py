@@ -169,13 +169,16 @@ class ProxyNetwork(Network):
                 writer.write(data)
                 await writer.drain()
 
+        is_broken = False
         try:
             async with asyncio.TaskGroup() as both_ends:
                 both_ends.create_task(read())
                 both_ends.create_task(write())
-        except* ConnectionError as broken:
+        except* ConnectionError:
+            is_broken = True  # Before Python 3.11.4, an error that is raised here is wrapped in a group.
+        if is_broken:
             await self._pass(way, 0)  # A connection reset cannot cross a cut either.
-            raise ConnectionError(str(broken)) from broken
+            raise ConnectionResetError("one end has closed the connection")
         writer.write_eof()
 
     def _arrival_s(self, way: DirectedLink, size: int) -> float:
