@@ -73,3 +73,11 @@ def test_a_qemu_that_runs_no_guest_is_refused_with_its_own_words(
     monkeypatch.setattr(accelerator.os, "access", lambda _path, _mode: False)
     with pytest.raises(ConfigError, match="invalid option"):
         find_accelerator(broken, tmp_path / "accelerator.json")
+
+
+def test_the_operators_choice_replaces_the_test_and_is_not_remembered(tmp_path: Path) -> None:
+    qemu, remembered = Qemu(system=tmp_path / "missing", version=(10, 0, 2)), tmp_path / "accelerator.json"
+    assert [find_accelerator(qemu, remembered, name) for name in ("kvm", "tcg")] == ["kvm", "tcg"]
+    assert not remembered.exists()
+    with pytest.raises(ConfigError, match="invalid PLASMA_ACCELERATOR: 'xen'"):
+        find_accelerator(qemu, remembered, "xen")

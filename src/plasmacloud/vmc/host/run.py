@@ -25,7 +25,7 @@ from plasmacloud.vmc.host.keeper.keeper import Keeper
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, LeaseGuard
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.priority import protect_this_process
-from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
+from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, find_accelerator
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.cpu_probe import usable_models
 from plasmacloud.vmc.qemu_programs import find_qemu
@@ -53,7 +53,7 @@ def _run_keeper(config: HostConfig, listen: Address) -> None:
     lock = data_dir.lock(_LOCKED_WITHIN_S)
     data_dir.clear()
     qemu = find_qemu()
-    accelerator = find_accelerator(qemu, data_dir.path / "accelerator.json")
+    accelerator = find_accelerator(qemu, data_dir.path / "accelerator.json", os.environ.get(VARIABLE, ""))
     usable_models(qemu, accelerator, data_dir.path / "cpu-models.json")  # The agent must not be silent for this long.
     for gap in GuestSandbox(qemu, data_dir.path, accelerator).gaps():
         log.warning("guests are only partly confined", why=gap)

@@ -191,7 +191,8 @@ class ClusterRig:
 
     def _process(self, host: str, name: str, argv: Sequence[str | Path]) -> ManagedProcess:
         self._count += 1
-        env = {key: value for key, value in os.environ.items() if not key.startswith("PLASMA_") or key == "PLASMA_QEMU"}
+        kept = ("PLASMA_QEMU", "PLASMA_ACCELERATOR")
+        env = {key: value for key, value in os.environ.items() if not key.startswith("PLASMA_") or key in kept}
         env |= {"PLASMA_SERVER_CONFIG": str(self.config(host)), "NO_COLOR": "1"}
         words = [*self.machines.inside(host), *map(str, argv)]
         return ManagedProcess(name, words, log_path=self._logs / f"{name}-{self._count}.log", env=env)

@@ -26,6 +26,7 @@ from plasmacloud.vmc.model.hardware import NEWEST, VERSIONS
 if TYPE_CHECKING:
     from plasmacloud.vmc.qemu_programs import Qemu
 
+VARIABLE: Final = "PLASMA_ACCELERATOR"
 DEADLINE_S: Final = 60.0
 _KVM_CPU_FACTOR: Final = 4.0
 _KVM_CPU_AT_LEAST_S: Final = 1.0
@@ -59,10 +60,18 @@ def cpu_model() -> str:
     return next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")
 
 
-def find_accelerator(qemu: "Qemu", remembered: Path) -> str:
-    """Return ``kvm`` or ``tcg``, cached in the file ``remembered``. Raises `ConfigError` if neither works."""
+def find_accelerator(qemu: "Qemu", remembered: Path, chosen: str = "") -> str:
+    """Return ``kvm`` or ``tcg``, cached in the file ``remembered``. Raises `ConfigError` if neither works.
+
+    ``chosen`` is the value of `VARIABLE`, which replaces the test.
+    """
     if qemu.version < _OLDEST:
         raise ConfigError(f"{qemu} is too old to run VMs", hint=f"{'.'.join(map(str, _OLDEST))} or newer is needed")
+    if chosen in ("kvm", "tcg"):
+        log.info(f"using the accelerator in {VARIABLE} without a test", accelerator=chosen)
+        return chosen
+    if chosen:
+        raise ConfigError(f"invalid {VARIABLE}: {chosen!r}", hint="use kvm or tcg, or unset it to test both")
     known = _Proof(boot_id=boot_id(), qemu=str(qemu.system), version=qemu.version, accelerator="")
     try:
         before = msgspec.json.decode(remembered.read_bytes(), type=_Proof)
