@@ -70,7 +70,10 @@ def test_alerts_hold_through_a_storm_and_a_failover(tmp_path):
             leader = next(each["name"] for each in cluster.status()["stores"] if each["places"])
             other = next(name for name in cluster.servers if name != leader)
             assert b'plasma_flaredb_rules_failing{tenant="default"} 1.0' in http(f"{cluster.url(leader)}/metrics")[1]
-            assert [each["health"] for each in cluster.get("rules", other)["groups"][0]["rules"]] == ["err", "ok"]
+            eventually(
+                "the rule after the broken one has been evaluated too",
+                lambda: [each["health"] for each in cluster.get("rules", other)["groups"][0]["rules"]] == ["err", "ok"],
+            )
 
             manager.start()
             eventually("all alerts arrive", lambda: len(received("Down")) == PODS and received("Watchdog"))

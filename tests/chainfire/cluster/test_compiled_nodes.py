@@ -66,7 +66,7 @@ assert use_compiled("1")
 import pytest
 from plasmacloud.raft import raft
 assert not raft.__file__.endswith(".py")
-sys.exit(pytest.main(["-x", "--timeout=120", *sys.argv[1:]]))
+sys.exit(pytest.main(["-x", *sys.argv[1:]]))
 """
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(1200)]

@@ -256,9 +256,10 @@ def test_grpcio_many_calls_at_once_through_every_member(calm_cluster: Cluster) -
 def test_a_large_range_is_answered_while_the_cluster_goes_on(calm_cluster: Cluster) -> None:
     options = [("grpc.max_receive_message_length", -1)]
     with grpc.insecure_channel(calm_cluster.leader().client, options=options) as channel:
-        put = channel.unary_unary("/etcdserverpb.KV/Put", rpc_pb2.PutRequest.SerializeToString)
-        for call in [put.future(rpc_pb2.PutRequest(key=b"r%05d" % n, value=b"x" * 200)) for n in range(20_000)]:
-            call.result(timeout=DEADLINE_S)
+        txn = channel.unary_unary("/etcdserverpb.KV/Txn", rpc_pb2.TxnRequest.SerializeToString)
+        for first in range(0, 20_000, 100):  # A member that cannot keep up would refuse 20,000 requests at once.
+            puts = [rpc_pb2.PutRequest(key=b"r%05d" % n, value=b"x" * 200) for n in range(first, first + 100)]
+            txn(rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_put=each) for each in puts]), timeout=DEADLINE_S)
         get = channel.unary_unary(
             "/etcdserverpb.KV/Range", rpc_pb2.RangeRequest.SerializeToString, rpc_pb2.RangeResponse.FromString
         )

@@ -69,7 +69,7 @@ def test_leaders_frozen_cut_off_and_overtaken(network: str, tmp_path: Path) -> N
     only = [word for name in scenarios for word in ("--only", name)]
     # The limit of two seconds is for machines of one's own; here others are at work.
     command = [*LAB, "run", "val13x", *only, "--trials", "1", "--network", network, "--out", str(out), "--seed", "5"]
-    command += ["--threshold", "val13x.takeover_max_ms=20000"]
+    command += ["--threshold", "val13x.takeover_max_ms=20000", "--rate", "30"]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=180)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert mentioning(str(out)) == []

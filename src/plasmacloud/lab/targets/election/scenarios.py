@@ -55,7 +55,7 @@ class ElectionSuite(Suite):
             trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
             nodes=nodes,
             clients=CLIENTS,
-            rate_per_s=WRITES_PER_S,
+            rate_per_s=min(WRITES_PER_S, request.rate_per_s or WRITES_PER_S),  # A higher rate is meant for the stores.
             seed=request.seed,
             thresholds=self.changed_thresholds(request),
             op_timeout_ms=OP_TIMEOUT_MS,

@@ -185,7 +185,8 @@ class IamRig(BaseRig):
     async def add_user(self, name: str, *, password: str = "") -> None:
         """Create a user who may read VMs. Without a password, it is a machine user."""
         body = {"password": password} if password else {"machine": True}
-        await self.administrator.ask("POST", f"/v1/users/{name}", body)
+        patient = Administrator(self.administrator.servers, self._login, START_S)  # Password checks take CPU time.
+        await patient.ask("POST", f"/v1/users/{name}", body)
         await self.administrator.ask("PUT", f"/v1/bindings/default/{name}", {"role": "viewer"})
 
     async def add_machine(self, name: str) -> Caller:
