@@ -14,7 +14,7 @@ from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
 from plasmacloud.base.process import PORT_RANGE
-from scheduling import UNKNOWN, Cost, choose, computes, module_of, read_costs, write_costs
+from scheduling import Cost, choose, computes, cost_of, module_of, read_costs, unit_of, write_costs
 
 _PORTS = "19100-32699"  # the kernel takes the ports of outgoing connections from 32768 upwards
 _MOST_WORKERS = 20
@@ -37,7 +37,7 @@ class CostScheduling(LoadScopeScheduling):
     def _split_scope(self, nodeid: str) -> str:
         if self._by_module is None:  # a user who names one or two modules wants their tests to run in parallel
             self._by_module = len(set(map(module_of, self.collection or ()))) >= self.numnodes
-        return module_of(nodeid) if self._by_module else nodeid
+        return unit_of(nodeid) if self._by_module else nodeid
 
     def _reschedule(self, node: WorkerController) -> None:
         # A worker starts a test only when it knows the next one, so it needs more work when one test is left.
@@ -65,7 +65,7 @@ class CostScheduling(LoadScopeScheduling):
         super()._assign_work_unit(node)
 
     def _cost(self, unit: str) -> Cost:
-        return self._costs.get(module_of(unit), UNKNOWN)
+        return cost_of(unit, self._costs)
 
 
 class Controller:

@@ -4,6 +4,9 @@ Most cluster tests wait more than they compute, so there are more workers than c
 time, because the tests of a module share their servers. The longest module goes first, unless the modules that already
 run are expected to leave too little CPU time for it.
 
+The modules that start a whole cloud form one unit, so they run one after another. Such a cloud needs CPU time even
+while it is idle, and two of them starve the other tests on a slow machine.
+
 Tests that are marked ``computes`` have no deadlines of their own. They run at a low priority, on the CPU time that
 the others leave: on every fourth worker from the start, and on all workers at the end.
 
@@ -28,6 +31,16 @@ _COMPUTING = (
     "tests/storage/test_install.py",
     "tests/storage/test_wal_faults.py",
 )
+WHOLE_CLOUDS = "whole clouds"
+_WHOLE_CLOUD_MODULES = (
+    "tests/cli/up/test_up_everything.py",
+    "tests/cluster/test_closed_cluster.py",
+    "tests/cluster/test_three_machines.py",
+    "tests/cluster/test_upgrade_and_drill.py",
+    "tests/cluster/test_whole_cloud.py",
+    "tests/console/test_daily_work.py",
+    "tests/lab/targets/test_cluster_runs.py",
+)
 
 
 class Cost(NamedTuple):
@@ -46,6 +59,17 @@ UNKNOWN = Cost(wall_s=10.0, cpu_s=3.0)
 
 def module_of(test: str) -> str:
     return test.partition("::")[0]
+
+
+def unit_of(test: str) -> str:
+    """Return the name of the group of tests that one worker runs together."""
+    return WHOLE_CLOUDS if module_of(test) in _WHOLE_CLOUD_MODULES else module_of(test)
+
+
+def cost_of(unit: str, costs: Mapping[str, Cost]) -> Cost:
+    modules = _WHOLE_CLOUD_MODULES if unit == WHOLE_CLOUDS else (module_of(unit),)
+    parts = [costs.get(module, UNKNOWN) for module in modules]
+    return Cost(sum(part.wall_s for part in parts), sum(part.cpu_s for part in parts))
 
 
 def computes(test: str) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from parallel_run import port_range
-from scheduling import Cost, choose
+from scheduling import WHOLE_CLOUDS, Cost, choose, cost_of, read_costs, unit_of
 
 ROOT = Path(__file__).parents[2]
 WAITING = {"long and busy": Cost(100, 90), "long and idle": Cost(80, 8), "short": Cost(5, 1)}
@@ -20,6 +20,13 @@ WAITING = {"long and busy": Cost(100, 90), "long and idle": Cost(80, 8), "short"
 )
 def test_the_longest_module_that_fits_goes_first(running: list[Cost], chosen: str) -> None:
     assert choose(WAITING, running, cores=2) == chosen
+
+
+def test_whole_clouds_share_one_worker_and_go_first() -> None:
+    costs = read_costs()
+    for module in ("tests/cluster/test_whole_cloud.py", "tests/console/test_daily_work.py"):
+        assert unit_of(f"{module}::test_a") == WHOLE_CLOUDS
+    assert choose({unit: cost_of(unit, costs) for unit in map(unit_of, costs)}, [], cores=2) == WHOLE_CLOUDS
 
 
 def test_workers_get_separate_ports_and_a_replacement_stays_in_the_range() -> None:
