@@ -9,8 +9,8 @@ from plasmacloud.sim.vms.walks import MUTANTS, walks
 FIRST_SEED = {
     "adds-a-replica-during-a-grant": 2668,
     "forgets-its-writes-on-restart": 14236,
-    "does-not-note-that-it-may-be-replaced": 584,
-    "takes-over-with-an-old-owner": 11647,
+    "does-not-note-that-it-may-be-replaced": 5458,
+    "takes-over-with-an-old-owner": 15784,
 }
 """Of the rare ones; if the worlds change, the search goes on from there."""
 
