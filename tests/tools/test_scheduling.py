@@ -67,3 +67,14 @@ def test_at_most_two_tests_get_a_second_attempt(
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.returncode == status
     assert all(text in done.stdout for text in (said, *names))
+
+
+@pytest.mark.parametrize(
+    ("status", "failed", "judged"), [(0, "", True), (1, "a", True), (1, "", False), (2, "a", False)]
+)
+def test_ci_fails_if_the_tests_did_not_run_to_their_end(tmp_path: Path, status: int, failed: str, judged: bool) -> None:
+    (line,) = (line for line in (ROOT / ".ci/run").read_text().splitlines() if line.startswith("./dev test"))
+    (tmp_path / "dev").write_text(f"#!/bin/sh\nmkdir build; printf '{failed}' >build/failed; exit {status}\n")
+    (tmp_path / "dev").chmod(0o755)
+    done = subprocess.run(["bash", "-ec", f"{line}\ntrue"], cwd=tmp_path, timeout=60)
+    assert (done.returncode == 0) is judged
