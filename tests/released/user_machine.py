@@ -39,6 +39,7 @@ class Machine:
             stdout=log,
             stderr=log,
             preexec_fn=die_with_parent,
+            start_new_session=True,  # Linux may divide the CPU by session, so servers that shared one would starve.
             **more,
         )
         log.close()
