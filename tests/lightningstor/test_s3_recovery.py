@@ -7,17 +7,20 @@ import random
 import shutil
 import sqlite3
 from datetime import UTC, datetime, timedelta
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from botocore.exceptions import ClientError
 from s3_cluster import MIB, S3Cluster, keys, read, refused
 
+from plasmacloud.base.errors import StorageError
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.client import Client
 from plasmacloud.client import ClientError as StoreError
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
 from served_cluster import eventually, http
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -332,3 +335,17 @@ def test_the_metadata_moves_to_a_separate_store(tmp_path):
         other.store.kill()
         says(cluster, "does not answer")
         assert http(f"{cluster.url()}/readyz")[0] == 503
+
+
+def test_a_pass_copies_nothing_from_a_store_that_is_older_than_its_rebuild(tmp_path):
+    copies, rebuilt_state = AsyncMock(), records.CatalogState(enabled=True, base=1 << 32)
+
+    async def push(client):
+        await client.put(records.BUCKETS + b"deleted", b"{}")
+        await CatalogSync(client, copies, rebuilt_state).push_all(["disk"])
+
+    with S3Cluster(tmp_path) as cluster:
+        eventually("the store is healthy", lambda: http(f"http://{cluster.endpoint}/health")[0] == 200)
+        with pytest.raises(StorageError, match="was restored"):
+            on_store(cluster, push)
+    assert copies.mock_calls == []

@@ -78,8 +78,18 @@ class CatalogSync:
         """Return a record's stamp. One that was written during a hold, as by an import, loses to any entry."""
         return 1 if self._state.hold and kv.mod_revision > self._state.trusted else self._state.base + kv.mod_revision
 
+    async def _check_base(self) -> None:
+        """Make sure that the records that were just read belong to the base of ``state``.
+
+        A store that is restored during a pass can be from before a rebuild. With the later base, its outdated records
+        would replace newer entries and tombstones.
+        """
+        if records.decode_state((await self._client.get(records.CATALOG)).first).base != self._state.base:
+            raise StorageError("the metadata store was restored or rebuilt while its records were being copied")
+
     async def _write_tombstones(self) -> None:
         while found := (await self._client.get(records.DELETIONS, prefix=True, limit=20)).kvs:
+            await self._check_base()
             at_ms = now_ms()
             gone: list[Entry] = [
                 (key, self._stamp(kv), at_ms) for kv in found for key in msgspec.msgpack.decode(kv.value)
@@ -94,6 +104,7 @@ class CatalogSync:
         outdated = set[bytes]()
         for prefix in prefixes:
             async for revision, kvs in pages(self._client, prefix):
+                await self._check_base()
                 entries = [(entry_key(kv.key, kv.value), self._stamp(kv), kv.value) for kv in kvs]
                 keys = [key for key, _, _ in entries]
                 for disk in homes:
