@@ -15,6 +15,8 @@ RANGE = "/etcdserverpb.KV/Range"
 TXN = "/etcdserverpb.KV/Txn"
 STATUS = "/etcdserverpb.Maintenance/Status"
 ANSWERS = {
+    "/etcdserverpb.Cluster/MemberRemove": b"",
+    "/etcdserverpb.Cluster/MemberList": rpc_pb2.MemberListResponse(members=[{"ID": 1}]).SerializeToString(),
     PUT: rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(revision=7)).SerializeToString(),
     RANGE: rpc_pb2.RangeResponse(header=rpc_pb2.ResponseHeader(revision=7), count=1).SerializeToString(),
     TXN: rpc_pb2.TxnResponse(header=rpc_pb2.ResponseHeader(revision=7), succeeded=True).SerializeToString(),

@@ -195,6 +195,21 @@ def test_a_server_that_dies_with_a_write_leaves_the_outcome_unknown_and_it_is_no
     run(main)
 
 
+def test_a_member_that_stops_while_it_removes_itself_leaves_the_answer_to_the_others() -> None:
+    async def main() -> None:
+        async with scripted(lambda call, n: die(call), None) as (dying, good):
+            async with client(dying.endpoint, good.endpoint) as c:
+                assert [member.id for member in (await c.member_remove(2)).members] == [1]
+            async with client(dying.endpoint, good.endpoint) as c:
+                with pytest.raises(OutcomeUnknown):  # It is still listed, but its removal may yet be committed.
+                    await c.member_remove(1)
+            async with client(dying.endpoint, retry=NO_RETRY) as c:
+                with pytest.raises(OutcomeUnknown):
+                    await c.member_remove(2)
+
+    run(main)
+
+
 def test_a_server_that_dies_with_a_read_costs_a_repetition() -> None:
     async def main() -> None:
         async with (

@@ -1,5 +1,6 @@
 """A new cluster needs credentials on every port, and a cluster configured by 0.2.0 is closed with one command."""
 
+import contextlib
 import http.client
 import json
 import re
@@ -134,15 +135,15 @@ def test_a_new_cluster(cloud: Cloud, tmp_path):
     assert admitted(stolen, "h2") == MACHINE_PORTS
     assert get(stolen, 7380, "/v1/vms", "h2") == 200
     store = http.client.HTTPSConnection(H1, 2379, context=context(stolen, "h2"), timeout=100)
-    store.request("POST", "/v3/watch", json.dumps({"create_request": {"key": "eA=="}}))
-    watch = store.getresponse()
-    assert b"created" in watch.readline()
-    succeed(cloud, "cluster", "leave", host="h2")
-    cloud.until(lambda: admitted(stolen, "h2") == [], "refusal of the former machine")
-    succeed(cloud, "kv", "put", "x", "secret")
-    with pytest.raises((ConnectionError, ssl.SSLError, http.client.IncompleteRead)):
-        watch.read(1)
-    store.close()
+    with contextlib.closing(store):
+        store.request("POST", "/v3/watch", json.dumps({"create_request": {"key": "eA=="}}))
+        watch = store.getresponse()
+        assert b"created" in watch.readline()
+        succeed(cloud, "cluster", "leave", host="h2")
+        cloud.until(lambda: admitted(stolen, "h2") == [], "refusal of the former machine")
+        succeed(cloud, "kv", "put", "x", "secret")
+        with pytest.raises((ConnectionError, ssl.SSLError, http.client.IncompleteRead)):
+            watch.read(1)
     assert get(stolen, 7380, "/v1/vms", "h2") == 401
     assert not list((tmp_path / "h2").glob("*/ca.key"))
 

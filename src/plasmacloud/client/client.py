@@ -5,6 +5,7 @@ errors in `plasmacloud.client.errors`. Cancelling a call is safe, but a cancelle
 executed.
 """
 
+import contextlib
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
@@ -22,7 +23,7 @@ from plasmacloud.client.calls import Caller, RetryPolicy
 from plasmacloud.client.election import Election
 from plasmacloud.client.endpoint_file import SIGN, EndpointFile
 from plasmacloud.client.endpoints import Endpoint, parse_endpoint
-from plasmacloud.client.errors import ClientError
+from plasmacloud.client.errors import ClientError, DeadlineExceeded, OutcomeUnknown
 from plasmacloud.client.leases import Lease, lease_not_found
 from plasmacloud.client.lock import Lock
 from plasmacloud.client.login import Login
@@ -402,9 +403,21 @@ class Client:
         return types.member_added(rpc_pb2.MemberAddResponse.FromString(body))
 
     async def member_remove(self, member_id: int, *, timeout: float | None = None) -> types.MemberList:
-        """Remove a member permanently and return the remaining members."""
+        """Remove a member permanently and return the remaining members.
+
+        A member that is asked to remove itself may stop before it can answer. The other members then tell the outcome.
+        """
         data = rpc_pb2.MemberRemoveRequest(ID=member_id).SerializeToString()
-        return _parse_member_list(await self._write(_MEMBER_REMOVE, data, timeout))
+        try:
+            return _parse_member_list(await self._write(_MEMBER_REMOVE, data, timeout))
+        except DeadlineExceeded:
+            raise
+        except OutcomeUnknown:
+            with contextlib.suppress(ClientError):
+                remaining = await self.member_list(timeout=timeout)
+                if all(member.id != member_id for member in remaining.members):
+                    return remaining
+            raise
 
     async def member_update(
         self, member_id: int, peer_urls: Sequence[str], *, timeout: float | None = None
