@@ -28,6 +28,9 @@
         .set LAST, 0x8200               # the state as this guest wrote it last
         .set SEEN, 0x8400               # the state as it was found on the disk
 
+        .set STACK, 0x7000
+        .set BIOS_DATA_SEGMENT, 0xE000
+        .set BIOS_DATA_START, 0x8000    # up to the end of the segment
         .set BIOS_TICKS, 0x046C
         .set COM1, 0x03F8
         .set PM1_STATUS, 0x0600         # where SeaBIOS puts the ACPI registers of both of QEMU's PC machines
@@ -40,11 +43,22 @@
 _start:
         ljmp    0, offset begin
 begin:
-        xor     ax, ax
+        xor     eax, eax
+
+# QEMU's emulator checks every write to a page from which it has translated code. SeaBIOS keeps its stack and variables
+# where its start-up code was, so those checks would be most of this guest's CPU time. Rewriting that memory with its
+# own content makes QEMU discard the translations. This program's stack and data are off its own page for that reason.
+        push    BIOS_DATA_SEGMENT
+        pop     ds
+        mov     bx, BIOS_DATA_START
+7:      or      [bx], eax
+        add     bx, 4
+        jnz     7b
+
         mov     ds, ax
         mov     es, ax
         mov     ss, ax
-        mov     sp, 0x7C00
+        mov     sp, STACK
         mov     [drive], dl
         mov     dx, PM1_ENABLE
         mov     ax, POWER_BUTTON
@@ -169,11 +183,17 @@ write:
 
 # One sector between address BX and sector ECX of the disk. AH: 0x42 reads, 0x43 writes.
 transfer:
-        mov     [packet_address], bx
-        mov     [packet_lba], ecx
-        mov     si, offset packet
+        push    ds                      # the disk address packet, from its end; DS is 0
+        push    ds
+        push    ecx
+        push    ds
+        push    bx
+        push    1                       # sectors
+        push    16                      # the packet's size
+        mov     si, sp
         mov     dl, [drive]
         int     0x13
+        lea     sp, [si + 16]           # keeps the carry flag
         jnc     2f
         mov     si, offset error_text
         mov     eax, [counter]
@@ -223,12 +243,7 @@ boot_text:    .asciz "boot "
 error_text:   .asciz "disk failed after "
 foreign_text: .asciz "second copy at "
 
-# What int 0x13 is asked for: its size, one sector, and the two places.
-        .balign 4
-packet:         .word 16, 1
-packet_address: .word 0, 0
-packet_lba:     .long 0, 0
-drive:          .byte 0
+drive:        .byte 0
 
         .org    510
         .word   0xAA55
