@@ -59,6 +59,7 @@ _END_SQL = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = $
 _RECORD_SQL = """
 INSERT INTO quorum_transitions (at, election, node_id, from_health, to_health, reason) VALUES ($1, $2, $3, $4, $5, $6)
 """
+_READ_ONLY = "the server is read-only: default_transaction_read_only is on"
 _SESSION_ENDED = ("57P01", "57P02", "57P05", "08000", "08003", "08006")
 
 log = get_logger("election")
@@ -97,9 +98,7 @@ class PostgresMonitor(QuorumMonitor):
                 if row["in_recovery"]:
                     return self._refused(sent_s, "the server is a standby and does not accept writes", readable=True)
                 if row["read_only"]:
-                    return self._refused(
-                        sent_s, "the server is read-only: default_transaction_read_only is on", readable=True
-                    )
+                    return self._refused(sent_s, _READ_ONLY, readable=True)
                 replicas, hidden, certain = await self._read_replicas()
                 began_s = time.monotonic()
                 await self._beat(self.role())
@@ -121,6 +120,8 @@ class PostgresMonitor(QuorumMonitor):
             return Observation(sent_s, silence=str(error))
         except ElectionError as error:
             return self._refused(sent_s, str(error), readable=isinstance(error, ReadOnly))
+        except asyncpg.ReadOnlySQLTransactionError:  # the setting changed between the read and the write
+            return self._refused(sent_s, _READ_ONLY, readable=True)
         except asyncpg.PostgresError as error:
             if error.sqlstate in _SESSION_ENDED:
                 self._abandon()
