@@ -14,13 +14,18 @@ from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
 from plasmacloud.base.process import PORT_RANGE
-from scheduling import Cost, choose, computes, cost_of, module_of, read_costs, unit_of, write_costs
+from scheduling import Cost, choose, computes, cost_of, idlest, module_of, read_costs, unit_of, write_costs
+from spare_cpu import SpareCpu
 
 _PORTS = "19100-32699"  # the kernel takes the ports of outgoing connections from 32768 upwards
 _MOST_WORKERS = 20
 _WORKERS_PER_BACKGROUND_WORKER = 4
 _BACKGROUND_NICENESS = 10  # a tenth of a normal share; at 19, a saturated machine starves a test beyond its timeout
 _BACKGROUND_TIMEOUT_S = 3600
+_SPARE_CORES = 0.4
+_SPARE_WAIT_S = 30.0
+_SHORT_MODULE_S = 5.0  # a shorter module is not worth waiting for spare CPU time
+_YOUNG_OBJECTS = 20_000  # the garbage collector's first threshold; the default of 700 slows simulations down
 _CORES = len(os.sched_getaffinity(0))
 
 
@@ -49,10 +54,12 @@ class CostScheduling(LoadScopeScheduling):
         others = {unit: self._cost(unit) for unit in self.workqueue if unit not in computing}
         latest = self._latest.get(node)
         if latest is None:
-            in_background = bool(computing) and (self.nodes.index(node) + 1) % _WORKERS_PER_BACKGROUND_WORKER == 0
+            in_background = bool(computing) and (_number(node.gateway.id) + 1) % _WORKERS_PER_BACKGROUND_WORKER == 0
         else:
             in_background = computes(latest)
-        if others and not in_background:
+        if others and not in_background and is_further_worker(node.gateway.id, self._cores):
+            unit = idlest(others)
+        elif others and not in_background:
             running = (self._latest.get(other) for other in self.nodes if other is not node)
             unit = choose(others, [self._cost(each) for each in running if each and not computes(each)], self._cores)
         elif computing:
@@ -108,9 +115,13 @@ class Worker:
         self._by_cost = workerinput["by_cost"]
         self._lowered = False
         self._cpu_s = 0.0
+        self._spare = SpareCpu()
+        self._waits_before: set[str] = set()
+        if self._by_cost and is_further_worker(str(workerinput["workerid"]), _CORES):
+            self._waits_before = {module for module, cost in read_costs().items() if cost.wall_s >= _SHORT_MODULE_S}
         os.environ[PORT_RANGE] = port_range(
             os.environ.get(PORT_RANGE, _PORTS),
-            int(str(workerinput["workerid"]).removeprefix("gw")),
+            _number(str(workerinput["workerid"])),
             int(str(workerinput["workercount"])),
         )
         # Linux may share the CPU between sessions (sched(7), autogroup). Every server has its own session, so workers
@@ -125,8 +136,17 @@ class Worker:
     def pytest_collection_finish(self) -> None:
         # A full garbage collection over all modules and tests stalls the worker long enough to end a lease.
         gc.freeze()
+        gc.set_threshold(_YOUNG_OBJECTS)
         gc.enable()
         self._cpu_s = sum(os.times()[:4])
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
+        """Wait for spare CPU time before a module's first test, and before that test's timeout starts."""
+        if (module := module_of(item.nodeid)) in self._waits_before and not computes(module):
+            self._waits_before.remove(module)
+            self._spare.wait_for(_SPARE_CORES, _SPARE_WAIT_S)
+        return (yield)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
@@ -156,6 +176,15 @@ def port_range(ports: str, worker: int, workers: int) -> str:
     size = (last + 1 - first) // workers
     first += worker % workers * size
     return f"{first}-{first + size - 1}"
+
+
+def is_further_worker(worker: str, cores: int) -> bool:
+    """Return whether the workers before this one, without those in the background, are already one per core."""
+    return _number(worker) - _number(worker) // _WORKERS_PER_BACKGROUND_WORKER >= cores
+
+
+def _number(worker: str) -> int:
+    return int(worker.removeprefix("gw"))
 
 
 def _by_cost(config: pytest.Config) -> bool:

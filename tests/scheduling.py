@@ -4,6 +4,10 @@ Most cluster tests wait more than they compute, so there are more workers than c
 time, because the tests of a module share their servers. The longest module goes first, unless the modules that already
 run are expected to leave too little CPU time for it.
 
+On a slow machine, one worker per core already uses most of the CPU time. More would only make the servers wait for
+each other, while their heartbeats and guests keep consuming it. So the further workers take the modules that mostly
+wait, and start each one only when CPU time is spare.
+
 The modules that start a whole cloud form one unit, so they run one after another. Such a cloud needs CPU time even
 while it is idle, and two of them starve the other tests on a slow machine.
 
@@ -93,3 +97,8 @@ def choose(waiting: Mapping[str, Cost], running: Iterable[Cost], cores: int) -> 
     if fitting:
         return max(fitting, key=lambda name: waiting[name].wall_s)
     return min(waiting, key=lambda name: waiting[name].cores)
+
+
+def idlest(waiting: Mapping[str, Cost]) -> str:
+    """Return the module that needs the smallest share of a core. The added second allows for the rounded costs."""
+    return min(waiting, key=lambda name: (waiting[name].cpu_s + 1) / (waiting[name].wall_s + 1))

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from parallel_run import port_range
-from scheduling import WHOLE_CLOUDS, Cost, choose, cost_of, read_costs, unit_of
+from parallel_run import is_further_worker, port_range
+from scheduling import WHOLE_CLOUDS, Cost, choose, cost_of, idlest, read_costs, unit_of
+from spare_cpu import spare_seconds
 
 ROOT = Path(__file__).parents[2]
 WAITING = {"long and busy": Cost(100, 90), "long and idle": Cost(80, 8), "short": Cost(5, 1)}
@@ -29,6 +30,16 @@ def test_whole_clouds_share_one_worker_and_go_first() -> None:
     assert choose({unit: cost_of(unit, costs) for unit in map(unit_of, costs)}, [], cores=2) == WHOLE_CLOUDS
 
 
+def test_workers_beyond_one_per_core_take_the_modules_that_mostly_wait() -> None:
+    assert [number for number in range(8) if is_further_worker(f"gw{number}", cores=4)] == [5, 6, 7]
+    assert idlest(WAITING | {"too short to measure": Cost(0, 0)}) == "long and idle"
+
+
+def test_idle_and_low_priority_time_of_the_own_cores_is_spare() -> None:
+    stat = "cpu  9 9 9 9 9 9\ncpu0 9 9 9 9 9 9\ncpu1 1000 1 1000 20 300 1000\nctxt 5\n"
+    assert spare_seconds(stat, {1}) == 321 / os.sysconf("SC_CLK_TCK")
+
+
 def test_workers_get_separate_ports_and_a_replacement_stays_in_the_range() -> None:
     assert [port_range("2000-2999", worker, 2) for worker in range(3)] == ["2000-2499", "2500-2999", "2000-2499"]
 
@@ -37,7 +48,14 @@ def test_workers_get_separate_ports_and_a_replacement_stays_in_the_range() -> No
 @pytest.mark.slow
 def test_every_test_runs_once_and_only_computing_tests_have_a_low_priority(tmp_path: Path) -> None:
     (tmp_path / "tests/sim").mkdir(parents=True)
-    for name in ("conftest.py", "scheduling.py", "parallel_run.py", "quick_tests.py", "module_costs.json"):
+    for name in (
+        "conftest.py",
+        "scheduling.py",
+        "parallel_run.py",
+        "quick_tests.py",
+        "spare_cpu.py",
+        "module_costs.json",
+    ):
         shutil.copy(ROOT / "tests" / name, tmp_path / "tests")
     (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers =\n computes\n extended\n")
     for number in range(6):
