@@ -298,8 +298,8 @@ def test_an_observer_hears_a_successor_that_is_older_than_the_last_proclamation(
 def test_the_holder_unlocks_on_a_connection_with_more_waiters_than_streams(ours: LockClient) -> None:
     ours.lock(name=b"crowd", lease=7)
     waiting = []
-    for _ in range(13):  # in portions, so that a busy machine sheds none
-        waiting += [ours.begin_lock(b"crowd", 0) for _ in range(100)]
+    for _ in range(26):  # in portions below `admission.FLOOR`, so that a busy member sheds none
+        waiting += [ours.begin_lock(b"crowd", 0) for _ in range(50)]
         ours.until_keys(b"crowd/", 1 + len(waiting))
     assert not isinstance(ours.unlock(key=b"crowd/7"), tuple)
     wait_until("a waiter has the lock", lambda: any(call.done() for call in waiting))

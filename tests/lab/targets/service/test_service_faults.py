@@ -46,7 +46,8 @@ def test_a_replicated_service_on_bad_networks_loses_nothing(tmp_path: Path) -> N
 def test_a_leader_that_acknowledges_without_a_majority_is_caught_by_a_partition(tmp_path: Path) -> None:
     """Behind proxies, as where the kernel allows no namespaces."""
     right = "return 204 if self.committed > at and self.disk.term == term else 500"
-    file = copy_of_replicated(tmp_path, right, "return 204")
+    # If the lab's own barrier were lost too, the run would fail before the lost writes are counted.
+    file = copy_of_replicated(tmp_path, right, right.replace(" if ", ' if "barrier" not in key or '))
     found = run_lab(file, tmp_path / "out", "partition", more=("--network", "proxies"))["partition"]
     assert (found["verdict"], found["lost"] > 0) == ("FAIL", True)
     assert "proxies on loopback" in (tmp_path / "out/replicated/partition/events.jsonl").read_text()
