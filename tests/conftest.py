@@ -19,6 +19,11 @@ from scheduling import computes
 # closes the inherited descriptors before exec. No test uses grpcio in a forked child.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
+# Importing aiohttp parses the system's bundle of certificates twice, which is a fifth of a server's start-up time. The
+# tests make their own authorities, and OpenSSL still finds the system's in their directory, on demand.
+if Path("/etc/ssl/certs/ca-certificates.crt").exists():
+    os.environ["SSL_CERT_FILE"] = os.devnull
+
 _LIBC = ctypes.CDLL(None)
 _PR_SET_CHILD_SUBREAPER = 36
 _failed: dict[str, None] = {}  # ids, in the order of their failures

@@ -21,12 +21,14 @@ SERVE = [sys.executable, "-m", "plasmacloud", "chainfire", "serve"]
 def wait_until(what: str, condition: Callable[[], T | None], deadline_s: float = DEADLINE_S) -> T:
     """The first true value of ``condition``, which is asked again and again. Fails after the deadline."""
     until = time.monotonic() + deadline_s
+    pause_s = 0.01
     while True:
         result = condition()
         if result:
             return result
         assert time.monotonic() < until, f"not within {deadline_s:g} s: {what}"
-        time.sleep(0.01)
+        time.sleep(pause_s)
+        pause_s = min(0.1, pause_s * 1.2)  # asking the members 100 times a second would slow them down
 
 
 class Node:

@@ -80,9 +80,9 @@ class Cloud:
 
     def until(self, condition: Callable[[], bool], what: str) -> None:
         deadline = time.monotonic() + WITHIN_S
-        while not condition():
+        while (asked := time.monotonic()) and not condition():
             assert time.monotonic() < deadline, f"no {what}\n" + "\n".join(map(self.said, self.servers))
-            time.sleep(0.5)
+            time.sleep(min(3.0, 0.5 + time.monotonic() - asked))  # leaves the CPU to the servers after a command
 
 
 @contextmanager

@@ -25,6 +25,7 @@ ADMIN = "ann"
 PASSWORD = "seven quiet lanterns drift"
 WAIT_MS = 90_000
 _LOOPBACK_ONLY = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+_FLAGS = [*_LOOPBACK_ONLY, "--disable-gpu"]  # An emulated GPU costs more CPU time than drawing without one.
 _PLASMA = (sys.executable, "-m", "plasmacloud")
 
 
@@ -121,7 +122,7 @@ def browser_cloud(directory: Path) -> Iterator[BrowserCloud]:
         others = [cloud.serve(service, "serve", "--name", "n1", "--copies", "1") for service in ("s3", "flaredb")]
         cloud.plasma("login", ADMIN, "--server", cloud.facts["iam"], "--password-file", "-", stdin=PASSWORD)
         playwright = stack.enter_context(sync_playwright())
-        cloud.browser = stack.enter_context(playwright.chromium.launch(executable_path=chromium, args=_LOOPBACK_ONLY))
+        cloud.browser = stack.enter_context(playwright.chromium.launch(executable_path=chromium, args=_FLAGS))
         expect.set_options(timeout=WAIT_MS)
         for url in (cloud.url, *others):
             eventually(f"{url} is ready", lambda url=url: http(f"{url}/readyz")[0] == 200, 180)

@@ -17,6 +17,14 @@ from plasmacloud.cli.main import cli
 __all__ = ["ChainFire", "Etcd", "IamServer", "Store", "User", "until"]
 
 DEADLINE_S = 60.0
+_WITH_CHEAP_HASHES = """
+from functools import partialmethod
+from plasmacloud.iam.passwords import Passwords
+Passwords.__init__ = partialmethod(Passwords.__init__, memory_kib=4096)
+from plasmacloud.cli.main import main
+main()
+"""
+"""`plasma` with 4 MiB per password hash instead of 64. The lab and the tests of whole clouds use the real cost."""
 
 
 def until(condition: Callable[[], bool], what: str) -> None:
@@ -33,7 +41,7 @@ class IamServer:
     def __init__(self, store: Store, directory: Path, *flags: str, scheme: str = "http") -> None:
         (port,) = free_ports(1)
         self.url = f"{scheme}://127.0.0.1:{port}"
-        argv = [sys.executable, "-m", "plasmacloud", "iam", "serve", "--listen", f"127.0.0.1:{port}"]
+        argv = [sys.executable, "-c", _WITH_CHEAP_HASHES, "iam", "serve", "--listen", f"127.0.0.1:{port}"]
         argv += ["--endpoints", ",".join(store.endpoints), "--log-level", "debug", *flags]
         self.process = ManagedProcess("iam", argv, log_path=directory / "iam.log")
 

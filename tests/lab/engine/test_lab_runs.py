@@ -95,7 +95,7 @@ def test_nothing_is_acknowledged_without_a_quorum(tmp_path: Path) -> None:
     """Not on etcd: release 3.5.1 loses a write in it now and then."""
     require("chainfire")
     out = tmp_path / "evidence"
-    ran = run_lab(out, "quorum-loss", "--target", "chainfire", "--trials", "3")
+    ran = run_lab(out, "quorum-loss", "--target", "chainfire", "--trials", "3", "--rate", "100")
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert results(out)["chainfire/quorum-loss"]["distributions"]["refusal_ms"]
     assert report(out).returncode == 0
@@ -123,7 +123,7 @@ def test_nodes_join_under_load_and_dead_learners_block_nothing(tmp_path: Path) -
 def test_a_lost_majority_is_recovered_from_and_the_cluster_grown_again(tmp_path: Path) -> None:
     require("etcd-tuned")
     out = tmp_path / "evidence"
-    ran = run_lab(out, "quorum-recover", "--target", "etcd-tuned", "--trials", "1")
+    ran = run_lab(out, "quorum-recover", "--target", "etcd-tuned", "--trials", "1", "--rate", "100")
     assert ran.returncode == 0, ran.stdout + ran.stderr
     found = checks(results(out)["etcd-tuned/quorum-recover"])
     assert "above revision" in found["could-be-missing"]["measured"]
@@ -137,7 +137,7 @@ def test_a_lost_majority_is_recovered_from_and_the_cluster_grown_again(tmp_path:
 def test_watches_and_leases_survive_their_leader(scenario: str, check: str, tmp_path: Path) -> None:
     require("chainfire")
     out = tmp_path / "evidence"
-    ran = run_lab(out, scenario, "--target", "chainfire", "--trials", "2")
+    ran = run_lab(out, scenario, "--target", "chainfire", "--trials", "2", "--rate", "100")
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert checks(results(out)[f"chainfire/{scenario}"])[check]["verdict"] == "PASS"
     assert report(out).returncode == 0
@@ -146,7 +146,9 @@ def test_watches_and_leases_survive_their_leader(scenario: str, check: str, tmp_
 @pytest.mark.extended
 def test_the_canary_is_caught(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(out, "leader-kill", "power-loss", "quorum-loss", "--target", "canary", "--trials", "2")
+    ran = run_lab(
+        out, "leader-kill", "power-loss", "quorum-loss", "--target", "canary", "--trials", "2", "--rate", "300"
+    )
     assert ran.returncode == 1, ran.stdout + ran.stderr
     for name in ("canary/leader-kill", "canary/power-loss"):
         result = results(out)[name]

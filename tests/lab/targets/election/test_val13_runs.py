@@ -32,6 +32,7 @@ from plasmacloud.verify.checks import Verdict
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(300)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
+VAL13 = [*LAB, "run", "val13", "--rate", "30"]  # The default of 100 writes a second takes a whole slow core.
 NOT_ROOT = list(NAMESPACE)
 
 
@@ -164,7 +165,7 @@ def test_the_reports_agree_and_can_be_computed_again(evidence: Path) -> None:
 def test_an_interrupt_leaves_no_server_and_no_database(tmp_path: Path, signum: signal.Signals, after: str) -> None:
     """As a user who is not root, whoever runs the tests."""
     out, port = tmp_path / "evidence", two_ports()
-    command = [*LAB, "run", "val13", "--port-base", str(port), "--out", str(out)]
+    command = [*VAL13, "--port-base", str(port), "--out", str(out)]
     prefix = NOT_ROOT if os.geteuid() == 0 and subprocess.run([*NOT_ROOT, "true"], timeout=10).returncode == 0 else []
     lab = subprocess.Popen([*prefix, *command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     events = out / "val13" / "events.jsonl"
@@ -194,7 +195,7 @@ def test_a_port_that_is_taken_is_named_with_its_holder_and_the_way_out(tmp_path:
     with socket.socket() as other:
         other.bind(("127.0.0.1", port + 1))
         other.listen()
-        command = [*LAB, "run", "val13", "--port-base", str(port), "--out", str(tmp_path / "evidence")]
+        command = [*VAL13, "--port-base", str(port), "--out", str(tmp_path / "evidence")]
         ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 6
     assert f"port {port + 1}, which cp-val13-node2 of val13 needs, is taken by process {os.getpid()} (" in ran.stderr
@@ -203,7 +204,7 @@ def test_a_port_that_is_taken_is_named_with_its_holder_and_the_way_out(tmp_path:
 
 
 def test_a_directory_without_postgresql_is_refused(tmp_path: Path) -> None:
-    command = [*LAB, "run", "val13", "--postgres", str(tmp_path), "--out", str(tmp_path / "evidence")]
+    command = [*VAL13, "--postgres", str(tmp_path), "--out", str(tmp_path / "evidence")]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 6
     assert "has no initdb" in ran.stderr
@@ -252,7 +253,7 @@ def test_servers_that_do_not_contend_are_caught(tmp_path: Path, monkeypatch: pyt
 def test_a_failover_that_is_too_slow_fails_the_run(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     limit = "val13.failover_max_ms=1"
-    command = [*LAB, "run", "val13", "--port-base", str(two_ports()), "--threshold", limit, "--out", str(out)]
+    command = [*VAL13, "--port-base", str(two_ports()), "--threshold", limit, "--out", str(out)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=200)
     assert ran.returncode == 1, ran.stdout + ran.stderr
     own = json.loads((out / "val13" / "val13-report.json").read_text())

@@ -94,7 +94,8 @@ def test_leaders_frozen_cut_off_and_overtaken(network: str, tmp_path: Path) -> N
 def test_a_pooler_is_refused_and_split_brains_are_found_and_ended(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     only = ["--only", names.POOLER, "--only", "VAL13X-10"]
-    ran = subprocess.run([*LAB, "run", "val13x", *only, "--out", str(out)], capture_output=True, text=True, timeout=180)
+    command = [*LAB, "run", "val13x", *only, "--rate", "30", "--out", str(out)]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=180)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     own = out / "val13x"
     poolers = (own / names.POOLER_FILE).read_text()

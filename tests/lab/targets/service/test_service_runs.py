@@ -16,21 +16,21 @@ import pytest
 from plasmacloud.lab import examples
 from plasmacloud.lab.targets.patroni.scenarios import PatroniSuite
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 EXAMPLES = Path(examples.__path__[0])
 TIMED = ("leader-kill", "node-kill", "power-loss", "rolling-restart")
 """On a busy machine a restart or an election takes its time, which is not what these tests are about."""
 RATE = "40"
-"""Writes per second for SQLite in `power-loss`. It syncs each write, and on a busy machine the tracking of its writes
-leaves it fewer than the default 100 commits per second, so that requests would queue up without end."""
+"""Writes per second for the examples that sync each write. On a busy machine they manage fewer than the default 100,
+so that requests would queue up without end."""
 
 
 def run_lab(target: Path, out: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     limits = [word for scenario in TIMED for word in ("--threshold", f"{scenario}.rto_max_ms=25000")]
     command = [*LAB, "run", "--target", str(target), *arguments, *limits, "--out", str(out), "--seed", "11"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=100)
+    return subprocess.run(command, capture_output=True, text=True, timeout=240)
 
 
 def results(out: Path) -> dict[str, dict]:
@@ -92,7 +92,7 @@ def test_the_service_that_acknowledges_before_it_writes_is_caught(tmp_path: Path
 
 def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(EXAMPLES / "replicated.toml", out, "leader-kill", "--trials", "2")
+    ran = run_lab(EXAMPLES / "replicated.toml", out, "leader-kill", "--trials", "2", "--rate", RATE)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     result = results(out)["leader-kill"]
     assert (result["verdict"], result["lost"], result["trials"]) == ("PASS", 0, 2)
@@ -103,7 +103,7 @@ def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) 
 def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_path: Path) -> None:
     """How long it takes is the machine's business here; what is promised is not."""
     out = tmp_path / "evidence"
-    run_lab(EXAMPLES / "replicated.toml", out, "quorum-loss", "pause", "--trials", "1")
+    run_lab(EXAMPLES / "replicated.toml", out, "quorum-loss", "pause", "--trials", "1", "--rate", RATE)
     found = results(out)
     for scenario, names in (("quorum-loss", {"none-acknowledged", "rpo"}), ("pause", {"linearizable-reads", "rpo"})):
         verdicts = {check["name"]: check["verdict"] for check in found[scenario]["checks"]}
@@ -150,7 +150,7 @@ def test_postgresql_under_patroni_is_written_to_in_sql_and_loses_nothing(tmp_pat
         pytest.skip(problem)
     out = tmp_path / "evidence"
     command = [*LAB, "run", "leader-kill", "--trials", "1", "--target", str(EXAMPLES / "patroni.toml")]
-    command += ["--threshold", "leader-kill.rto_max_ms=90000", "--out", str(out)]
+    command += ["--threshold", "leader-kill.rto_max_ms=90000", "--rate", "20", "--out", str(out)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=380)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert results(out)["leader-kill"]["acknowledged"] > 0
@@ -217,7 +217,7 @@ def test_without_a_leader_any_node_is_killed(tmp_path: Path) -> None:
     text = (EXAMPLES / "replicated.toml").read_text()
     begin, end = text.index("[leader]"), text.index("[thresholds]")
     (tmp_path / "target.toml").write_text(text[:begin] + text[end:])
-    ran = run_lab(tmp_path / "target.toml", tmp_path / "evidence", "node-kill", "--trials", "3")
+    ran = run_lab(tmp_path / "target.toml", tmp_path / "evidence", "node-kill", "--trials", "3", "--rate", RATE)
     result = results(tmp_path / "evidence")["node-kill"]
     assert (result["lost"], result["trials"]) == (0, 3), ran.stdout
     faults = (tmp_path / "evidence/replicated/node-kill/events.jsonl").read_text()
