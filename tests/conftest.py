@@ -21,8 +21,9 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 # Importing aiohttp parses the system's bundle of certificates twice, which is a fifth of a server's start-up time. The
 # tests make their own authorities, and OpenSSL still finds the system's in their directory, on demand.
-if Path("/etc/ssl/certs/ca-certificates.crt").exists():
-    os.environ["SSL_CERT_FILE"] = os.devnull
+# The bundle keeps one certificate, because httpx refuses an empty one.
+if _certificates := sorted(filter(Path.is_file, Path("/etc/ssl/certs").glob("*.0"))):
+    os.environ["SSL_CERT_FILE"] = str(_certificates[0])
 
 _LIBC = ctypes.CDLL(None)
 _PR_SET_CHILD_SUBREAPER = 36
