@@ -339,7 +339,7 @@ notes.main()
 @pytest.mark.extended
 def test_a_service_that_does_not_come_back_fails_at_once_and_says_why(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(describe(tmp_path, LEAVES_A_LOCK), out, "power-loss", "--trials", "2")
+    ran = run_lab(describe(tmp_path, LEAVES_A_LOCK), out, "power-loss", "--trials", "2", "--rate", RATE)
     assert ran.returncode == 1
     result = results(out)["power-loss"]
     assert "exited unexpectedly with status 1: another instance runs: remove the file pid" in findings(result)
