@@ -92,3 +92,14 @@ def test_a_run_without_rules_follows_those_of_the_destination(kv: Plasma, tmp_pa
     assert kv("backup", "key", str(tmp_path / "key")).exit_code == 0
     key, name = ("--key-file", str(tmp_path / "key")), Folder(tmp_path).backups()[0].name
     assert "is not encrypted" in kv("backup", "fetch", str(tmp_path), name, "--to", str(tmp_path / "x"), *key).stderr
+
+
+def test_a_manual_backup_to_the_scheduled_destination_uses_its_key(kv: Plasma, tmp_path: Path) -> None:
+    config, key = tmp_path / "etc" / "server.toml", tmp_path / "key"
+    config.parent.mkdir()
+    config.write_text(f'name = "n1"\n[backup]\nto = "{tmp_path}/nas/"\nkey-file = "{key}"\n')
+    assert kv("backup", "key", str(key)).exit_code == 0
+    for folder, encrypted in (("nas", True), ("elsewhere", False)):
+        taken = kv("backup", "run", str(tmp_path / folder), "--no-trial", "--machine-config", str(config), "-o", "json")
+        assert taken.exit_code == 0, taken.output
+        assert json.loads(taken.stdout)["sealed"] is encrypted

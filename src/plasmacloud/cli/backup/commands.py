@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.backup.sources import Source
 
 _RULES = ("daily", "weekly", "monthly")
+_SECRETS = ("key-file", "s3-credentials", "metrics-token-file")
 _KINDS = ("vms", "buckets", "metrics", "images")
 
 
@@ -109,14 +110,37 @@ def _is_unconfigured(settings: Settings, place: str) -> bool:
     return settings.endpoints.startswith("@") and Path(place) == endpoints_file.parent.parent / "backup"
 
 
-def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | None":
+def _machine_config(settings: Settings, given: Path | None) -> Path | None:
+    """Return the path of this machine's server.toml, if the machine belongs to the cluster that is backed up."""
     from plasmacloud.cli.common.local_endpoints import VARIABLE
-    from plasmacloud.cluster.machine_config import DEFAULT_FILE, read_machine
+    from plasmacloud.cluster.machine_config import DEFAULT_FILE
+
+    return Path(os.environ.get(VARIABLE) or DEFAULT_FILE) if given is None and settings.own_cluster else given
+
+
+def _scheduled_secrets(config: Path | None, place: str) -> dict[str, Path]:
+    """Return the key and credentials of this machine's schedule by parameter name, if it backs up to ``place``.
+
+    A manual backup without them would put unencrypted data beside the encrypted backups, and a restore with the key
+    would refuse it.
+    """
+    from plasmacloud.cluster.machine_config import read_machine
+
+    def canonical(destination: str) -> str:
+        return destination.rstrip("/") if "://" in destination else os.path.realpath(os.path.expanduser(destination))
+
+    schedule = read_machine(config, lambda _roles: ())[1].get("backup", {}) if config else {}
+    if "to" not in schedule or canonical(str(schedule["to"])) != canonical(place):
+        return {}
+    return {key.replace("-", "_"): Path(str(schedule[key])).expanduser() for key in _SECRETS if key in schedule}
+
+
+def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | None":
+    from plasmacloud.cluster.machine_config import read_machine
     from plasmacloud.operations.backup.services.machines import MachineSource
 
-    if config is None and not settings.own_cluster:
+    if (config := _machine_config(settings, config)) is None:
         return None
-    config = config or Path(os.environ.get(VARIABLE) or DEFAULT_FILE)
     machine, _ = read_machine(config, lambda _roles: ())
     return MachineSource(machine.name, config.absolute(), Path(machine.pki) if machine.pki else None)
 
@@ -163,10 +187,13 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
     """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
 
     Everything that is not excluded is backed up, unless you select sources. The store is always included. Without any
-    --keep option, the rules that PLACE remembers apply.
+    --keep option, the rules that PLACE remembers apply. If PLACE is the destination of this machine's schedule, the
+    schedule's key and credentials are the defaults.
 
     Exit code 7 means that PLACE is not writable or that a backup could not be restored.
     """
+    for name, file in _scheduled_secrets(_machine_config(settings, given["machine_config"]), place).items():
+        given[name] = given[name] or file
     progress, taken = Progress(), dict[str, dict[str, Any]]()
     schedule = _schedule(
         settings, place, given, trial=not no_trial, progress=lambda source, read: progress(source.below, read)
