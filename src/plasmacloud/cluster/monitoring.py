@@ -9,6 +9,8 @@ from typing import Any, Final, NamedTuple
 from plasmacloud.base.address import Address
 
 JOB: Final = "plasma"
+RUNBOOKS: Final = "docs/how-to/runbooks.md"
+"""The page with the runbooks, in a checkout or below /usr/share/doc/plasmacloud."""
 
 
 class Alert(NamedTuple):
@@ -200,7 +202,11 @@ def rules() -> dict[str, Any]:
                         "expr": alert.when,
                         "for": alert.lasts,
                         "labels": {"severity": "critical" if alert.urgent else "warning"},
-                        "annotations": {"summary": alert.says, "command": alert.do},
+                        "annotations": {
+                            "summary": alert.says,
+                            "command": alert.do,
+                            "runbook": f"{RUNBOOKS}#{alert.name.lower()}",
+                        },
                     }
                     for alert in ALERTS
                 ],

@@ -3,6 +3,7 @@
 import pytest
 from stories import GIB, Story, store
 
+from plasmacloud.cluster.records import MACHINES, MachineRecord
 from plasmacloud.operations.health.incidents import RecoveryState, steps
 from plasmacloud.operations.health.snapshot import StoreHealth
 
@@ -151,6 +152,19 @@ def test_the_only_copy_of_a_disk() -> None:
     alone.cluster.order("db1", running=False)
     alone.cluster.settle()
     assert alone.sentence == "! s1 must not die: it has the only copy of the disk of db1", "a stopped VM has data too"
+
+
+def test_an_installed_cluster_is_told_to_join_machines() -> None:
+    story = Story(1, health=store(1, 1))
+    story.run(db1=8)
+    story.serve_disks("h1")
+
+    def commands():
+        return {advice.runbook: advice.command for advice in story.look().advice}
+
+    assert commands()["store-member-missing"].startswith("plasma chainfire member add")
+    story.cluster.put(f"{MACHINES}h1", MachineRecord(name="h1", address="10.0.0.1", key="", roles=()))
+    assert commands()["store-member-missing"] == commands()["missing-replica"] == "plasma cluster token"
 
 
 def test_several_that_must_not_die_are_named_together() -> None:

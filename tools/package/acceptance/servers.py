@@ -24,6 +24,7 @@ def install(cluster: Cluster) -> None:
     on_each(cluster.machines, lambda machine: _install_package(machine, "old.deb"))
     first = cluster.first
     first.run("plasma version")
+    first.read("test -s /usr/share/doc/plasmacloud/docs/how-to/runbooks.md")
     _join_others(cluster, first.run(f"plasma cluster init --address {first.address} --systemd"))
     first.run("plasma cluster members")
     expect("/lib/systemd/system/" in first.run("systemctl show plasma -p FragmentPath"), "the package's unit is unused")
@@ -128,7 +129,7 @@ def restore_cluster(cluster: Cluster) -> None:
     first = cluster.first
     before = last_commit(first, "db1")
     for machine in cluster.machines:  # Each machine backs up its own configuration.
-        machine.run(f"plasma backup run {_BACKUPS} {_KEY}")
+        machine.run(f"plasma backup run {_BACKUPS}")
     on_each(cluster.machines, Machine.cut_power)
     on_each(cluster.machines, Machine.replace)
     on_each(cluster.machines, lambda machine: _install_package(machine, "new.deb"))

@@ -25,7 +25,7 @@ def doctor(settings: CloudSettings) -> int:
     if settings.output != "table":
         emit([msgspec.to_builtins(each) for each in found], settings.output)
     elif found:
-        click.echo("\n".join(advice_lines(found)))
+        click.echo("\n".join(advice_lines(found, runbooks=True)))
     else:
         click.echo("✓ Nothing to do")
     return ExitCode.FAILED if found else ExitCode.OK

@@ -8,6 +8,7 @@ import click
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cluster.monitoring import RUNBOOKS
 from plasmacloud.operations.api.status import StatusReport
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import steps
@@ -80,14 +81,16 @@ def _memory(line: HostLine) -> str:
     return f"{'━' * filled}{'┄' * (_BAR - filled)} {said}"
 
 
-def advice_lines(advice: Iterable[Advice]) -> Iterator[str]:
-    """Render each piece of advice, followed by its command."""
+def advice_lines(advice: Iterable[Advice], *, runbooks: bool = False) -> Iterator[str]:
+    """Render each piece of advice, followed by its command and optionally its runbook."""
     for each in advice:
         sign, colour = ("✕", "red") if each.down else ("!", "yellow")
         first, *rest = _wrapped(f"{sign} {safe(each.subject)} {safe(each.says)}", indent="  ")
         yield _styled(first[:1], colour) + first[1:]
         yield from rest
         yield f"    {_styled(safe(each.command), 'cyan')}"
+        if runbooks and each.runbook:
+            yield f"    runbook: {RUNBOOKS}#{safe(each.runbook)}"
 
 
 def _wrapped(text: str, *, indent: str, columns: int = COLUMNS) -> list[str]:

@@ -30,6 +30,7 @@ from plasmacloud.vmc.storage.placement import Placement
 _WORK: Final = 5_000
 """The total number of VM placements to simulate in search of a remedy. It is bounded because a page waits for it."""
 _SERVICES: Final = {"s3": "LightningStor", "flaredb": "FlareDB", "network": "PrismNet"}
+_ADD_MACHINE: Final = "plasma cluster token"
 _SAID: Final = 5
 """The maximum number of advice items of each kind."""
 
@@ -38,7 +39,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     """A problem and what to do about it. The sentence is ``subject`` followed by ``says``.
 
     ``down``: something has already failed, rather than being at risk. ``cures``: the command fixes the problem, rather
-    than showing details.
+    than showing details. ``runbook``: the anchor of the problem's section in docs/how-to/runbooks.md.
     """
 
     subject: str
@@ -46,6 +47,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     command: str
     down: bool = False
     cures: bool = False
+    runbook: str = ""
 
 
 def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -> list[Advice]:
@@ -68,15 +70,32 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
 def _of_suspension(snapshot: Snapshot) -> Iterator[Advice]:
     if snapshot.failover_suspended:
         says = "is suspended: resume it when the maintenance is over"
-        yield Advice(subject="failover", says=says, command="plasma cluster failover resume", cures=True)
+        yield Advice(
+            subject="failover",
+            says=says,
+            command="plasma cluster failover resume",
+            cures=True,
+            runbook="failover-suspended",
+        )
 
 
 def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
     for name, (serving, _) in unsafe_services(snapshot).items():
         says = "cannot survive the loss of a machine" if serving else "is not fully available"
-        yield Advice(subject=_SERVICES[name], says=says, command=f"plasma {name} status", down=not serving)
+        yield Advice(
+            subject=_SERVICES[name],
+            says=says,
+            command=f"plasma {name} status",
+            down=not serving,
+            runbook="service-degraded",
+        )
     for problem in judge_metrics(snapshot.metrics).problems[:_SAID]:
-        yield Advice(subject="FlareDB", says=f"reports a problem: {problem}", command="plasma flaredb status")
+        yield Advice(
+            subject="FlareDB",
+            says=f"reports a problem: {problem}",
+            command="plasma flaredb status",
+            runbook="service-degraded",
+        )
 
 
 def find_remedy(inventory: Inventory) -> tuple[str, str]:
@@ -121,9 +140,19 @@ def _to_begin(inventory: Inventory) -> Iterator[Advice]:
     """Yield the first steps for a new cluster."""
     if not inventory.hosts:
         command = "plasma host run --name h1 --data-dir /var/lib/plasma/host"
-        yield Advice(subject="hosts", says="are missing: run this machine as the first host", command=command)
+        yield Advice(
+            subject="hosts",
+            says="are missing: run this machine as the first host",
+            command=command,
+            runbook="empty-cluster",
+        )
     elif not inventory.vms:
-        yield Advice(subject="VMs", says="are missing: launch a demo VM", command="plasma vm launch ticker clock")
+        yield Advice(
+            subject="VMs",
+            says="are missing: launch a demo VM",
+            command="plasma vm launch ticker clock",
+            runbook="empty-cluster",
+        )
 
 
 def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
@@ -135,7 +164,9 @@ def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
     for danger in dangers[:_SAID]:
         says = f"must not die, {danger.why}: {step}"
         look = command or f"plasma host what-if {quote(danger.machine)}"
-        yield Advice(subject=danger.machine, says=says, command=look, cures=bool(command))
+        yield Advice(
+            subject=danger.machine, says=says, command=look, cures=bool(command), runbook="no-failover-capacity"
+        )
 
 
 def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
@@ -164,7 +195,9 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
         else:
             says += ": add a second server to the pool, on another machine"
             command = f"plasma pool serve --name {stuck.pool} --data-dir /var/lib/plasma/pool"
-        yield Advice(subject=danger.machine, says=says, command=command)
+            if snapshot.machines == 1:
+                command = _ADD_MACHINE
+        yield Advice(subject=danger.machine, says=says, command=command, runbook="missing-replica")
 
 
 def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
@@ -173,20 +206,35 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
     for vm in MachineLosses(snapshot.inventory, disks, None).unavailable[:_SAID]:
         if copies := placement.copies_of(vm):
             says = f"has no usable disk, {disks.say(copies)}: start a server that has it, with its disk mounted"
-            yield Advice(subject=vm, says=says, command=look, down=True)
+            yield Advice(subject=vm, says=says, command=look, down=True, runbook="no-usable-disk")
     full = [pool for pool in snapshot.inventory.pools if disks.is_full(pool)]
     for pool in full:
-        yield Advice(subject=f"the pool {pool}", says="is full: free up space, or add a server", command=look)
+        yield Advice(
+            subject=f"the pool {pool}",
+            says="is full: free up space, or add a server",
+            command=look,
+            runbook="plasmapoolfull",
+        )
     for name, server in sorted(disks.servers.items()):
         if server.problem:
-            yield Advice(subject=name, says=f"has a failing disk ({server.problem}): replace it", command=look)
+            yield Advice(
+                subject=name,
+                says=f"has a failing disk ({server.problem}): replace it",
+                command=look,
+                runbook="failing-disk",
+            )
         elif server.full and server.pool not in full:
             says = "is full and takes no new replicas: free up space, or rebalance the pool"
-            yield Advice(subject=name, says=says, command=f"plasma pool rebalance {quote(server.pool)} --dry-run")
+            yield Advice(
+                subject=name,
+                says=says,
+                command=f"plasma pool rebalance {quote(server.pool)} --dry-run",
+                runbook="plasmapoolfull",
+            )
     short = [it for it in disks.copies.values() if placement.wanted(it.vm) > 2 and disks.is_safe(it)]
     for copies in list(filter(placement.is_degraded, short))[:_SAID]:
         says = f"has fewer than its {placement.wanted(copies.vm)} replicas; its disk is {disks.say(copies)}"
-        yield Advice(subject=copies.vm, says=says, command=look)
+        yield Advice(subject=copies.vm, says=says, command=look, runbook="missing-replica")
 
 
 def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
@@ -199,10 +247,14 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
             says="is an unreachable store member: restart or replace it",
             command="plasma chainfire members",
             down=True,
+            runbook="store-member-missing",
         )
     if len(store.members) < 3:
         says = f"has {len(store.members)} of the 3 members needed to survive the loss of one"
-        yield Advice(subject="the store", says=says, command="plasma chainfire member add NAME HOST:2380")
+        command = "plasma chainfire member add NAME HOST:2380"
+        if snapshot.machines:
+            says, command = f"{says}: join another machine", _ADD_MACHINE
+        yield Advice(subject="the store", says=says, command=command, runbook="store-member-missing")
 
 
 def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]:
@@ -217,10 +269,18 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
         )
         if waiting:
             says = f"is lost, and {join_names(waiting)} cannot run elsewhere: bring it back, or free up capacity"
-            yield Advice(subject=host.name, says=says, command=f"plasma vm show {waiting[0]}", down=True)
+            yield Advice(
+                subject=host.name,
+                says=says,
+                command=f"plasma vm show {waiting[0]}",
+                down=True,
+                runbook="plasmahostlost",
+            )
         elif host.name not in silent and (incident is None or not incident.under_way):
             says = "is lost, but no VM depends on it. If it will not return, remove it"
-            yield Advice(subject=host.name, says=says, command=f"plasma host remove {quote(host.name)}")
+            yield Advice(
+                subject=host.name, says=says, command=f"plasma host remove {quote(host.name)}", runbook="plasmahostlost"
+            )
 
 
 def _of_vms(snapshot: Snapshot) -> Iterator[Advice]:
@@ -231,7 +291,11 @@ def _of_vms(snapshot: Snapshot) -> Iterator[Advice]:
         state, reason = state_of(vm, inventory), reason_of(vm, inventory)
         command = f"plasma vm start {vm.name}" if state == "failed" else f"plasma vm show {vm.name}"
         yield Advice(
-            subject=vm.name, says=f"is {state}" + (f": {reason}" if reason else ""), command=command, down=True
+            subject=vm.name,
+            says=f"is {state}" + (f": {reason}" if reason else ""),
+            command=command,
+            down=True,
+            runbook="plasmavmsdown",
         )
 
 

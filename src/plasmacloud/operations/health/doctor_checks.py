@@ -73,7 +73,9 @@ def _of_access(facts: DoctorInputs) -> Iterator[Advice]:
     secured = [machine for machine in facts.machines if machine.certificate_until_ns]
     if openings := describe_openings(secured):
         says = f"is open: {'; '.join(openings)}"
-        yield Advice(subject="the cluster", says=says, command="plasma cluster close", cures=True)
+        yield Advice(
+            subject="the cluster", says=says, command="plasma cluster close", cures=True, runbook="open-cluster"
+        )
 
 
 def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
@@ -83,28 +85,40 @@ def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
     allowed_s = 2 * every_s + DAY_S if every_s else BACKUP_DAYS * DAY_S
     if not proven_s:
         tried = "has no backup that was verified by a test restore" if facts.backups else "was never backed up"
-        yield Advice(subject="the store", says=tried, command=run, cures=True)
+        yield Advice(subject="the store", says=tried, command=run, cures=True, runbook="no-store-backup")
     elif facts.now_s - proven_s > allowed_s:
         ago = int((facts.now_s - proven_s) / DAY_S)
         says = f"had its last verified backup {ago} day{'s' if ago != 1 else ''} ago"
-        yield Advice(subject="the store", says=says, command=run, cures=True)
+        yield Advice(subject="the store", says=says, command=run, cures=True, runbook="no-store-backup")
     for report in facts.backups:
         if report.problem:
             says = f"cannot back up to {report.folder}: {report.problem}"
-            yield Advice(subject=report.machine, says=says, command=f"plasma backup run {report.folder}")
+            yield Advice(
+                subject=report.machine, says=says, command=f"plasma backup run {report.folder}", runbook="backup-failed"
+            )
 
 
 def _of_coverage(facts: DoctorInputs) -> Iterator[Advice]:
     if facts.shut_down:
         says = "was shut down, and its VMs have not been started again"
-        yield Advice(subject="the cluster", says=says, command="plasma cluster start", cures=True)
+        yield Advice(
+            subject="the cluster", says=says, command="plasma cluster start", cures=True, runbook="cluster-shut-down"
+        )
     if lost := facts.coverage.lost:
         says = f"has not restored {name_sources(lost)}"
-        yield Advice(subject="the disaster recovery", says=says, command="plasma backup restore-all PLACE", down=True)
+        yield Advice(
+            subject="the disaster recovery",
+            says=says,
+            command="plasma backup restore-all PLACE",
+            down=True,
+            runbook="restore-unfinished",
+        )
     left_out = facts.coverage.excluded.union(lost)
     if uncovered := find_uncovered(facts.sources, facts.backups, left_out, int(facts.now_s * 1e9), grace=True):
         says = f"{'has' if len(uncovered) == 1 else 'have'} no recent backup"
-        yield Advice(subject=name_sources(uncovered), says=says, command="plasma backup status")
+        yield Advice(
+            subject=name_sources(uncovered), says=says, command="plasma backup status", runbook="no-recent-backup"
+        )
 
 
 def _of_space(facts: DoctorInputs) -> Iterator[Advice]:
@@ -112,23 +126,27 @@ def _of_space(facts: DoctorInputs) -> Iterator[Advice]:
         if space.quota_bytes and space.used_bytes > FULL * space.quota_bytes:
             taken = f"{format_size(space.used_bytes)} of {format_size(space.quota_bytes)}"
             says = f"is filling up ({taken} used): delete keys, or raise --quota-backend-bytes on its members"
-            yield Advice(subject=f"the store on {name}", says=says, command="plasma chainfire status")
+            yield Advice(
+                subject=f"the store on {name}", says=says, command="plasma chainfire status", runbook="plasmastorefull"
+            )
             break  # all members hold the same data
     for server in facts.pools:
         if server.free_bytes < LEAST_FREE and not (server.stands_in_for or server.full):
             says = f"has only {format_size(server.free_bytes)} left for disks of the pool {server.pool}"
-            yield Advice(subject=server.name, says=says, command="plasma pool list")
+            yield Advice(subject=server.name, says=says, command="plasma pool list", runbook="plasmapoolfull")
 
 
 def _of_machines(facts: DoctorInputs) -> Iterator[Advice]:
     for name in facts.silent:
         says = "belongs to this cluster but is not reporting: start it, or remove it"
-        yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}")
+        yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}", runbook="machine-not-reporting")
     for machine in facts.machines:
         for role in machine.roles:
             if role.restarts >= RESTARTS:
                 says = f"has restarted its {role.name} role {role.restarts} times: check its log"
-                yield Advice(subject=machine.name, says=says, command="plasma cluster members")
+                yield Advice(
+                    subject=machine.name, says=says, command="plasma cluster members", runbook="plasmarolerestarts"
+                )
 
 
 def _of_clocks(facts: DoctorInputs) -> Iterator[Advice]:
@@ -136,7 +154,7 @@ def _of_clocks(facts: DoctorInputs) -> Iterator[Advice]:
         if abs(ahead_s) >= CLOCK_S:
             off = f"{format_duration(abs(ahead_s))} {'ahead' if ahead_s > 0 else 'behind'}"
             says = f"has a clock that is {off}, which can invalidate tokens and certificates. On that machine, run:"
-            yield Advice(subject=name, says=says, command="timedatectl set-ntp true", cures=True)
+            yield Advice(subject=name, says=says, command="timedatectl set-ntp true", cures=True, runbook="clock-skew")
 
 
 def _of_certificates(facts: DoctorInputs) -> Iterator[Advice]:
@@ -147,7 +165,9 @@ def _of_certificates(facts: DoctorInputs) -> Iterator[Advice]:
         if days < CERTIFICATE_DAYS:
             when = f"expires in {days} days" if days >= 0 else "has expired"
             says = f"could not renew its certificate, which {when}: check its log"
-            yield Advice(subject=machine.name, says=says, command="plasma cluster members")
+            yield Advice(
+                subject=machine.name, says=says, command="plasma cluster members", runbook="certificate-expiring"
+            )
 
 
 def _of_releases(facts: DoctorInputs) -> Iterator[Advice]:
@@ -158,7 +178,9 @@ def _of_releases(facts: DoctorInputs) -> Iterator[Advice]:
     if behind:
         verb = "runs" if len(behind) == 1 else "run"
         says = f"{verb} an older release than {newest}, which others run: finish the upgrade"
-        yield Advice(subject=join_names(behind), says=says, command="plasma chainfire members")
+        yield Advice(
+            subject=join_names(behind), says=says, command="plasma chainfire members", runbook="upgrade-unfinished"
+        )
 
 
 def _order(program: str) -> tuple[int, ...]:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from plasmacloud.cluster.records import DRILLS, DrillRecord
+from plasmacloud.cluster.records import DRILLS, MACHINES, DrillRecord
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.flaredb.records import PREFIX as METRICS
@@ -39,6 +39,7 @@ PREFIXES: Final = (
     EXCLUDED,
     LOST,
     DRILLS,
+    MACHINES,
     OBJECTS,
     METRICS,
     NETWORKS,
@@ -59,6 +60,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     ``moves``: each VM's moves, newest last. ``store``: None for etcd, which does not report member health.
     ``lost_since_ns``: when a watcher first saw each host without its lease. ``drills``: newest first.
+    ``machines``: how many machines have joined; 0 unless `plasma cluster init` created the cluster.
     """
 
     inventory: Inventory
@@ -74,6 +76,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     objects: DiskLayout = DiskLayout({})
     metrics: RegionMap = RegionMap({})
     networks: NetworkState = NetworkState({})
+    machines: int = 0
 
 
 class SnapshotReader:
@@ -127,6 +130,7 @@ class SnapshotReader:
             metrics=RegionMap(of_data),
             networks=NetworkState(view),
             failover_suspended=SUSPENSION_KEY in view,
+            machines=sum(key.startswith(MACHINES) for key in view),
             backups=tuple(backups),
             coverage=Coverage.of(view),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),
