@@ -12,7 +12,7 @@ from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.simulation import Simulation
 from plasmacloud.storage.wal import Wal
 
-RESUME = "writes go on when there is space"
+RESUME = "writes resume when there is space"
 MAX_SEEDS = 6
 
 

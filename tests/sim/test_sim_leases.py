@@ -18,9 +18,9 @@ from plasmacloud.sim.options import FaultKind, Options, WorkloadOptions
 from plasmacloud.sim.simulation import Simulation, SimulationOutcome
 
 MAX_SEEDS = 12
-IN_TIME = "a lease never ends before its time"
+IN_TIME = "a lease never expires early"
 CONFIRMED = "a renewal is confirmed by a leader"
-WHOLE = "what a lease held goes with it, and nothing else"
+WHOLE = "an ended lease deletes exactly its keys"
 KINDS = (FaultKind.PARTITION, FaultKind.PAUSE, FaultKind.ISOLATE_EACH_LEADER, FaultKind.SILENT_DROP)
 
 

@@ -44,7 +44,7 @@ def on_slow_disks(member_class: type[RunningMember], seed: int) -> str:
 
 @pytest.mark.extended
 def test_segments_that_go_before_their_mark_is_durable_are_found() -> None:
-    rule = "a segment goes behind a durable mark"
+    rule = "truncation is durable before a segment is deleted"
     assert on_slow_disks(RunningMember, 1) == "", "it is the mutant that is found"
     assert find_with_seeds(lambda seed: on_slow_disks(ForgetsSegments, seed) == rule, SEEDS)
 

@@ -68,7 +68,7 @@ def with_votes(votes: type[HashVotes]) -> type[CorruptionCheck]:
 MUTANTS = {
     "states of different places": breaks(NEVER, FaultKind.ALTER, FaultKind.KILL, check_class=with_votes(ComparesAny)),
     "digests that depend on the life": breaks(NEVER, FaultKind.ALTER, FaultKind.KILL, check_class=NotesItsOwnLife),
-    "nobody is ever accused": breaks("everybody catches up", FaultKind.ALTER, check_class=with_votes(AccusesNobody)),
+    "nobody is ever accused": breaks("all members catch up", FaultKind.ALTER, check_class=with_votes(AccusesNobody)),
 }
 
 

@@ -113,4 +113,4 @@ def test_a_command_that_an_older_program_does_not_know_is_found(monkeypatch: pyt
     """As if a member granted leases whatever the version is."""
     monkeypatch.setattr(lease_holders, "LEASES", LEASES - 1)
     outcome = upgraded(1)
-    assert outcome.rule == "nobody executes what its program does not know"
+    assert outcome.rule == "no member executes an unknown command"

@@ -261,11 +261,11 @@ class Cluster:
         ):
             self.fail(Violation("no defect", f"{node.name}: {error}"), error)
         elif isinstance(error, CorruptLog) and not node.damaged:
-            self.fail(Violation("a healthy disk is believed", f"{node.name}: {error}"), error)
+            self.fail(Violation("no healthy disk is rejected", f"{node.name}: {error}"), error)
         elif isinstance(error, StorageError) and node.damaged:
             self.ruin(node)
         elif error is not None and not node.had_disk_error:
-            self.fail(Violation("a healthy disk is believed", f"{node.name}: {error}"), error)
+            self.fail(Violation("no healthy disk is rejected", f"{node.name}: {error}"), error)
         else:
             self.restart_later(node, _SUPERVISOR_S)
 

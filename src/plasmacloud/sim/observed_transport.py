@@ -74,7 +74,7 @@ class WatchedTransport(PeerTransport):
                 awaited = ", ".join(f"{member_id:x}" for member_id in missing)
                 self.fail(
                     Violation(
-                        "nobody speaks before all have judged",
+                        "handshakes precede Raft messages",
                         f"member {self._identity.member_id:x} opened a link to {link.member_id:x} before it had a "
                         f"handshake result from {awaited}",
                     )

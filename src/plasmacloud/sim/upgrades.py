@@ -110,7 +110,7 @@ class Upgrades:
         Raises `Violation` unless the member was downgraded just as the cluster version was being raised.
         """
         if CommandKind.RAISE_VERSION.name not in str(error) or self._best[node.member_id] < NEWEST:
-            raise Violation("nobody executes what its program does not know", str(error))
+            raise Violation("no member executes an unknown command", str(error))
         self._cluster.trace.count("members taken back too late")
         self.install(node, NEWEST)
 

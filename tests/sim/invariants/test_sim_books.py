@@ -34,27 +34,29 @@ ON_DISK = "what counts as durable is on the disk"
 MUTANTS = {
     "one write vouches for all": breaks(ON_DISK, raft_class=with_log(OneForAll)),
     "terms are durable at once": breaks(ON_DISK, raft_class=TermsCountAtOnce),
-    "answers before their term is durable": breaks("who speaks in a term has it on disk", raft_class=SpeaksTooEarly),
+    "answers before their term is durable": breaks("a term is durable before it is used", raft_class=SpeaksTooEarly),
     "cut changes are expected": breaks(
-        "a log knows its changes of the membership", FaultKind.ISOLATE_EACH_LEADER, raft_class=with_log(KeepsWhatWasCut)
+        "a log tracks its membership changes", FaultKind.ISOLATE_EACH_LEADER, raft_class=with_log(KeepsWhatWasCut)
     ),
     "changes in force that a crash forgets": breaks(
         "a configuration in force is never forgotten", FaultKind.REPLACE, raft_class=with_log(ChangesTooEarly)
     ),
-    "committed and counted": breaks("what waits for its commit is counted", raft_class=CountsForEver),
+    "committed and counted": breaks("uncommitted bytes are counted", raft_class=CountsForEver),
     "transfer without an end": breaks("a transfer of leadership ends", FaultKind.TRANSFER, raft_class=HandsOverForEver),
     "new voters keep their leader": breaks(
-        "who leads hears from a majority",
+        "a leader without a quorum steps down",
         FaultKind.PARTITION_AFTER_RECONFIG,
         FaultKind.REPLACE,
         raft_class=with_tracker(NewVotersAreEnough),
     ),
     "lost appends": breaks("what a member lacks is sent", raft_class=SendsOnceOnly),
     "appends without an answer": breaks("an append is answered", raft_class=KnowsItAll),
-    "questions asked once": breaks("who waits asks again", replica_class=AsksOnce),
-    "log shortened below a snapshot": breaks("the log goes on behind a snapshot under way", log_class=KeepsNothing),
-    "marks without members": breaks("a mark is that of its index", log_class=MarksAnything),
-    "leavers forgotten": breaks("who has left has no say", FaultKind.LEAVE, machine_class=LetsGo),
+    "questions asked once": breaks("pending requests are resent", replica_class=AsksOnce),
+    "log shortened below a snapshot": breaks(
+        "the log keeps entries after a snapshot in transit", log_class=KeepsNothing
+    ),
+    "marks without members": breaks("a truncation mark matches its index", log_class=MarksAnything),
+    "leavers forgotten": breaks("removed members are ignored", FaultKind.LEAVE, machine_class=LetsGo),
 }
 
 

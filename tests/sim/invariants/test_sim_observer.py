@@ -42,5 +42,5 @@ def test_who_has_lost_its_memory_keeps_silent() -> None:
     watching.took_part(1)
     watching.forgets(1)
     watching.took_part(2)
-    with pytest.raises(Violation, match="who has lost its memory keeps silent"):
+    with pytest.raises(Violation, match="a member that lost data stays silent"):
         watching.took_part(1)

@@ -39,10 +39,12 @@ from plasmacloud.sim.violation import Violation
 MAX_SEEDS = 24
 
 
-CONFIRMED = "a read is confirmed by a majority behind its question"
-GOOD_LOG = "a vote is for a log as good as the own"
+CONFIRMED = "a quorum confirms each read"
+GOOD_LOG = "votes go only to up-to-date logs"
 MUTANTS = {
-    "leader that notices no loneliness": breaks("who leads hears from a majority", raft_class=with_tracker(NeverAlone)),
+    "leader that notices no loneliness": breaks(
+        "a leader without a quorum steps down", raft_class=with_tracker(NeverAlone)
+    ),
     "reads confirmed by new voters alone": breaks(CONFIRMED, raft_class=with_tracker(NewVotersConfirm)),
     "reads that join a round under way": breaks(CONFIRMED, raft_class=LateQuestionsJoin),
     "commits by new voters alone": breaks(
@@ -52,14 +54,12 @@ MUTANTS = {
     "longer logs win": breaks(GOOD_LOG, raft_class=with_log(LongerIsBetter)),
     "leader whose vote is in memory": breaks("a leader's own vote is durable", raft_class=LeadsBeforeItsVoteIsDurable),
     "votes asked for a log in memory": breaks(
-        "votes are asked for a log that is durable", raft_class=with_log(AsksForWhatItMayLose)
+        "a candidate's log is durable", raft_class=with_log(AsksForWhatItMayLose)
     ),
-    "leaders put off nothing": breaks("a calm cluster keeps its leader", raft_class=Impatient),
-    "replacement without a joint phase": breaks(
-        "a change of the membership keeps a majority in common", machine_class=ReplacesAtOnce
-    ),
+    "leaders put off nothing": breaks("a healthy cluster keeps its leader", raft_class=Impatient),
+    "replacement without a joint phase": breaks("successive quorums overlap", machine_class=ReplacesAtOnce),
     "old copies are believed": breaks(
-        "who has lost its memory keeps silent", FaultKind.SET_BACK, register_class=BelievesOldCopies
+        "a member that lost data stays silent", FaultKind.SET_BACK, register_class=BelievesOldCopies
     ),
     "half of a request is visible": breaks("requests are atomic", machine_class=ShowsHalf),
     "compaction takes the living": breaks("the past does not change", machine_class=ForgetsTheLiving),

@@ -56,26 +56,26 @@ MUTANTS = {
     "proposals of an earlier term": breaks(
         "what counts as proposed is in the log", FaultKind.ISOLATE_EACH_LEADER, replica_class=RemembersProposals
     ),
-    "a new leader waits for commands": breaks("who waits asks again", replica_class=WaitsForItsTurn),
+    "a new leader waits for commands": breaks("pending requests are resent", replica_class=WaitsForItsTurn),
     "an answer for somebody else": breaks(
         "an append is answered", FaultKind.TRANSFER, FaultKind.PAUSE, raft_class=AnswersAnybody
     ),
-    "commits beyond what is shared": breaks("a member commits what it is known to share", raft_class=CommitsAllItHas),
+    "commits beyond what is shared": breaks("a follower commits only matching entries", raft_class=CommitsAllItHas),
     "changes in haste": breaks(
-        "a change of the membership builds on a term's own beginning",
+        "a membership change follows an entry of its term",
         FaultKind.ISOLATE_EACH_LEADER,
         raft_class=ChangesInHaste,
     ),
-    "leaders that protect nobody": breaks("who hears from a leader keeps it", raft_class=HasNoLease),
-    "let in and not remembered": breaks("who is let in is remembered", register_class=AdmitsAtOnce),
+    "leaders that protect nobody": breaks("leader stickiness", raft_class=HasNoLease),
+    "let in and not remembered": breaks("admitted peers are recorded", register_class=AdmitsAtOnce),
     "previous values left out": breaks(MODEL, machine_class=ShowsNothingOfBefore),
     "transactions that read only the present": breaks(MODEL, machine_class=ReadsOnlyThePresent),
     "changes without a checksum": breaks("every change is in the checksum", machine_class=ForgetsDeletions),
     "compactions left undone": breaks("what is compacted is removed", machine_class=KeepsThePast),
     "checkpoints of other members": breaks(
-        "a checkpoint is that of its index", FaultKind.REPLACE, machine_class=MembershipNotSaved
+        "a checkpoint matches its index", FaultKind.REPLACE, machine_class=MembershipNotSaved
     ),
-    "log shortened below somebody": breaks("the log keeps what somebody lacks", log_class=KeepsNothing),
+    "log shortened below somebody": breaks("the log keeps entries that a follower lacks", log_class=KeepsNothing),
 }
 
 
@@ -99,7 +99,7 @@ def test_who_speaks_before_all_have_judged_is_found(
 ) -> None:
     monkeypatch.setattr(PeerAdmission, name, broken)
     outcome = Simulation(Options(seed=1)).run()
-    assert outcome.rule == "nobody speaks before all have judged"
+    assert outcome.rule == "handshakes precede Raft messages"
 
 
 def test_who_looks_at_a_member_may_stumble_over_its_code(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,21 +154,21 @@ def test_an_installation_whose_step_could_be_undone_behind_the_next_one() -> Non
     directory.decide()
     directory.rename("state", "state.old", synced=False)
     directory.rename("state.new", "state")
-    assert directory.problems == ["an installation takes durable steps"]
+    assert directory.problems == ["snapshot installation steps are durable"]
 
 
 def test_an_installation_that_is_decided_before_it_is_prepared() -> None:
     directory = Directory()
     directory.disk.create(directory.path / "state.json")
     directory.decide()
-    assert directory.problems == ["an installation takes durable steps"]
+    assert directory.problems == ["snapshot installation steps are durable"]
 
 
 def test_an_installation_whose_decision_could_be_undone() -> None:
     directory = Directory()
     directory.decide(synced=False)
     directory.rename("state", "state.old")
-    assert directory.problems == ["an installation takes durable steps"]
+    assert directory.problems == ["snapshot installation steps are durable"]
 
 
 def test_a_decision_of_an_earlier_life_is_made_durable_before_it_is_carried_out() -> None:
@@ -200,7 +200,7 @@ def test_an_installation_that_is_left_half_done() -> None:
         config=SimpleNamespace(data_dir=directory.path),
         raft=SimpleNamespace(id=1),
     )
-    with pytest.raises(Violation, match=r"an installation comes to its end: .*state\.new"):
+    with pytest.raises(Violation, match=r"a snapshot installation completes: .*state\.new"):
         check_installed(member)  # type: ignore[arg-type]
     directory.rename("state.new", "other")
     check_installed(member)  # type: ignore[arg-type]
@@ -213,9 +213,9 @@ def test_an_installation_that_is_left_half_done() -> None:
     ("shared", "snapshot", "first_index", "rule"),
     [
         (50, None, 51, ""),
-        (50, None, 52, "the log keeps what somebody lacks"),
+        (50, None, 52, "the log keeps entries that a follower lacks"),
         (90, 50, 51, ""),
-        (90, 50, 52, "the log goes on behind a snapshot under way"),
+        (90, 50, 52, "the log keeps entries after a snapshot in transit"),
         (5, 3, 52, ""),  # more than the log has to keep
     ],
 )

@@ -6,7 +6,7 @@ them, and sometimes revokes or abandons the lease. Like a correct client, it mea
 
 Two rules are checked:
 
-- `a lease never ends before its time`: when the first member applies a lease's expiry, the TTL must also have elapsed
+- `a lease never expires early`: when the first member applies a lease's expiry, the TTL must also have elapsed
   for the holder, including responses that reach the holder later.
 - `a renewal is confirmed by a leader`: a renewal is never confirmed in a term that a later leader had already
   superseded when the request was sent.
@@ -68,7 +68,7 @@ class LeaseGuarantees:
         if ended_ns is not None and ended_ns < until_ns:
             self._fail(
                 Violation(
-                    "a lease never ends before its time",
+                    "a lease never expires early",
                     f"lease {lease:x} expired {(until_ns - ended_ns) / NS_PER_S:.3f} s too early",
                 )
             )

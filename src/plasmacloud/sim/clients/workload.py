@@ -427,7 +427,7 @@ class Client:
         revision = rpc_pb2.CompactionResponse.FromString(body).header.revision  # field 1 of every response
         if revision < self._told_before:
             raise Violation(
-                "nobody is answered from the past",
+                "no response is stale",
                 f"client {self.number} received revision {revision}, but a client had already seen revision "
                 f"{self._told_before} before the request was sent",
             )

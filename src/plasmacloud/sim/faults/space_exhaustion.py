@@ -1,6 +1,6 @@
 """Faults that exhaust storage: full disks and exceeded quotas.
 
-The rule `writes go on when there is space` requires writes to resume without operator action once every member has
+The rule `writes resume when there is space` requires writes to resume without operator action once every member has
 space again.
 """
 
@@ -89,7 +89,7 @@ class SpaceFaults:
             if node.member is not None and not node.paused and node.member.replica.space.blocked:
                 self._cluster.fail(
                     Violation(
-                        "writes go on when there is space",
+                        "writes resume when there is space",
                         f"{node.name} still rejects writes {_SPACE_S:g} s after space was freed",
                     )
                 )

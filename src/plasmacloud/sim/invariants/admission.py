@@ -55,7 +55,7 @@ def check_remembered(member: "RunningMember", claim: PeerClaim) -> None:
         pass
     if known.store_id != claim.store_id or known.incarnation < claim.incarnation:
         raise Violation(
-            "who is let in is remembered",
+            "admitted peers are recorded",
             f"member {member.raft.id:x} admitted incarnation {claim.incarnation} of {claim.member_id:x}, but its disk "
             f"records incarnation {known.incarnation}",
         )

@@ -56,7 +56,7 @@ def check_segments(member: "RunningMember") -> None:
     wal = member.wal
     if wal._segments[0].last_index > wal.durable_mark:
         raise Violation(
-            "a segment goes behind a durable mark",
+            "truncation is durable before a segment is deleted",
             f"member {member.raft.id:x} deleted the log before segment {wal._segments[0].segment}, up to entry "
             f"{wal._segments[0].last_index}, but its durable mark is at {wal.durable_mark}",
         )
@@ -78,7 +78,7 @@ def check_spoken(member: "RunningMember", term: int) -> None:
     written = member.wal._writer._hard_state.term
     if written < term:
         raise Violation(
-            "who speaks in a term has it on disk",
+            "a term is durable before it is used",
             f"member {member.raft.id:x} sent a message in term {term}, but has persisted only term {written}",
         )
 
@@ -88,7 +88,7 @@ def check_candidate(raft: "Raft") -> None:
     changes = raft.log.memberships
     if changes and changes[0] <= raft.log.commit:
         raise Violation(
-            "who stands has applied all changes of the membership",
+            "a candidate has applied all membership changes",
             f"member {raft.id:x} is {raft.role.value} but has not applied the committed membership entry {changes[0]}",
         )
 
@@ -110,14 +110,14 @@ def check_memberships(member: "RunningMember") -> None:
     known = list(log.memberships)
     if len(known) > 1 and known[-2] > log.commit:
         raise Violation(
-            "one change of the membership at a time",
+            "one membership change at a time",
             f"member {raft.id:x} has several uncommitted membership entries: {known}",
         )
     within = known == sorted(set(known)) and log.applied < known[0] and known[-1] <= log.last_index
     wrong = [index for index in known if within and _kind(member, index) not in (None, EntryKind.MEMBERSHIP)]
     if wrong or not within:
         raise Violation(
-            "a log knows its changes of the membership",
+            "a log tracks its membership changes",
             f"member {raft.id:x} wrongly lists {wrong or known} as pending membership entries "
             f"(applied {log.applied}, last {log.last_index})",
         )
@@ -137,7 +137,7 @@ def check_uncommitted(raft: "Raft") -> None:
     """Check that a fully committed log counts no uncommitted bytes. A leak would eventually block proposals."""
     if raft.log.commit == raft.log.last_index and raft._uncommitted_bytes:
         raise Violation(
-            "what waits for its commit is counted",
+            "uncommitted bytes are counted",
             f"leader {raft.id:x} has committed its whole log up to {raft.log.commit}, but still counts "
             f"{raft._uncommitted_bytes} uncommitted bytes",
         )
@@ -156,7 +156,7 @@ def check_mark(member: "RunningMember", states: Mapping[int, tuple[object, ...]]
         assert isinstance(conf, ConfState)
         if mark.term != term or mark.conf != conf.encode():
             raise Violation(
-                "a mark is that of its index",
+                "a truncation mark matches its index",
                 f"member {raft.id:x} marked entry {mark.index} with term {mark.term}, {ConfState.decode(mark.conf)}; "
                 f"expected term {term}, {conf}",
             )
@@ -165,13 +165,13 @@ def check_mark(member: "RunningMember", states: Mapping[int, tuple[object, ...]]
         return
     if floor is not None and mark.index - floor <= tuning.max_entries and raft.log.first_index > floor + 1:
         raise Violation(
-            "the log goes on behind a snapshot under way",
+            "the log keeps entries after a snapshot in transit",
             f"member {raft.id:x} is sending a snapshot at index {floor}, but its log starts at {raft.log.first_index}",
         )
     shared = max(floor_before, member.replica.min_match_index)
     if mark.index - shared <= tuning.max_entries and raft.log.first_index > shared + 1:
         raise Violation(
-            "the log keeps what somebody lacks",
+            "the log keeps entries that a follower lacks",
             f"member {raft.id:x} truncated its log although a peer may have only entry {shared}; "
             f"it now starts at {raft.log.first_index}",
         )
@@ -192,7 +192,7 @@ def check_saved(member: "RunningMember", states: Mapping[int, tuple[object, ...]
     written = (meta.applied_term, meta.change_crc, meta.revision, cluster.version, cluster.conf)
     if told != (state[0], state[-1]) or (meta.applied_index == saved.index and written != state):
         raise Violation(
-            "a checkpoint is that of its index",
+            "a checkpoint matches its index",
             f"member {member.raft.id:x} checkpointed index {saved.index} as {told}, {written}; expected {state}",
         )
 
@@ -204,7 +204,7 @@ def check_departed(member: "RunningMember") -> None:
     if departed and not departed.keys().isdisjoint(machine.sessions):
         present = ", ".join(f"{origin:x}" for origin in departed.keys() & machine.sessions.keys())
         raise Violation(
-            "who has left has no say",
+            "removed members are ignored",
             f"member {member.raft.id:x} still accepts commands from removed members {present}",
         )
 
@@ -214,7 +214,9 @@ def check_leavers(member: "RunningMember", before: ConfState, conf: ConfState) -
     unknown = before.all_members() - conf.all_members() - member.machine.cluster.departed.keys()
     if unknown:
         left = ", ".join(f"{each:x}" for each in sorted(unknown))
-        raise Violation("who has left has no say", f"member {member.raft.id:x} did not record the removal of {left}")
+        raise Violation(
+            "removed members are ignored", f"member {member.raft.id:x} did not record the removal of {left}"
+        )
 
 
 class ProposalCheck:
@@ -282,7 +284,7 @@ class RetryCheck:
         self._overdue = {each: self._overdue.get(each, 0) + LOOK_TICKS for each in self._find_overdue(raft)}
         if max(self._overdue.values(), default=0) > _OVERDUE_TICKS:
             raise Violation(
-                "who waits asks again",
+                "pending requests are resent",
                 f"member {raft.id:x} ({raft.role.value}, term {raft.term}) did not retry an overdue request",
             )
         transfer = (raft._transferee if raft.role is StateRole.LEADER else 0, raft._transfer_elapsed)

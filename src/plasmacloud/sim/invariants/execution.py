@@ -88,7 +88,7 @@ def _check_lease_ended(model: Model, machine: StateMachine, executed: Executed, 
     kvs = [kv_pb2.KeyValue.FromString(record) for record in living if record is not None]
     if store.leases.saved() != executed.leases or (state is not None and not same_state(state, kvs)):
         raise Violation(
-            "what a lease held goes with it, and nothing else",
+            "an ended lease deletes exactly its keys",
             f"{who}: leases {sorted(store.leases.saved())}, keys {[kv.key for kv in kvs]}; expected "
             f"{sorted(executed.leases or ())}, {sorted(state or ())}",
         )

@@ -55,7 +55,7 @@ class InstallSteps:
             names = ", ".join(sorted({name for change in unsynced for name in change}))
             self._fail(
                 Violation(
-                    "an installation takes durable steps",
+                    "snapshot installation steps are durable",
                     f"{path} was changed before the previous step was durable; not synced: {names}",
                 )
             )
@@ -67,6 +67,6 @@ def check_installed(member: "RunningMember") -> None:
     left = {PENDING_NAME, STATE + FRESH_SUFFIX, STATE + ".old"} & set(disk.list_directory(directory))
     if left:
         raise Violation(
-            "an installation comes to its end",
+            "a snapshot installation completes",
             f"member {member.raft.id:x} started with leftover files: {', '.join(sorted(left))}",
         )

@@ -71,7 +71,7 @@ class WatchedRaft(Raft):
         if self.log.commit > min(known, message.commit):
             on_problem(
                 Violation(
-                    "a member commits what it is known to share",
+                    "a follower commits only matching entries",
                     f"member {self.id:x} advanced its commit index from {before} to {self.log.commit}, but "
                     f"{message.sender:x} sent commit index {message.commit} and the logs match only up to {known}",
                 )
@@ -86,7 +86,7 @@ class WatchedRaft(Raft):
         if term != self.term and self.on_problem is not None:
             self.on_problem(
                 Violation(
-                    "a change of the membership builds on a term's own beginning",
+                    "a membership change follows an entry of its term",
                     f"leader {self.id:x} proposed a membership change before applying an entry of its term {self.term}",
                 )
             )
@@ -103,7 +103,7 @@ class WatchedRaft(Raft):
         if granted and (message.log_term, message.index) < log_end:
             on_problem(
                 Violation(
-                    "a vote is for a log as good as the own",
+                    "votes go only to up-to-date logs",
                     f"member {self.id:x} voted for {message.sender:x}, whose log ends at entry {message.index} of term "
                     f"{message.log_term}, although its own log ends at entry {log_end[1]} of term {log_end[0]}",
                 )
@@ -112,7 +112,7 @@ class WatchedRaft(Raft):
         if leaves and message.term > term and (granted or self.term > term):
             on_problem(
                 Violation(
-                    "who hears from a leader keeps it",
+                    "leader stickiness",
                     f"member {self.id:x} had an active leader in term {term}, but accepted a vote request from "
                     f"{message.sender:x} for term {message.term}",
                 )
@@ -294,7 +294,7 @@ class LeaderInvariants:
         if not is_majority(heard, raft.conf):
             self._fail(
                 Violation(
-                    "who leads hears from a majority",
+                    "a leader without a quorum steps down",
                     f"leader {raft.id:x} of term {raft.term} has heard from only {len(heard) - 1} peers for two "
                     f"election timeouts, in configuration {describe_conf(raft.conf)}",
                 )
@@ -384,7 +384,7 @@ class LeaderInvariants:
             return
         if index < question.commit:
             raise Violation(
-                "a read sees what was committed before its question",
+                "a read sees all earlier commits",
                 f"leader {leader:x} returned read index {index}, "
                 f"but {question.commit} was committed before the request",
             )
@@ -393,7 +393,7 @@ class LeaderInvariants:
         heard.add(leader)
         if not any(is_majority(heard, conf) for conf in (raft.conf, watched.before)):
             raise Violation(
-                "a read is confirmed by a majority behind its question",
+                "a quorum confirms each read",
                 f"leader {leader:x} of term {term} answered a read that only {len(heard) - 1} peers had confirmed, in "
                 f"configuration {describe_conf(raft.conf)}",
             )
@@ -407,7 +407,7 @@ class LeaderInvariants:
         if problem:
             self._fail(
                 Violation(
-                    "a change of the membership keeps a majority in common",
+                    "successive quorums overlap",
                     f"member {raft.id:x} changed from {describe_conf(before)} to {describe_conf(conf)}: {problem}",
                 )
             )

@@ -90,7 +90,7 @@ class Recovery:
         cluster.held_down.clear()
         self._heal(cluster.intact())
         cluster.trace.note("", "everybody is healed")
-        self._demand(None, "everybody catches up")
+        self._demand(None, "all members catch up")
         self._workload.stop()
         if cluster.violation is None:
             self._settle()
@@ -201,7 +201,7 @@ class Recovery:
                 return
         if cluster.violation is None:
             described = "; ".join(_describe(node) for node in self._members())
-            cluster.fail(Violation("everybody catches up", f"the idle members did not converge: {described}"))
+            cluster.fail(Violation("all members catch up", f"the idle members did not converge: {described}"))
 
     def _keep_calm(self) -> None:
         """Check that no member starts an election while the cluster is healthy and has a leader."""
@@ -212,7 +212,7 @@ class Recovery:
         world.run(world.now_ns + round((_CALM_S + _CALM_TIMEOUTS * cluster.options.election_timeout_s) * NS_PER_S))
         if observer.candidacies != before and observer.latest_conf == conf and cluster.violation is None:
             described = "; ".join(_describe(node) for node in self._members())
-            cluster.fail(Violation("a calm cluster keeps its leader", f"a member started an election: {described}"))
+            cluster.fail(Violation("a healthy cluster keeps its leader", f"a member started an election: {described}"))
 
 
 def _has_applied(node: Node, index: int) -> bool:

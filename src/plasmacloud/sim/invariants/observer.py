@@ -125,7 +125,7 @@ class Observer:
         """Check that the sender of a vote or acknowledgement has not lost its disk."""
         if member_id in self._lost:
             raise Violation(
-                "who has lost its memory keeps silent",
+                "a member that lost data stays silent",
                 f"member {member_id:x} voted or acknowledged entries after losing its disk",
             )
 
@@ -142,7 +142,7 @@ class Observer:
             return  # no longer a candidate, so the vote is irrelevant
         if raft.log.durable < index:
             raise Violation(
-                "votes are asked for a log that is durable",
+                "a candidate's log is durable",
                 f"candidate {candidate:x} requested votes in term {term} for a log up to {index}, but the log is "
                 f"durable only up to {raft.log.durable}",
             )
@@ -200,7 +200,7 @@ class Observer:
         known = own.first_index <= index and other.log.first_index <= index <= other.log.last_index
         if other.term == term and other.role is StateRole.LEADER and known and other.log.term(index) != own.term(index):
             raise Violation(
-                "what is acknowledged is what the leader has",
+                "acknowledged entries match the leader's",
                 f"member {raft.id:x} acknowledged entry {index} with term {own.term(index)}, but the leader "
                 f"{leader:x} has it with term {other.log.term(index)}",
             )
@@ -383,7 +383,7 @@ class Observer:
             return
         if not any(self._would_vote(conf, raft) for conf in (raft.conf, seen.conf or raft.conf)):
             raise Violation(
-                "who stands has the pre-votes of a majority",
+                "a candidate has a majority of pre-votes",
                 f"member {raft.id:x} started an election for term {raft.term} without a pre-vote majority",
             )
 
@@ -575,7 +575,7 @@ class Observer:
         known = self._confs.setdefault(raft.log.applied, conf)
         if known != conf:
             raise Violation(
-                "everybody sees the same configurations",
+                "all members see the same configurations",
                 f"members have different configurations at index {raft.log.applied}: {known} and {conf}",
             )
         self._note_conf(raft.log.applied, conf)
