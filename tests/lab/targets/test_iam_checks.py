@@ -161,7 +161,7 @@ def test_what_worked_in_each_state(tmp_path: Path) -> None:
     assert (state.away, state.requests, state.let_in, state.changes, state.changed) == ("the store", 118, 118, 39, 0)
     assert state.back_ms == 400, "the log-in was the last to work"
     said = render_states([state])
-    assert said.splitlines()[2] == "| the store | all 118 let in | none of 39 | has to wait | after 0.4 s |"
+    assert said.splitlines()[2] == "| the store | all 118 accepted | none of 39 | cannot be disabled | after 0.4 s |"
     report = json.loads(msgspec.json.encode([state]))
     assert msgspec.convert(report, list[DegradedState]) == [state]
 

@@ -135,6 +135,8 @@ def check_completed(case: Case, planned: int) -> Check:
             case _:
                 pass
     measured = f"{done} of {planned} trials" if planned else "stopped early" if findings else "all steps"
+    if 0 < planned < done:  # A storm of a given duration runs as many trials as fit.
+        measured = f"{done} trials"
     return Check("completed", verdict, measured, f"{planned} trials" if planned else "all steps", shorten(findings))
 
 

@@ -18,12 +18,12 @@ def render_states(states: Sequence[DegradedState]) -> str:
 
 def _cells(state: DegradedState) -> list[str]:
     attempts, done = state.logins + state.changes, state.logged_in + state.changed
-    revoked = "has to wait" if state.revoked_ms is None else f"after {_seconds(state.revoked_ms)}"
+    revoked = "cannot be disabled" if state.revoked_ms is None else f"after {_seconds(state.revoked_ms)}"
     if done == attempts and state.answered == state.requests:
         back = "never stopped"
     else:
         back = "-" if state.back_ms is None else f"after {_seconds(state.back_ms)}"
-    return [state.away, f"{_share(state.let_in, state.requests)} let in", _share(done, attempts), revoked, back]
+    return [state.away, f"{_share(state.let_in, state.requests)} accepted", _share(done, attempts), revoked, back]
 
 
 def _share(part: int, whole: int) -> str:
