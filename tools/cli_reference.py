@@ -3,6 +3,7 @@
 An argument names another folder to write to.
 """
 
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +14,13 @@ from plasmacloud.cli.main import cli
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference" / "cli"
 NOTICE = "<!-- Generated from the help texts by ./dev reference. -->\n"
+HELP_OPTION = re.compile(r"^  -h, --help .*\n?", re.MULTILINE)
+GLOBAL_OPTION = re.compile(
+    r"^  (?:-o, )?(--\w+) \S+ +(?:Output format|Request timeout|User to authenticate as|The project to work in"
+    r"|(?:Store members|API servers) to connect to)\.\n",
+    re.MULTILINE,
+)
+"""Matches an option that only repeats one of `plasma` itself."""
 
 
 def subcommands(parent: click.Context) -> Iterator[click.Context]:
@@ -25,7 +33,14 @@ def subcommands(parent: click.Context) -> Iterator[click.Context]:
 
 
 def help_block(context: click.Context) -> str:
-    return f"```text\n{context.get_help()}\n```\n"
+    """Return a command's help. The options that the index page explains are only named."""
+    text, note = context.get_help(), ""
+    if context.parent is not None:
+        if repeated := GLOBAL_OPTION.findall(text):
+            note = f"\n[Global options](index.md): {', '.join(f'`{flag}`' for flag in repeated)}\n"
+        text = HELP_OPTION.sub("", GLOBAL_OPTION.sub("", text))
+        text = re.sub(r"^Options:\n(\n|\Z)", "", text, flags=re.MULTILINE).rstrip()
+    return f"```text\n{text}\n```\n{note}"
 
 
 def sections(context: click.Context, level: int) -> Iterator[str]:
