@@ -81,7 +81,7 @@ def main() -> None:
         for figure in on_machines(options.trials):
             print(figure, flush=True)
         print(
-            "\nA lost host elsewhere, as documented and not measured here: docs/reference/lab-vm-scenarios.md\n"
+            "\nA lost host elsewhere, as documented and not measured here: docs/reference/benchmarks.md\n"
             + _OTHERS
         )
 

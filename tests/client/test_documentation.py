@@ -16,7 +16,7 @@ from plasmacloud.client import RetryPolicy, SyncClient
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "use-the-python-client.md"
 ENDPOINT = '"127.0.0.1:2379"'
 PROGRAMS = dict(re.findall(r"^## \d+\. ([^\n]+)\n.*?^```python\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE))
-WITH_TLS = "TLS, and what a failure proves"
+WITH_TLS = "Use TLS and handle errors"
 
 
 def check(program: str, endpoints: list[str], directory: Path) -> None:
