@@ -5,6 +5,7 @@ main process, which must stop its own children. Processes are never looked up by
 """
 
 import contextlib
+import ctypes
 import os
 import signal
 import time
@@ -15,17 +16,18 @@ from typing import Final
 from plasmacloud.base.process import ManagedProcess, adopt_orphans
 
 _WHOLE_FAMILY: Final = (signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT)
+_PR_SET_CHILD_SUBREAPER: Final = 36
 _END_S: Final = 5.0
 _PAUSE_S: Final = 0.005
 
 
-def relations() -> dict[int, tuple[int, int]]:
-    """Return the parent PID and session ID of every live process, by PID."""
+def relations(*, zombies: bool = False) -> dict[int, tuple[int, int]]:
+    """Return the parent PID and session ID of every live process, and optionally of every zombie, by PID."""
     found = {}
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
             state, parent, _, session = path.read_text(errors="replace").rpartition(")")[2].split()[:4]
-            if state not in "ZX":
+            if zombies or state not in "ZX":
                 found[int(path.parent.name)] = int(parent), int(session)
     return found
 
@@ -51,6 +53,10 @@ def kill_until_gone(find: Callable[[], list[int]]) -> list[int]:
         time.sleep(_PAUSE_S)
     _reap(killed)
     return sorted(killed)
+
+
+def _children() -> set[int]:
+    return {pid for pid, (parent, _) in relations(zombies=True).items() if parent == os.getpid()}
 
 
 def _reap(pids: Iterable[int]) -> None:
@@ -134,7 +140,7 @@ class Orphans:
     def __init__(self, started: set[int]) -> None:
         adopt_orphans()
         self._started = started
-        self._before = {pid for pid, (parent, _) in relations().items() if parent == os.getpid()}
+        self._before = _children()
 
     def find(self) -> list[int]:
         """Return the PIDs of the adopted processes and their descendants."""
@@ -144,5 +150,11 @@ class Orphans:
         return sorted({member for pid in adopted for member in family(pid, processes)})
 
     def end(self) -> list[int]:
-        """Kill all adopted processes and return their PIDs."""
-        return kill_until_gone(self.find)
+        """Kill all adopted processes, return their PIDs, and stop adopting.
+
+        Nothing would reap the orphans of later scenarios, and one zombie keeps a simulated machine from powering off.
+        """
+        killed = kill_until_gone(self.find)
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        _reap(_children() - self._before - self._started)
+        return killed

@@ -1,0 +1,25 @@
+"""A service scenario adopts orphans, and leaves neither zombies nor that role to the next scenario."""
+
+import os
+import signal
+import subprocess
+
+from plasmacloud.lab.sandbox.process_tree import Orphans, relations
+
+
+def start_orphan():
+    return int(subprocess.check_output(["sh", "-c", "sleep 60 >&- & echo $!"], timeout=30))
+
+
+def test_orphans_are_adopted_only_until_the_end():
+    orphans = Orphans(set())
+    running, exited = start_orphan(), start_orphan()
+    os.kill(exited, signal.SIGKILL)
+    os.waitid(os.P_PID, exited, os.WEXITED | os.WNOWAIT)
+    assert orphans.end() == [running]
+    assert not {running, exited} & relations(zombies=True).keys()
+
+    later = start_orphan()
+    parent, _ = relations()[later]
+    os.kill(later, signal.SIGKILL)
+    assert parent != os.getpid()
