@@ -4,6 +4,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from plasmacloud.lab.engine.plan import BASIC, COMPLETE
 from plasmacloud.lab.report.behavior import RunIdentity, RunReport, read_report, render_faults, render_page, with_later
 from plasmacloud.verify.checks import Verdict
 
@@ -13,6 +14,13 @@ FACTS = PAGE.with_suffix(".json")
 
 def test_the_page_is_made_of_the_kept_report() -> None:
     assert render_page(read_report(FACTS)) == PAGE.read_text(), f"plasma lab docs {FACTS} > {PAGE}"
+
+
+def test_the_page_comes_from_one_complete_run() -> None:
+    report = read_report(FACTS)
+    assert not report.repeated
+    assert {result.target for result in report.results} >= set(COMPLETE.on_targets)
+    assert {result.scenario for result in report.results} >= {*BASIC, *COMPLETE.suites}
 
 
 def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:

@@ -38,6 +38,7 @@ def test_what_failed_or_was_not_run_is_not_praised() -> None:
     text = page(result("vm-host-death", target="vms", verdict=Verdict.FAIL, lost=2))
     assert "**FAIL**: it goes on" in text
     assert "2 of 10" in text
+    assert "0 of 1 scenarios passed" in text
     assert "ChainFire" not in text.partition("## Virtual machines")[0]
     assert "## Identities" not in text
 

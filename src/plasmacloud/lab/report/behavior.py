@@ -17,10 +17,12 @@ from plasmacloud.verify.statistics import summarize
 
 
 class RunIdentity(msgspec.Struct, frozen=True):
-    """The start time and commit that identify a run."""
+    """The start time and commit that identify a run, and the machine that it ran on."""
 
     started: str
     commit: str | None = None
+    cpu_count: int | None = None
+    cpu_model: str | None = None
 
     def __str__(self) -> str:
         return f"the run of {self.started[:10]}" + (f" on {self.commit[:10]}" if self.commit else "")
@@ -67,7 +69,8 @@ COMPONENTS: Final = (
         "**Not survived**: a VM whose disk has a single replica stalls until its storage server is back "
         "(`plasma vm show` warns about this). If two hosts fail at once, their VMs restart on other hosts as far as "
         "capacity allows, and the rest wait.\n\n"
-        "**What to do**: nothing. Start the host when it is repaired; VMs do not move back automatically "
+        "**What to do**: [replace a failed disk](../how-to/replace-a-disk.md). "
+        "Start a failed host when it is repaired; VMs do not move back automatically "
         "(`plasma host undrain --bring-back`, `plasma host balance`). If the host is permanently lost, run "
         "`plasma host remove`. [More](../concepts/failover-and-fencing.md)",
     ),
@@ -160,11 +163,16 @@ def encode_facts(report: RunReport) -> bytes:
 
 def render_page(report: RunReport) -> str:
     results = [result for result in report.results if not result.reference]
-    run = str(report.run)
+    run = report.run
+    machine = f" with {run.cpu_count} CPUs ({run.cpu_model})" if run.cpu_count and run.cpu_model else ""
+    passed = sum(result.verdict is Verdict.PASS for result in results)
     text = (
         "# Measured failures\n\n"
-        f"Measured by [the lab](../how-to/run-the-lab.md) in {run}, and generated from its report by "
-        "`plasma lab docs`. Each time is the median, followed by the maximum and the number of trials.\n"
+        f"`plasma lab docs` generated this page from {run}, in which {passed} of {len(results)} scenarios passed. "
+        f"[The lab](../how-to/run-the-lab.md) ran all machines, guests and clients on one computer{machine}.\n\n"
+        "Each time is the median, followed by the maximum and the number of measurements. An "
+        "[outage](../concepts/how-the-lab-measures.md#outage-rto) lasts until the next acknowledged write, so for a VM "
+        "it includes the guest's boot. A *tick* is one write of a [test guest](built-in-guests.md).\n"
     )
     for component in COMPONENTS:
         own = [result for result in results if _component(result) is component]
@@ -202,7 +210,7 @@ def _component(result: Result) -> Component | None:
 
 
 def _table(results: Sequence[Result]) -> str:
-    rows = ["| scenario | what holds | times | lost |", "|---|---|---|---|"]
+    rows = ["| scenario | fault and requirement | times | acknowledged writes lost |", "|---|---|---|---|"]
     for result in results:
         failed = "" if result.verdict is Verdict.PASS else f"**{result.verdict.value}**: "
         holds = failed + result.must_hold
@@ -221,9 +229,13 @@ def _times(result: Result) -> str:
 
 
 def _main(result: Result) -> list[str]:
-    """Return the scenario's main distribution, as a list: the first that is not an outage phase or write latency."""
+    """Return the scenario's main distribution, which is the first that is not an outage phase or write latency.
+
+    For a Linux guest, the time until its VM runs again is returned as well.
+    """
     names = [name for name in in_order(result.distributions) if result.distributions[name]]
-    return [name for name in names if name not in (*PARTS, "write_ms")][:1]
+    main = [name for name in names if name not in (*PARTS, "write_ms")][:1]
+    return [name for name in names if name in (*main, "running_ms")]
 
 
 def _seconds(value_ms: float) -> str:

@@ -52,7 +52,7 @@ class QuorumLoss(Scenario):
     """Sends SIGKILL to a majority at the same instant, and restarts it after a while."""
 
     name = "quorum-loss"
-    must_hold = "a majority down: reads and writes fail cleanly in time, none acknowledged; back: resumes, nothing lost"
+    must_hold = "a majority is down: requests are refused promptly until it returns, and nothing is lost"
     default_trials = 10
     thresholds: ClassVar[Mapping[str, float]] = {"resume_max_ms": 15_000, "rejoin_max_ms": 30_000}
 

@@ -63,7 +63,7 @@ class RestartStorm(Scenario):
     """Sends SIGKILL to random nodes at random times, and restarts each shortly afterwards."""
 
     name = "restart-storm"
-    must_hold = "every node repeatedly killed and restarted at random: the cluster then converges, nothing lost"
+    must_hold = "all nodes are killed and restarted at random: the cluster then converges, and nothing is lost"
     default_trials = 1
     thresholds: ClassVar[Mapping[str, float]] = {
         "converge_max_ms": 15_000,

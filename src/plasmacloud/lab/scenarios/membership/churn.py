@@ -41,7 +41,7 @@ class MembershipChurn(Scenario):
     """Repeatedly adds one member, removes another and crashes a third."""
 
     name = "membership-churn"
-    must_hold = "members join and leave under load while others crash: nothing lost, service after every change"
+    must_hold = "members join and leave under load while others crash: service continues and nothing is lost"
     default_trials = 8
     spares = 2
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000}

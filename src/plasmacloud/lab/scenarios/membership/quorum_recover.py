@@ -44,7 +44,7 @@ class QuorumRecover(Scenario):
     """Destroys a majority, recovers from the survivor, and grows the cluster back to full size."""
 
     name = "quorum-recover"
-    must_hold = "a majority destroyed: one command restores service from the survivor; possible losses are listed"
+    must_hold = "a majority is destroyed: one command restores service from the survivor; possible losses are listed"
     default_trials = 3
     thresholds: ClassVar[Mapping[str, float]] = {"recover_max_ms": 30_000, "rejoin_max_ms": 60_000}
 
