@@ -56,6 +56,6 @@ def test_the_command_returns_when_the_machine_is_ready(systemctl: Systemctl, tmp
     done = CliRunner().invoke(cli, words)
     assert done.exit_code == 0, done.output
     assert systemctl.said == ["daemon-reload", f"enable --now {systemd.UNIT}"]
-    tokens = re.findall(r"plasma cluster join (\S+)", done.output)
+    tokens = re.findall(r"plasma cluster join (\S+) --systemd\n", done.output)
     assert [decode_token(token).ask for token in tokens] == [(f"{ADDRESS}:7350",)] * 2
     assert running_supervisor(data / "server") != os.getpid()

@@ -141,7 +141,7 @@ def init(
         click.echo(f"The cloud runs on {machine.name} at {machine.address}.")
         for line in (*created, *_ways_to_sign_in(machine, chosen, admin if created else "NAME")):
             click.echo(line)
-        await _invite(machine)
+        await _invite(machine, systemd=systemd)
 
     start(config, when_ready, systemd=systemd)
 
@@ -161,7 +161,7 @@ def _ways_to_sign_in(machine: "MachineConfig", roles: tuple[str, ...], user: str
     ]
 
 
-async def _invite(machine: "MachineConfig") -> None:
+async def _invite(machine: "MachineConfig", *, systemd: bool) -> None:
     """Print join commands for the machines still needed to survive the loss of one."""
     from plasmacloud.base import pki
     from plasmacloud.cluster.join.token_store import make_token
@@ -179,5 +179,5 @@ async def _invite(machine: "MachineConfig") -> None:
             else "Within 24 hours, run this command on one more machine:\n"
         )
         for token in tokens:
-            click.echo(f"  plasma cluster join {token}")
+            click.echo(f"  plasma cluster join {token}{' --systemd' if systemd else ''}")
         click.echo("\nWith three machines, the cluster survives the loss of any one. Until then nothing is protected.")
