@@ -81,7 +81,8 @@ def test_roles_start_again_take_up_changes_and_outlive_the_supervisor(tmp_path: 
         ]
         tell(signal.SIGUSR1)
         await story.until(lambda state: len(state.roles) == 3 and state.roles[2].name == "console")
-        await story.until(lambda state: state.roles[0].pid not in (0, before["store"]) and not state.problems)
+        state = await story.until(lambda state: state.roles[0].pid not in (0, before["store"]) and not state.problems)
+        assert state.roles[0].restarts == 0, "a restart for new flags is no crash"
         after = await story.ready()
         assert after["host"] == before["host"]  # its guests would have ended
 

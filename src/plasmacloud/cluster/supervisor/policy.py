@@ -55,7 +55,8 @@ class _Role:
     def __init__(self, stops_within_s: float) -> None:
         self.stops_within_s = stops_within_s
         self.restarts = Restarts()
-        self.count = 0  # number of restarts
+        self.count = 0  # number of restarts after unexpected exits
+        self.crashed = False
         self.running = False
         self.ready = False
         self.passed = False  # later roles need not wait for this one
@@ -120,7 +121,7 @@ class Supervision:
         """Record that the role's process was started, or adopted from an earlier supervisor."""
         role = self._roles[name]
         assert not role.running, f"{name} is already running"
-        role.count += role.first_at is not None
+        role.count += role.crashed
         role.running, role.ready, role.problem = True, False, "starting"
         role.began_at = now
         role.first_at = now if role.first_at is None else role.first_at
@@ -132,10 +133,11 @@ class Supervision:
             role.ready, role.problem = not problem, problem
             role.passed = role.passed or role.ready
 
-    def ended(self, name: str, code: int | None, words: str, now: float) -> float:
+    def ended(self, name: str, code: int | None, words: str, now: float, *, expected: bool = False) -> float:
         """Record that the role's process exited, and return the restart delay. ``code`` is None if unknown."""
         role = self._roles[name]
         role.running, role.ready, role.problem = False, False, words
+        role.crashed = not expected
         ending, wait_s = role.restarts.ended(-1 if code is None else code, now - role.began_at)
         if ending is Ending.GIVE_UP:
             role.passed, wait_s = True, REFUSED_S

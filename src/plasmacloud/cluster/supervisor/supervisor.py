@@ -281,9 +281,9 @@ class Supervisor:
     def _ended(self, name: str, process: RoleProcess, now: float) -> None:
         code = process.returncode
         words = "ended" if code is None else describe_ending(code)
-        stopping = self._supervision.state(name) is RoleState.STOPPING
-        wait_s = self._supervision.ended(name, code, words, now)
-        if stopping or name in self._changed:
+        expected = self._supervision.state(name) is RoleState.STOPPING or name in self._changed
+        wait_s = self._supervision.ended(name, code, words, now, expected=expected)
+        if expected:
             log.info("stopped", role=name)
             self._changed.discard(name)
             return
