@@ -48,6 +48,21 @@ def wait_for(what: str, probe: Callable[[], T | None], within_s: float = 180.0, 
     raise Failed(f"waited {within_s:.0f} s for {what}{problem}")
 
 
+def _kill_command(nsenter: subprocess.Popen[bytes]) -> None:
+    """Kill nsenter and its command. This process inherits the command, whose zombie would block the machine's exit."""
+
+    def reaped() -> bool:
+        try:
+            os.waitpid(-nsenter.pid, os.WNOHANG)
+        except ChildProcessError:
+            return True
+        return False
+
+    os.killpg(nsenter.pid, signal.SIGKILL)
+    nsenter.wait(30)
+    wait_for("a killed command to exit", reaped, 30, 0.05)
+
+
 def create_switches() -> None:
     """Create the three bridges, and the outside's addresses on the uplink."""
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
@@ -159,7 +174,7 @@ class Machine:
             try:
                 output = process.communicate(timeout=within_s)[0].decode(errors="replace")
             except subprocess.TimeoutExpired:
-                os.killpg(process.pid, signal.SIGKILL)
+                _kill_command(process)
                 raise Failed(f"`{command}` on {self.name} took more than {within_s:.0f} s") from None
         if check and process.returncode:
             raise Failed(f"`{command}` on {self.name} exited with status {process.returncode}:\n{output}")
@@ -179,7 +194,7 @@ class Machine:
                 if not ready or not (data := os.read(process.stdout.fileno(), 65536)):
                     break
                 seen += data.decode(errors="replace").replace("\r", "")
-            os.killpg(process.pid, signal.SIGKILL)
+            _kill_command(process)
         output, _, status = seen.rpartition("BEGIN\n")[2].partition(f"{mark}:")
         if not status.startswith("0."):
             raise Failed(f"`{command}` in {vm} failed:\n{output}")
