@@ -168,8 +168,9 @@ def render_page(report: RunReport) -> str:
     passed = sum(result.verdict is Verdict.PASS for result in results)
     text = (
         "# Measured failures\n\n"
-        f"`plasma lab docs` generated this page from {run}, in which {passed} of {len(results)} scenarios passed. "
-        f"[The lab](../how-to/run-the-lab.md) ran all machines, guests and clients on one computer{machine}.\n\n"
+        f"`plasma lab docs` generated this page from {run}. In the tables, {passed} of {len(results)} "
+        "scenarios passed. [The lab](../how-to/run-the-lab.md) ran all machines, guests and clients on one "
+        f"computer{machine}.\n\n"
         "Each time is the median, followed by the maximum and the number of measurements. An "
         "[outage](../concepts/how-the-lab-measures.md#outage-rto) lasts until the next acknowledged write, so for a VM "
         "it includes the guest's boot. A *tick* is one write of a [test guest](built-in-guests.md).\n"
