@@ -44,15 +44,9 @@ def _needs_postgres() -> None:
 
 
 def two_ports() -> int:
-    """A port that was free a moment ago, as the one after it."""
-    for port in free_ports(50):
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port + 1))
-            except OSError:
-                continue
-            return port
-    raise AssertionError("no two neighbouring ports")
+    """Return the first of two consecutive ports that are both reserved for this test."""
+    ports = free_ports(50)
+    return next(port for port in ports if port + 1 in ports)
 
 
 def mentioning(*texts: str) -> list[str]:
