@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup.chunks import blobs
 from plasmacloud.operations.backup.chunks.extents import overlay
 from plasmacloud.operations.backup.chunks.manifest import Manifest
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
@@ -129,6 +131,49 @@ def test_an_interrupted_backup_leaves_nothing(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="the server died"):
         disk.back_up()
     assert chunks(tmp_path) == []
+
+
+@pytest.fixture
+def slow_folder(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threading.Event]:
+    """Hold every chunk write in its thread. Return the events "a write has begun" and "the writes may continue"."""
+    begun, released, write = threading.Event(), threading.Event(), blobs.write_durably
+
+    def held_write(path: Path, data: bytes) -> None:
+        if path.parent.parent.name == "chunks":
+            begun.set()
+            assert released.wait(60)
+        write(path, data)
+
+    monkeypatch.setattr(blobs, "write_durably", held_write)
+    return begun, released
+
+
+def cancel_during_a_write(disk: Disk, begun: threading.Event, released: threading.Event, patience_s: float) -> None:
+    """Cancel a backup, and release its writes when it has ended or after ``patience_s``."""
+
+    async def run() -> None:
+        backup = asyncio.create_task(take_backup(None, disk.place, disk, machine="n1", key=KEY, trial=False, keep=9))
+        assert await asyncio.to_thread(begun.wait, 60)
+        backup.cancel()
+        await asyncio.wait([backup], timeout=patience_s)
+        released.set()
+        with pytest.raises(asyncio.CancelledError):
+            await backup
+
+    asyncio.run(run())
+
+
+def test_a_cancelled_backup_removes_the_chunks_that_were_being_written(tmp_path: Path, slow_folder) -> None:
+    cancel_during_a_write(Disk(tmp_path, 1 << 20), *slow_folder, patience_s=0.3)
+    assert chunks(tmp_path) == []
+
+
+def test_the_next_backup_removes_a_chunk_that_a_hung_write_stored_late(tmp_path, slow_folder, monkeypatch) -> None:
+    monkeypatch.setattr("plasmacloud.operations.backup.chunks.writer._ABORT_S", 0.01)
+    cancel_during_a_write(disk := Disk(tmp_path, 1 << 20), *slow_folder, patience_s=60)
+    assert chunks(tmp_path) != []
+    following = disk.back_up()
+    assert {chunk.parent.name for chunk in chunks(tmp_path)} == {following.name}
 
 
 def test_damage_is_found_and_the_next_backup_is_full(tmp_path: Path) -> None:

@@ -143,9 +143,9 @@ async def _save_chunks(
                     "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
                 }
         finally:
-            if facts is None:
-                await writer.abort()
-                with contextlib.suppress(PlasmaError):  # otherwise the next backup removes them
+            # If the chunks cannot be removed now, the next backup removes them.
+            if facts is None and await writer.abort():
+                with contextlib.suppress(PlasmaError):
                     await references.remove_unfinished(blobs, committed)
         return facts
 

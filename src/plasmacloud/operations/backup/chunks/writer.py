@@ -17,6 +17,7 @@ from plasmacloud.operations.backup.encryption import seal
 
 _HOLE_BYTES: Final = 64 << 10
 _UPLOADS: Final = 3
+_ABORT_S: Final = 10.0
 
 
 class ChunkWriter:
@@ -70,19 +71,29 @@ class ChunkWriter:
             self._uploads.append(asyncio.create_task(self._upload(chunk, data)))
         self._chunks.append(self._known[digest])
         if len(self._uploads) > _UPLOADS:
-            await self._uploads.pop(0)
+            await self._wait_for_oldest_upload()
 
     async def finish(self, manifest: Manifest, files: Mapping[str, StoredFile]) -> Manifest:
         """Wait until all chunks are stored, and return ``manifest`` with these files and their chunks."""
         await self.end_chunk()
         while self._uploads:
-            await self._uploads.pop(0)
+            await self._wait_for_oldest_upload()
         adjusted, chunks = renumber(files, self._chunks)
         return msgspec.structs.replace(manifest, files=adjusted, chunks=chunks)
 
-    async def abort(self) -> None:
-        """Cancel the uploads that are in progress."""
-        await cancel_all(*self._uploads)
+    async def abort(self) -> bool:
+        """Let the uploads in progress end. Return False if one had to be abandoned, and may still store its chunk.
+
+        Cancelling an upload stops neither a thread that writes to a folder nor a request that S3 has received.
+        """
+        try:
+            return not self._uploads or not (await asyncio.wait(self._uploads, timeout=_ABORT_S))[1]
+        finally:
+            await cancel_all(*self._uploads)
+
+    async def _wait_for_oldest_upload(self) -> None:
+        await asyncio.wait(self._uploads[:1])  # If the caller is cancelled, the upload continues until `abort`.
+        self._uploads.pop(0).result()
 
     async def _upload(self, chunk: Chunk, data: bytes) -> None:
         packed = await asyncio.to_thread(_pack, data, self._key)
