@@ -7,7 +7,6 @@ abandoned.
 import asyncio
 import codecs
 import json
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -15,6 +14,7 @@ from typing import Any, Final
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.prismnet.connection import Connection
 
 _MAX_CHARS: Final = 1 << 28
 _DECODER: Final = json.JSONDecoder()
@@ -34,7 +34,7 @@ class JsonRpc:
     def __init__(self, where: Path | Address, tls: TlsFiles | None = None) -> None:
         self.where = where
         self._tls = tls
-        self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+        self._connection: Connection | None = None
         self._turn = asyncio.Lock()
         self._utf8 = codecs.getincrementaldecoder("utf-8")(errors="replace")
         self._text = ""
@@ -43,8 +43,9 @@ class JsonRpc:
         """Call a method and return its result. Raises `OvnError`."""
         try:
             async with asyncio.timeout(timeout), self._turn:
+                connection = await self._connect()
                 try:
-                    answer = await self._exchange({"id": 0, "method": method, "params": params})
+                    answer = await self._exchange(connection, {"id": 0, "method": method, "params": params})
                 except BaseException:
                     self.close()  # a late reply must not be mistaken for the next call's
                     raise
@@ -65,33 +66,27 @@ class JsonRpc:
 
     def close(self) -> None:
         """Close the connection. The next call reconnects."""
-        if self._streams is not None:
-            self._streams[1].transport.abort()
-        self._streams, self._text = None, ""
+        if self._connection is not None:
+            self._connection.close()
+        self._connection, self._text = None, ""
         self._utf8.reset()
 
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        if isinstance(self.where, Address):
-            context = None if self._tls is None else ClientTls(self._tls, check_server_name=False).context
-            return await asyncio.open_connection(*self.where, ssl=context)
-        directory = os.open(self.where.parent, os.O_PATH)  # socket paths are limited to 107 bytes
-        try:
-            return await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/{self.where.name}")
-        finally:
-            os.close(directory)
-
-    async def _exchange(self, request: object) -> Any:
-        if self._streams is None or self._streams[0].at_eof() or self._streams[1].is_closing():
+    async def _connect(self) -> Connection:
+        if (connection := self._connection) is None or not connection.is_open:
             self.close()
-            self._streams = await self._connect()
-        reader, writer = self._streams
-        writer.write(json.dumps(request).encode())
-        while "method" in (message := await self._receive(reader)):
-            if message["method"] == "echo" and not writer.is_closing():
-                writer.write(json.dumps({"id": message["id"], "result": message["params"], "error": None}).encode())
+            context = None if self._tls is None else ClientTls(self._tls, check_server_name=False).context
+            connection = self._connection = await Connection.open(self.where, context)
+        await connection.ready()
+        return connection
+
+    async def _exchange(self, connection: Connection, request: object) -> Any:
+        connection.write(json.dumps(request).encode())
+        while "method" in (message := await self._receive(connection)):
+            if message["method"] == "echo":
+                connection.write(json.dumps({"id": message["id"], "result": message["params"], "error": None}).encode())
         return message
 
-    async def _receive(self, reader: asyncio.StreamReader) -> Any:
+    async def _receive(self, connection: Connection) -> Any:
         """Read one message. Messages have no delimiter, so one is complete when it parses."""
         while True:
             if self._text.endswith("}"):
@@ -102,9 +97,9 @@ class JsonRpc:
                 else:
                     self._text = self._text[end:]
                     return message
-            if len(self._text) > _MAX_CHARS or not (data := await reader.read(1 << 20)):
-                raise ConnectionError("connection closed")
-            self._text += self._utf8.decode(data)
+            if len(self._text) > _MAX_CHARS:
+                raise ConnectionError("the answer is too large")
+            self._text += self._utf8.decode(await connection.read())
 
 
 def select(table: str, *columns: str, **equal: object) -> dict[str, Any]:

@@ -86,5 +86,8 @@ def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
         eventually("a host starts without the store", lambda: admitted_by(second) == 3, 120)
     finally:
         cloud.close()
-    own_traceback = re.compile(r'File ".*plasmacloud/')  # uvloop logs one of its own for a probe that times out.
-    assert [log.name for log in (tmp_path / "logs").iterdir() if own_traceback.search(log.read_text())] == []
+    # uvloop logs a traceback of its own when a peer resets a connection during a TLS handshake.
+    own_traceback = re.compile(r'File ".*plasmacloud/')
+    for log in (tmp_path / "logs").iterdir():
+        if found := own_traceback.search(text := log.read_text()):
+            pytest.fail(f"{log.name} has a traceback:\n{text[max(0, found.start() - 300) :][:4000]}")
