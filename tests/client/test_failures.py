@@ -210,6 +210,19 @@ def test_a_member_that_stops_while_it_removes_itself_leaves_the_answer_to_the_ot
     run(main)
 
 
+def test_confirming_a_removal_ends_at_the_deadline_of_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def never_answers(*_: object, **__: object) -> None:
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        async with scripted(lambda call, n: die(call)) as (dying,), client(dying.endpoint) as c:
+            monkeypatch.setattr(type(c), "member_list", never_answers)
+            with pytest.raises(OutcomeUnknown):
+                await asyncio.wait_for(c.member_remove(2, timeout=1), 30)
+
+    run(main)
+
+
 def test_a_server_that_dies_with_a_read_costs_a_repetition() -> None:
     async def main() -> None:
         async with (

@@ -5,6 +5,7 @@ errors in `plasmacloud.client.errors`. Cancelling a call is safe, but a cancelle
 executed.
 """
 
+import asyncio
 import contextlib
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -408,13 +409,16 @@ class Client:
         A member that is asked to remove itself may stop before it can answer. The other members then tell the outcome.
         """
         data = rpc_pb2.MemberRemoveRequest(ID=member_id).SerializeToString()
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._seconds(timeout)
         try:
             return _parse_member_list(await self._write(_MEMBER_REMOVE, data, timeout))
         except DeadlineExceeded:
             raise
         except OutcomeUnknown:
-            with contextlib.suppress(ClientError):
-                remaining = await self.member_list(timeout=timeout)
+            with contextlib.suppress(ClientError, TimeoutError):
+                async with asyncio.timeout_at(deadline_s):
+                    remaining = await self.member_list(timeout=timeout)
                 if all(member.id != member_id for member in remaining.members):
                     return remaining
             raise
