@@ -101,7 +101,7 @@ class Connection:
         try:
             async with asyncio.timeout(_ANSWER_S):
                 return await self._reader.readexactly(length)
-        except (OSError, EOFError) as error:
+        except (OSError, EOFError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
             raise self._lost(error) from error
 
     def _lost(self, error: Exception) -> ConnectionLost:
