@@ -186,9 +186,7 @@ def test_an_interrupt_leaves_no_server_and_no_database(tmp_path: Path, signum: s
 
 def test_a_port_that_is_taken_is_named_with_its_holder_and_the_way_out(tmp_path: Path) -> None:
     port = two_ports()
-    with socket.socket() as other:
-        other.bind(("127.0.0.1", port + 1))
-        other.listen()
+    with socket.create_server(("127.0.0.1", port + 1)):
         command = [*VAL13, "--port-base", str(port), "--out", str(tmp_path / "evidence")]
         ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 6
