@@ -10,7 +10,7 @@ A `World` is an immutable state. `successors` yields the next states, and `wrong
 
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 import msgspec
 
@@ -45,7 +45,20 @@ _NOWHERE = -1
 Decide = Callable[[Vm, DiskState, ReplicaState, PoolView], Step | None]
 
 
-class Store(NamedTuple):
+class _State(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
+    """An immutable value with the methods of a named tuple. A search copies and hashes millions of them."""
+
+    def _replace(self, **changes: Any) -> Self:
+        return msgspec.structs.replace(self, **changes)
+
+    def _asdict(self) -> dict[str, Any]:
+        return msgspec.structs.asdict(self)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(msgspec.structs.astuple(self))
+
+
+class Store(_State, frozen=True):
     """The records in the store. ``copies`` is encoded, and ``version`` counts its changes."""
 
     record: bytes
@@ -68,7 +81,7 @@ class Mirror(NamedTuple):
     strict: bool
 
 
-class Server(NamedTuple):
+class Server(_State, frozen=True):
     """A storage server. ``data`` holds the writes on its disk, of which a power cut loses those in ``unflushed``."""
 
     seen: Store
@@ -93,7 +106,7 @@ class Server(NamedTuple):
     mirrors: tuple[Mirror, ...] = ()
 
 
-class World(NamedTuple):
+class World(_State, frozen=True):
     """The whole state. For each generation, ``pending`` has the write in flight (0 for none) and its server."""
 
     store: Store
@@ -313,6 +326,8 @@ def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iter
 def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
     """Yield the faults and recoveries of one server."""
     server, name, copies = world.servers[number], NAMES[number], world.store.copies
+    if server.up and server.lease and not world.faults:
+        return
     less = world._replace(faults=world.faults - 1)
     if server.up and world.faults:
         dead = server._replace(
@@ -389,8 +404,8 @@ def _confirms(world: World, number: int, mirror: Mirror) -> bool:
 
 def _with(world: World, number: int, **changes: object) -> World:
     servers = list(world.servers)
-    servers[number] = servers[number]._replace(**changes)  # type: ignore[arg-type]
-    return world._replace(servers=tuple(servers))
+    servers[number] = msgspec.structs.replace(servers[number], **changes)
+    return msgspec.structs.replace(world, servers=tuple(servers))
 
 
 def _with_mirror(world: World, number: int, mirror: Mirror) -> World:
