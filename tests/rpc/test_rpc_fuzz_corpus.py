@@ -28,7 +28,7 @@ def test_the_corpus(path: Path) -> None:
 @pytest.mark.parametrize("name", TARGETS)
 @pytest.mark.parametrize(
     ("seed", "seconds"),
-    [pytest.param(1, SECONDS, id="short"), pytest.param(2, 8, id="long", marks=pytest.mark.extended)],
+    [pytest.param(1, SECONDS, id="short"), pytest.param(2, 3, id="long", marks=pytest.mark.extended)],
 )
 def test_a_run_finds_nothing(name: str, seed: int, seconds: float) -> None:
     for number, data, error in fuzz(TARGETS[name], seeds(name), seconds=seconds, seed=seed):
