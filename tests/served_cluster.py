@@ -3,7 +3,6 @@
 import json
 import os
 import sys
-import time
 import urllib.error
 import urllib.request
 
@@ -11,16 +10,16 @@ from click.testing import CliRunner
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.cli.main import cli
+from polling import attempts
 
 PLASMA = [sys.executable, "-m", "plasmacloud"]
 
 
 def eventually(what, condition, timeout=90.0):
-    deadline = time.monotonic() + timeout
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"not in time: {what}"
-        time.sleep(0.1)
-    return found
+    for _ in attempts(timeout, 0.1):
+        if found := condition():
+            return found
+    raise AssertionError(f"not in time: {what}")
 
 
 def http(url, body=None, headers=None, method=None):

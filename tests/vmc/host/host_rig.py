@@ -5,7 +5,6 @@ import functools
 import json
 import sys
 import tempfile
-import time
 import uuid
 from collections.abc import Callable
 from pathlib import Path
@@ -25,6 +24,7 @@ from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Export, Owner, Phase, Report, VmSpec
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
+from polling import attempts
 
 __all__ = ["ChainFire", "Etcd", "Store"]
 
@@ -45,14 +45,10 @@ def qemu_or_skip() -> Qemu:
 
 def eventually(what: str, look: Callable[[], T | None], timeout_s: float = DEADLINE_S) -> T:
     """The first answer that is something. Fails the test when there is none in time."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        found = look()
-        if found:
+    for _ in attempts(timeout_s, 0.02):
+        if found := look():
             return found
-        if time.monotonic() > deadline:
-            pytest.fail(f"not within {timeout_s:g} s: {what}")
-        time.sleep(0.02)
+    pytest.fail(f"not within {timeout_s:g} s: {what}")
 
 
 @functools.cache
