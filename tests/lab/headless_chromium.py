@@ -33,8 +33,9 @@ DEADLINE_S = 40.0
 
 
 def find_chromium() -> str | None:
-    """The program, or None where there is none."""
-    return shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+    """Return the browser, or None. The headless shell is preferred, because it needs less CPU time."""
+    names = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+    return next(filter(None, map(shutil.which, names)), None)
 
 
 class Navigated(AssertionError):
