@@ -33,7 +33,7 @@ DEADLINE_S = 40.0
 
 
 def find_chromium() -> str | None:
-    """Return the browser, or None. The headless shell is preferred, because it needs less CPU time."""
+    """Return the browser, or None. The headless shell is preferred, because it starts no user interface."""
     names = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
     return next(filter(None, map(shutil.which, names)), None)
 
