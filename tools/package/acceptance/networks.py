@@ -98,6 +98,7 @@ def _migrate_under_load(cluster: Cluster) -> None:
     """Move web1 to each host in turn, while one connection from outside and one from web2 are busy."""
     first = cluster.first
     first.in_guest("web2", f"(while :; do seq 2000; usleep 200000; done | nc web1 {_ECHO_PORT} >/echoed &)")
+    first.in_guest("web2", "until [ -s /echoed ]; do sleep 1; done")  # The name lookup comes first, and it is slow.
     home = cluster.host_of("web1")
     with _echo_load() as times:
         for target in (*cluster.others(home), home):
