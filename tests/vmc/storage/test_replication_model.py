@@ -70,3 +70,10 @@ def test_no_acknowledged_write_is_lost_behind_a_primary_that_forwards_no_flush()
 
 def test_a_primary_must_forward_flushes_before_it_calls_the_secondary_durable():
     assert "without the write" in search(first_world(faults=2, moves=0)._replace(forwards_flushes=False))[1]
+
+
+def test_a_world_can_be_read_like_a_named_tuple():
+    world = first_world(faults=1, moves=0)
+    store, *rest = world
+    assert store == world[0] == world._asdict()["store"] == world.store
+    assert len(world) == 1 + len(rest)

@@ -57,6 +57,12 @@ class _State(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     def __iter__(self) -> Iterator[Any]:
         return iter(msgspec.structs.astuple(self))
 
+    def __getitem__(self, index: int | slice) -> Any:
+        return msgspec.structs.astuple(self)[index]
+
+    def __len__(self) -> int:
+        return len(self.__struct_fields__)
+
 
 class Store(_State, frozen=True):
     """The records in the store. ``copies`` is encoded, and ``version`` counts its changes."""
