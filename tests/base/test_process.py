@@ -27,6 +27,16 @@ def wait_for_log(path: Path, text: str) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.parametrize(("earlier", "expected"), [("", "up\n"), ("old\n", "old\nup\n"), ("ol", "ol\nup\n")])
+def test_a_restarted_process_starts_on_a_new_log_line(tmp_path: Path, earlier: str, expected: str) -> None:
+    log = tmp_path / "child.log"
+    log.write_text(earlier)
+    child = ManagedProcess("child", ["echo", "up"], log_path=log)
+    child.start()
+    assert child.wait(20) == 0
+    assert log.read_text() == expected
+
+
 def test_stop_sends_sigterm_and_reports_the_signal(tmp_path: Path) -> None:
     child = ManagedProcess("sleeper", SLEEPER, log_path=tmp_path / "log")
     child.start()

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.files.child_log import open_child_log
 
 PORT_RANGE = "PLASMA_PORT_RANGE"
 _PR_SET_PDEATHSIG = 1
@@ -87,7 +88,7 @@ class ManagedProcess:
             raise ProcessError(f"{self.name} is already running as process {self.pid}")
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
         parent = os.getpid()
-        with self.log_path.open("ab") as log:
+        with open_child_log(self.log_path) as log:
             try:
                 self._child = subprocess.Popen(
                     self.argv,

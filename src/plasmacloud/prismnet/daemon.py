@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.files.child_log import open_child_log
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.common.network_model.records import ProcessStatus
@@ -123,7 +124,7 @@ class Daemon:
             return
         for stale in self._directory.glob(f"ovn-{self.name}.*.ctl"):
             stale.unlink()
-        with self._file("log").open("ab") as output:
+        with open_child_log(self._file("log")) as output:
             self._child = subprocess.Popen(
                 words,
                 stdin=subprocess.DEVNULL,

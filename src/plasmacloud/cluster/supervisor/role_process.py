@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.child_log import open_child_log
 
 
 class RoleProcess:
@@ -61,7 +62,7 @@ class RoleProcess:
             os.pwrite(lock.fileno(), str(os.getpid()).encode(), 0)
 
         try:
-            with self._file.open("ab") as lock, self.log.open("ab") if self.log else nullcontext() as output:
+            with self._file.open("ab") as lock, open_child_log(self.log) if self.log else nullcontext() as output:
                 self._child = subprocess.Popen(
                     argv,
                     env={**os.environ, **environment},

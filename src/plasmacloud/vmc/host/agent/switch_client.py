@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.files.child_log import open_child_log
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, SwitchConfig, SwitchSpec
@@ -77,7 +78,7 @@ class SwitchClient:
             return
         log.info("starting the switch")
         argv = [sys.executable, "-m", "plasmacloud", "host", "switch", msgspec.json.encode(self._config).decode()]
-        with self._log_path.open("ab") as said:
+        with open_child_log(self._log_path) as said:
             self._process = subprocess.Popen(
                 argv,
                 stdin=subprocess.DEVNULL,

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.files.child_log import open_child_log
 from plasmacloud.vmc.host.config import StoreConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.firmware import state_process
@@ -50,7 +51,7 @@ class StateProcesses:
             location_file=str(self._private(stem, "location")), tls_files=self._tls_files
         )
         try:
-            with contextlib.ExitStack() as sockets, self._private(stem, "log").open("ab") as log:
+            with contextlib.ExitStack() as sockets, open_child_log(self._private(stem, "log")) as log:
                 if devices.firmware != "bios" and (ovmf := find_ovmf(devices.firmware)):
                     config = msgspec.structs.replace(
                         config,
