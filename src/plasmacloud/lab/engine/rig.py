@@ -228,7 +228,10 @@ class Rig(BaseRig):
         if fault is not None:
             await fault.undo(self)
         if not await self.caught_up():
-            raise WaitTimeout("a node did not catch up after its restart", hint=self.watcher.describe())
+            raise WaitTimeout(
+                "a node did not catch up after its restart, or the barrier write that it should show was lost",
+                hint=self.watcher.describe(),
+            )
         self.recorder.flush()
         await self.read_everywhere(f"trial-{self.trial:04d}", trial_prefix(self.trial))
 
