@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tools.package.acceptance.cluster import Cluster, expect
 from tools.package.acceptance.machines import REMOTE_SERVER, UPSTREAM_ROUTER, Failed, Machine, wait_for
+from tools.package.acceptance.name_server import OUTSIDE_NAME, name_server
 
 _ROUTER, _FLOATING = "192.0.2.10", "192.0.2.20"
 _ECHO_PORT = 7000
@@ -36,7 +37,7 @@ def set_up_networks(cluster: Cluster) -> None:
     first.retry("plasma network status", "any one host may die")
     cluster.wait_until_ready()
     first.run("plasma image import /mnt/nas/web.img --as web")
-    first.run("plasma network create lan --subnet 10.10.0.0/24")
+    first.run(f"plasma network create lan --subnet 10.10.0.0/24 --dns {REMOTE_SERVER}")
     for vm in ("web1", "web2"):
         first.run(f"plasma vm launch web {vm} --memory 128MiB --network lan --spread web")
     first.run(f"plasma network router create gw --network lan --address {_ROUTER}/24 --via {UPSTREAM_ROUTER}")
@@ -46,6 +47,7 @@ def set_up_networks(cluster: Cluster) -> None:
     first.run("plasma network list")
 
 
+@name_server()
 def check_networks(cluster: Cluster) -> None:
     """Check DHCP, DNS, NAT, the floating address, large packets, and migrations under TCP load."""
     first = cluster.first
@@ -55,8 +57,7 @@ def check_networks(cluster: Cluster) -> None:
         wait_for(f"the shell of {vm}", functools.partial(first.in_guest, vm, "hostname", 10))
         first.retry(f"plasma vm console {vm} --log | grep 'lease of'", address)
         expect(f"mtu {_MTU}" in first.in_guest(vm, "ip address show eth0"), f"{vm} has not received its MTU")
-    expect("10.10.0.2" in first.in_guest("web2", "nslookup -type=a web1.internal"), "DNS gave another address")
-    expect("web1" in first.in_guest("web2", "wget -qO- http://web1/"), "another VM has answered")
+    _check_names(first)
     _check_nat(first, "web2", _ROUTER)
     _check_nat(first, "web1", _FLOATING)
     first.run("plasma network trace web2 web1 tcp/8080", check=False)
@@ -73,6 +74,15 @@ def expect_floating_address(cluster: Cluster) -> None:
     if "web1" in cluster.first.read("plasma vm list"):
         wait_for("web1 to answer at its floating address", lambda: _ping(_MTU)[0] == 0)
         print(f"outside: web1 answers at {_FLOATING}\n")
+
+
+def _check_names(machine: Machine) -> None:
+    """Resolve a VM's name and an outside name. The IPv6 query for a VM needs an answer too, or lookups time out."""
+    expect("10.10.0.2" in machine.in_guest("web2", "nslookup -type=a web1.internal"), "DNS gave another address")
+    answer = machine.in_guest("web2", "nslookup -type=aaaa web1.internal; true")
+    expect("NXDOMAIN" in answer, "the IPv6 query for a VM was not answered")
+    machine.in_guest("web2", f"ping -c 1 -W 10 {OUTSIDE_NAME}")
+    expect("web1" in machine.in_guest("web2", "time wget -qO- http://web1/"), "another VM has answered")
 
 
 def _check_nat(machine: Machine, vm: str, source: str) -> None:
@@ -98,7 +108,7 @@ def _migrate_under_load(cluster: Cluster) -> None:
     """Move web1 to each host in turn, while one connection from outside and one from web2 are busy."""
     first = cluster.first
     first.in_guest("web2", f"(while :; do seq 2000; usleep 200000; done | nc web1 {_ECHO_PORT} >/echoed &)")
-    first.in_guest("web2", "until [ -s /echoed ]; do sleep 1; done")  # The name lookup comes first, and it is slow.
+    first.in_guest("web2", "until [ -s /echoed ]; do sleep 1; done")
     home = cluster.host_of("web1")
     with _echo_load() as times:
         for target in (*cluster.others(home), home):
