@@ -68,3 +68,22 @@ def test_when_all_fail_every_reason_is_known() -> None:
     with pytest.raises(AllFailed, match="refused; broken") as failure:
         play(refuses, breaks)
     assert [type(error) for error in failure.value.errors] == [ConnectionRefusedError, ValueError]
+
+
+def test_the_winner_is_discarded_if_the_caller_is_cancelled_while_the_losers_end() -> None:
+    discarded: list[str] = []
+
+    async def main() -> None:
+        async def cancels_the_caller() -> str:
+            try:
+                await asyncio.sleep(DEADLINE_S)
+            except asyncio.CancelledError:
+                asyncio.get_running_loop().call_soon(race.cancel)
+            return "late"
+
+        race = asyncio.create_task(first_of([cancels_the_caller, answers], discarded.append, stagger_s=0.01))
+        with pytest.raises(asyncio.CancelledError):
+            await race
+
+    asyncio.run(main())
+    assert discarded == ["late", "an answer"]

@@ -33,6 +33,7 @@ async def first_of(
     left = list(attempts)
     begun: list[asyncio.Task[T]] = []
     running: set[asyncio.Task[T]] = set()
+    winner: asyncio.Task[T] | None = None
     try:
         while left or running:
             if left:
@@ -42,15 +43,22 @@ async def first_of(
             ended, running = await asyncio.wait(running, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
                 if _error(task) is None:
-                    begun.remove(task)
+                    winner = task
                     return task.result()
         raise AllFailed([error for task in begun if (error := _error(task)) is not None])
     finally:
-        for task in begun:
+        losers = [task for task in begun if task is not winner]
+        for task in losers:
             task.cancel()
-        for late in await asyncio.gather(*begun, return_exceptions=True):
-            if not isinstance(late, BaseException):
-                discard(late)
+        try:
+            await asyncio.gather(*losers, return_exceptions=True)
+        except asyncio.CancelledError:
+            losers = begun  # The caller will not get the winner's result either.
+            raise
+        finally:
+            for task in losers:
+                if task.done() and not task.cancelled() and task.exception() is None:
+                    discard(task.result())
 
 
 async def _as_coroutine(attempt: Callable[[], Awaitable[T]]) -> T:
