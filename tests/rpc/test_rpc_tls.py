@@ -2,7 +2,9 @@
 
 import asyncio
 import shutil
+import socket
 import ssl
+import struct
 import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -131,6 +133,34 @@ def test_mutual_tls_lets_in_only_holders_of_a_certificate(pki: Path) -> None:
             assert caught.value.code is StatusCode.UNAVAILABLE
         finally:
             await server.close(1.0)
+
+    run(main())
+
+
+@pytest.mark.parametrize("reset", [False, True], ids=["close", "reset"])
+@pytest.mark.parametrize(("name", "explained"), [("client", True), ("server", False)])
+def test_a_user_whose_connection_is_dropped_after_the_handshake_is_told_why(
+    pki: Path, name: str, explained: bool, reset: bool
+) -> None:
+    """Whether a refusal arrives as a close or as a reset depends on whether the server had read everything."""
+
+    class Drops(asyncio.Protocol):
+        def connection_made(self, transport) -> None:
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            if reset:
+                linger = struct.pack("ii", 1, 0)
+                self.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+            self.transport.abort()
+
+    async def main() -> None:
+        context = ServerTls(TlsFiles.of(pki, "server")).context
+        async with await asyncio.get_running_loop().create_server(Drops, "127.0.0.1", 0, ssl=context) as server:
+            with pytest.raises(RpcError, match="lost") as caught:
+                await ask(server.sockets[0].getsockname()[1], ClientTls(TlsFiles.of(pki, name)))
+        assert ("reset by peer" in caught.value.message) == reset
+        assert ("admits only its machines" in caught.value.message) == explained
 
     run(main())
 

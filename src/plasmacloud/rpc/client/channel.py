@@ -262,7 +262,7 @@ class Channel:
         except BaseException as error:
             if connection is not None:
                 connection.abort()
-            if self._tls is not None and _is_silent_refusal(error) and self._tls.is_for_clients_only():
+            if self._tls is not None and _is_silent_refusal(error, connection) and self._tls.is_for_clients_only():
                 raise ConnectionError(f"{describe_tls_error(error)}; {_MACHINES_ONLY}") from error
             raise
         self._good_address = address
@@ -360,6 +360,8 @@ class ClientStream:
         return trailing_metadata(trailers.fields) if trailers is not None else []
 
 
-def _is_silent_refusal(error: BaseException) -> bool:
-    """Return whether a server accepted the connection and closed it without a TLS alert."""
-    return isinstance(error, ConnectionResetError) or (type(error) is ConnectionError and str(error).endswith(" lost"))
+def _is_silent_refusal(error: BaseException, connection: ClientConnection | None) -> bool:
+    """Return whether a server accepted the connection, and then closed or reset it without a TLS alert."""
+    if connection is None:  # The TLS handshake did not finish.
+        return isinstance(error, ConnectionResetError | BrokenPipeError)
+    return isinstance(error, ConnectionError) and connection.dropped_unanswered

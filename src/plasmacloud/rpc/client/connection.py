@@ -42,6 +42,7 @@ class ClientConnection(Connection):
         self.next_stream_id = 1
         self.slots: deque[asyncio.Future[None]] = deque()  # calls that wait for a free stream
         self.lost_reason: str | None = None
+        self.dropped_unanswered = False  # closed or reset before the server's SETTINGS, with no reason given
         self._heads: dict[bytes, ResponseHead] = {}
         self._keepalive: asyncio.TimerHandle | None = None
         self._busy_since_s = 0.0
@@ -206,6 +207,8 @@ class ClientConnection(Connection):
             exc = ConnectionError(self.lost_reason)
         elif isinstance(exc, ssl.SSLError):
             exc = ConnectionError(describe_tls_error(exc))
+        elif exc is None or isinstance(exc, ConnectionError):
+            self.dropped_unanswered = not self.established.done()
         super().connection_lost(exc)
         if not self.gone.done():
             self.gone.set_result(None)
