@@ -25,6 +25,8 @@ NAMES: Final = ("h1", "h2", "h3")
 MEASUREMENTS: Final = "measurements.json"
 _LOOK_S: Final = 0.5
 _STATUS_S: Final = 2.0
+# The three machines share one disk, so a stall of it stops every member of the store at once. Commands wait that out.
+_COMMAND_SETTINGS: Final = {"PLASMA_TIMEOUT": "30s"}
 
 
 class Measurements(msgspec.Struct):
@@ -81,7 +83,7 @@ class ClusterRig:
 
     async def run(self, host: str, *argv: str | Path) -> tuple[int, str]:
         """Run a program on a machine, and return its exit status and output."""
-        process = self._process(host, "command", argv)
+        process = self._process(host, "command", argv, **_COMMAND_SETTINGS)
         process.start()
         try:
             status = await process.wait_async(self.plan.recovery_deadline_s * 2)
@@ -189,11 +191,11 @@ class ClusterRig:
         self._servers[host] = self._process(host, host, (self.python, "-m", "plasmacloud", *words))
         self._servers[host].start()
 
-    def _process(self, host: str, name: str, argv: Sequence[str | Path]) -> ManagedProcess:
+    def _process(self, host: str, name: str, argv: Sequence[str | Path], **settings: str) -> ManagedProcess:
         self._count += 1
         kept = ("PLASMA_QEMU", "PLASMA_ACCELERATOR")
         env = {key: value for key, value in os.environ.items() if not key.startswith("PLASMA_") or key in kept}
-        env |= {"PLASMA_SERVER_CONFIG": str(self.config(host)), "NO_COLOR": "1"}
+        env |= {"PLASMA_SERVER_CONFIG": str(self.config(host)), "NO_COLOR": "1", **settings}
         words = [*self.machines.inside(host), *map(str, argv)]
         return ManagedProcess(name, words, log_path=self._logs / f"{name}-{self._count}.log", env=env)
 
