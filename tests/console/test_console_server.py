@@ -39,11 +39,14 @@ def browser(tmp_path: Path) -> Iterator[Chromium]:
 
 
 def wait(browser: Chromium, expression: str) -> Any:
-    """Wait until an expression is true, on this page or on the one that a click is loading. Return its value."""
+    """Wait until an expression is true, on this page or on the one that a click is loading. Return its value.
+
+    A page counts only once it has loaded, because its elements exist before its scripts have run.
+    """
 
     def evaluate() -> Any:
         with contextlib.suppress(Navigated):
-            return browser.evaluate(expression)
+            return browser.evaluate(f"document.readyState === 'complete' && ({expression})")
 
     deadline_s = time.monotonic() + WITHIN_S
     while not (found := evaluate()):
@@ -91,6 +94,18 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
 
 
 @needs_chromium
+def test_the_command_bar_is_disabled_until_its_script_has_loaded(cloud: Cloud, browser: Chromium) -> None:
+    url = cloud.serve("console", "serve")
+    disabled = "[...document.getElementById('bar').elements].map((control) => control.disabled)"
+    browser.call("Network.setBlockedURLs", urls=["*/forms*.js*"])
+    browser.open(url)
+    assert browser.evaluate(disabled) == [True, True]
+    browser.call("Network.setBlockedURLs", urls=[])
+    browser.open(url)
+    assert browser.evaluate(disabled) == [False, False]
+
+
+@needs_chromium
 def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: Cloud, browser: Chromium) -> None:
     browser.open(cloud.serve("console", "serve"))
     wait(browser, "document.getElementById('silence').hidden")
@@ -118,6 +133,8 @@ def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser:
     cloud.plasma("iam", "init", "ann", "--new-password-file", "-", stdin="a long password\n")
     identities = cloud.serve("iam", "serve")
     url = cloud.serve("console", "serve", "--iam", "--iam-server", identities)
+    slow_link = {"offline": False, "latency": 200, "downloadThroughput": -1, "uploadThroughput": -1}
+    browser.call("Network.emulateNetworkConditions", **slow_link)  # Scripts then arrive well after their page.
     browser.open(url + "/vms/a")
     wait(browser, "!!document.getElementById('sign-in')")
     fill = "const f = document.getElementById('sign-in').elements; f.name.value = 'ann'; f.password.value = '{}';"

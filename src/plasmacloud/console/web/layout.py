@@ -117,12 +117,14 @@ def _bar(page: Page, scene: PageContext) -> Markup:
         for each in SECTIONS
         if each.is_open(scene)
     )
+    # `forms.js` enables the controls. Before it has loaded, Enter would reload the page and discard the command.
+    verbatim = {"autocomplete": "off", "autocapitalize": "off", "spellcheck": "false"}
     command = el(
         "form",
         el("label", el("code", "plasma"), for_="command"),
-        el("input", id="command", placeholder=page.hint, autocomplete="off", autocapitalize="off", spellcheck="false"),
+        el("input", id="command", placeholder=page.hint, disabled=True, **verbatim),
         el("kbd", "/", title="Press / to focus the command bar"),
-        el("button", "Run", type="submit"),
+        el("button", "Run", type="submit", disabled=True),
         id="bar",
     )
     now = f"{datetime.fromtimestamp(scene.overview.now_ns / 1e9, UTC):%H:%M:%S} UTC"

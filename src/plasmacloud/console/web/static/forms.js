@@ -198,6 +198,7 @@ $("bar")?.addEventListener("submit", async (event) => {
     say(error.message, true);
   }
 });
+for (const control of $("bar")?.elements ?? []) control.disabled = false;
 
 $("project")?.addEventListener("change", (event) => {
   document.cookie = `plasma-project=${encodeURIComponent(event.target.value)}; path=${BASE || "/"}; max-age=31536000; samesite=lax`;
