@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from etcd_process import MemberFaults, Store
-from waiting import eventually, on
+from waiting import current_member, eventually, on
 
 from plasmacloud.client import Client, LeaseNotFound, boottime_s
 
@@ -72,8 +72,7 @@ def test_a_frozen_member_does_not_cost_the_lease(cluster: Store, member_faults: 
     async def work(client: Client) -> None:
         async with client.lease(TTL_S) as lease:
             await client.put("frozen/key", "here", lease=lease.id)
-            renewing = next(health.endpoint for health in client.endpoint_health() if health.connected)
-            member_faults.freeze(renewing)
+            member_faults.freeze(current_member(client))
             end = boottime_s() + 2 * TTL_S
 
             async def two_ttls_later() -> bool:

@@ -4,7 +4,7 @@ import asyncio
 from itertools import pairwise
 
 from etcd_process import MemberFaults, Store
-from waiting import on, surely
+from waiting import current_member, on, surely
 
 from plasmacloud.client import Client, Txn, delete, put
 
@@ -73,7 +73,7 @@ def test_it_outlives_its_member_and_a_compaction(cluster: Store, member_faults: 
     async def work(client: Client) -> None:
         await client.txn(Txn().then(put("m5/goes", ""), put("m5/stays", "old")))
         async with Client(cluster.endpoints) as reader, reader.mirror(["m5/"]) as mirror:
-            (at,) = [health.endpoint for health in reader.endpoint_health() if health.connected]
+            at = current_member(reader)
             async with Client([endpoint for endpoint in cluster.endpoints if endpoint != at]) as others:
                 member_faults.freeze(at)
                 await surely(lambda: others.delete("m5/goes"))

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 from etcd_process import MemberFaults, Store
-from waiting import on, surely
+from waiting import current_member, on, surely
 
 from plasmacloud.client import Client, Compacted, EventKind, Txn, Unavailable, Watch, WatchBatch, delete, put
 
@@ -14,12 +14,6 @@ from plasmacloud.client import Client, Compacted, EventKind, Txn, Unavailable, W
 async def take(watch: Watch, count: int, within_s: float = 30.0) -> list[WatchBatch]:
     async with asyncio.timeout(within_s):
         return [await anext(watch) for _ in range(count)]
-
-
-def watched_member(client: Client, cluster: Store) -> str:
-    """The only one that this client has a connection with."""
-    (endpoint,) = [health.endpoint for health in client.endpoint_health() if health.connected]
-    return endpoint
 
 
 def test_a_batch_is_a_revision(cluster: Store) -> None:
@@ -117,7 +111,7 @@ def test_it_goes_on_at_another_member(cluster: Store, member_faults: MemberFault
 
             writing = asyncio.create_task(write())
             seen = [batch.revision for batch in await take(watch, 20)]
-            at = watched_member(watcher, cluster)
+            at = current_member(watcher)
             others = [endpoint for endpoint in cluster.endpoints if endpoint != at]
             async with Client(others) as client_of_others:
                 member_faults.member(at)

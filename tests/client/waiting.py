@@ -38,3 +38,8 @@ async def surely(call: Callable[[], Awaitable[T]]) -> T:
                 return await call()
             except OutcomeUnknown:
                 continue
+
+
+def current_member(client: Client) -> str:
+    """Return the member that the client uses. It may also be connected to members that had no leader when it asked."""
+    return str(client._caller.pool.order(asyncio.get_running_loop().time())[0])
