@@ -140,16 +140,18 @@ class FullDisk(StorageFault):
         await rig.hosts.type(rig.host_of(vms[0]), vms[0], "fill")
         gone = await rig.store.until(lambda: self._full not in rig.replicas(vms[0]), timeout=_HIT_S)
         expect(rig, "dropped", gone, f"after {self._full} filled up, in sync: {rig.replicas(vms[0])}")
+        row = ""
 
-        async def reported() -> bool:  # The server deletes its dropped replica, so the lab takes that space too.
+        async def reported() -> bool:
+            # The server deletes its dropped replica and may report that space as free until the lab has taken it too.
+            nonlocal row
+            deleted = not any(rig.hosts.pool_files(self._full))
             await asyncio.to_thread(rig.hosts.fill_disk, self._full)
-            servers = (rig.store.newest("servers", name, ServerSeen) for name in rig.store.names("servers"))
-            flagged = any(server is not None and server.host == self._full and server.full for server in servers)
-            return flagged and not any(rig.hosts.pool_files(self._full))
+            listed = await rig.plasma("pool", "list", "--endpoints", ",".join(rig.hosts.endpoints))
+            row = next((line for line in listed.splitlines() if f" {self._full} " in line), "")
+            return deleted and "full" in row
 
         await rig.happens(reported, timeout=_HIT_S)
-        listed = await rig.plasma("pool", "list", "--endpoints", ",".join(rig.hosts.endpoints))
-        row = next((line for line in listed.splitlines() if f" {self._full} " in line), "")
         expect(rig, "called-full", "full" in row, f"pool list: {' '.join(row.split())}")
         return at_ns
 
