@@ -215,6 +215,8 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
         go(bobs, "API tokens")
         open_form(bobs, "Create token", description="deploy").locator("[type=submit]").click()
         bearer = {"Authorization": f"Bearer {bobs.locator('#secret').input_value()}"}
+        with bobs.expect_request_finished(lambda request: request.url.endswith("/forms/plan")):
+            bobs.locator("#secret").dispatch_event("input")  # A command preview that arrives after the token.
         assert [vm["name"] for vm in page.request.get(cloud.url + "/v1/vms", headers=bearer).json()] == ["till@shop"]
 
         bobs.goto(cloud.url + "/vms/till@shop")

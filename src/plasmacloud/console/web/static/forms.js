@@ -89,11 +89,11 @@ function planOf(form, secrets) {
 }
 
 async function loadChoices(form) {
+  const problem = form.querySelector(".problem");
   for (const select of form.querySelectorAll("select[data-source]")) {
     const path = (await planOf(form, false)).sources[select.name];
     if (path === select.loaded || path.includes("//")) continue;
     select.loaded = path;
-    const problem = form.querySelector(".problem");
     const found = await send({ method: "GET", path }).catch((error) => { problem.textContent = error.message; return null; });
     if (path !== select.loaded) continue;
     if (found) problem.textContent = found.length ? "" : "There is nothing to choose from.";
@@ -105,10 +105,11 @@ function showDialog(html) {
   dialog.innerHTML = html;
   const form = dialog.firstElementChild, problem = form.querySelector(".problem"), retype = $("retype");
   const submit = form.querySelector("[type=submit]"), cancel = form.querySelector(".cancel"), upload = new AbortController();
+  const equivalent = form.querySelector("#equivalent"); // `showSecret` may remove it while a preview is on its way
   let timer, asked = 0;
   const preview = async () => {
     const mine = ++asked, plan = await planOf(form, false).catch(() => null);
-    if (plan && mine === asked) form.querySelector("#equivalent").textContent = plan.command;
+    if (plan && mine === asked) equivalent.textContent = plan.command;
   };
   form.addEventListener("input", (event) => {
     const name = form.elements.name, file = event.target.files?.[0];
