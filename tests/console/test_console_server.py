@@ -1,6 +1,7 @@
 """`plasma console serve` as people use it: a page that stays open while a host dies, signing in, the wall."""
 
 import contextlib
+import http.client
 import json
 import signal
 import subprocess
@@ -192,6 +193,22 @@ def curl(url: str, *options: str) -> str:
 def status(url: str, *options: str) -> int:
     """Of the answer."""
     return int(curl(url, "--output", "/dev/null", "--write-out", "%{http_code}", *options))
+
+
+def test_a_new_vm_has_a_page_even_if_the_console_has_not_heard_of_it_yet(cloud: Cloud) -> None:
+    url = cloud.serve("console", "serve")
+    server = cloud.processes[-1]
+    for name in ("a", "b", "c"):
+        assert status(f"{url}/vms/{name}") == 404
+        with contextlib.closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=WITHIN_S)) as browser:
+            server.signal(signal.SIGSTOP)
+            try:
+                cloud.plasma("vm", "launch", "ticker", name)
+                browser.request("GET", f"/vms/{name}")
+            finally:
+                server.signal(signal.SIGCONT)
+            with browser.getresponse() as found:
+                assert found.status == 200
 
 
 def test_without_identities_only_this_machine_is_let_in() -> None:

@@ -55,11 +55,14 @@ log = get_logger("console")
 # -- pages --
 
 
-@get(list(ROUTES), opt=lists("vm.read"), sync_to_thread=False)
-def show_page(request: AnyRequest, live: LivePages, verifier: Verifier | None) -> Response[str]:
+@get(list(ROUTES), opt=lists("vm.read"))
+async def show_page(request: AnyRequest, live: LivePages, verifier: Verifier | None) -> Response[str]:
     """Render a page in its current state. The browser then subscribes to `follow_page`."""
     audience, path = audience_of(request, verifier, request.cookies.get(_PROJECT_COOKIE, "")), request.scope["path"]
     page = live.page(audience, path, request.url.query)
+    if page is None:  # Its subject may be newer than the console's snapshot, and an error page is not updated.
+        await live.catch_up()
+        page = live.page(audience, path, request.url.query)
     if page is None:
         raise Problem(NOT_FOUND, f"there is no page at {path}", hint="it may have been deleted, or never existed")
     return html(document(page, live.scene_for(audience)))

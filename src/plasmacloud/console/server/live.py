@@ -4,6 +4,7 @@ Memory use is bounded: only the latest events, one snapshot and its rendered pag
 """
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
@@ -11,6 +12,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import LIMITS
 from plasmacloud.common.authorization.records import PROJECTS
@@ -38,6 +40,7 @@ _PAUSE_S: Final = 0.1
 _REST: Final = 4
 """After a refresh, wait this many times its duration, so that a busy cluster does not overload the console."""
 _PAGES: Final = 100
+_CATCH_UP_S: Final = 3.0
 
 
 class LivePages:
@@ -79,6 +82,12 @@ class LivePages:
                     await self._news.wait()
         except TimeoutError:
             pass
+
+    async def catch_up(self) -> None:
+        """Wait until the pages show everything that the store has committed. Gives up after a few seconds."""
+        with contextlib.suppress(ClientError):
+            if await self._follower.catch_up(_CATCH_UP_S):
+                await self.changed(self.version, _CATCH_UP_S)
 
     def scene_for(self, audience: Audience) -> PageContext:
         """Return what an audience may see of the current state, computed once per refresh."""

@@ -71,6 +71,15 @@ class SnapshotWatcher:
                 return True
         return False
 
+    async def catch_up(self, timeout_s: float) -> bool:
+        """Wait for the store's latest revision, and return whether a record has changed since the last `current`.
+
+        Raises `ClientError` if the store does not answer in time.
+        """
+        latest = await self._client.get(PREFIXES[0], count_only=True, timeout=timeout_s)
+        await self._mirror.reached(latest.header.revision, timeout_s)
+        return await self._mirror.changed(self._looked[0], timeout=0)
+
     async def ask(self) -> Self:
         """Poll the store's health. If no member answers, the last result is kept and `age_s` grows."""
         with contextlib.suppress(ClientError):
