@@ -1,8 +1,7 @@
 """The WebSocket server for the serial consoles of this host's VMs: ``/v1/vms/NAME/console``.
 
 A viewer receives the retained log, then live output. All viewers read the same file (`console_log`), so there can be
-any number of them and a slow one delays nobody. Input goes to QEMU over a socket that is open only during typing,
-because while it is open the guest may block until this process reads.
+any number of them and a slow one delays nobody. Input goes to QEMU through `serial_input`.
 
 ``?from=N`` starts at log offset N, ``?last=N`` at roughly the last N bytes, and ``?run=1`` at the VM's latest start;
 ``?once=1`` ends after the retained log. The response header ``console-position`` gives the actual offset, so that a
@@ -29,11 +28,11 @@ from websockets.exceptions import ConnectionClosed
 from websockets.http11 import Request, Response
 from websockets.protocol import State
 
-from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.vmc.host.agent import console_log
 from plasmacloud.vmc.host.agent.gateways import Gateways
 from plasmacloud.vmc.host.agent.screens import Screens
+from plasmacloud.vmc.host.agent.serial_input import SerialInput
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
@@ -44,60 +43,9 @@ _USAGE = "/v1/usage"
 _QUERY = ("from", "last", "run", "once")
 _LOOK_EVERY_S = 0.03
 _LOOK_WHILE_TYPING_S = 0.005
-_TYPED_WITHIN_S = 2.0
-_INPUT_IDLE_S = 0.5
 
-log = get_logger("agent")
 _nowhere = logging.getLogger("plasmacloud.consoles")
 _nowhere.disabled = True  # the library logs a traceback for each connection that it refuses
-
-
-class SerialInput:
-    """Sends all viewers' input to one guest's serial port through QEMU's socket at ``path``."""
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self._turn = asyncio.Lock()
-        self._writer: asyncio.StreamWriter | None = None
-        self._reading: asyncio.Task[None] | None = None
-        self._closing: asyncio.TimerHandle | None = None
-
-    async def type(self, data: bytes) -> None:
-        """Send input to the guest. As on a real serial line, input that the guest does not read in time is lost."""
-        async with self._turn:
-            if self._closing is not None:
-                self._closing.cancel()
-            try:
-                async with asyncio.timeout(_TYPED_WITHIN_S):
-                    if self._writer is None:
-                        reader, self._writer = await asyncio.open_unix_connection(self._path)
-                        self._reading = asyncio.create_task(_discard(reader))
-                    self._writer.write(data)
-                    await self._writer.drain()
-            except OSError as error:  # TimeoutError is one
-                log.debug("console input was lost", socket=self._path, problem=str(error))
-                self.close()
-            else:
-                self._closing = asyncio.get_running_loop().call_later(_INPUT_IDLE_S, self.close)
-
-    @property
-    def in_use(self) -> bool:
-        """Whether input was sent a moment ago, so that an echo is likely."""
-        return self._writer is not None
-
-    def close(self) -> None:
-        """Close the input socket. Idempotent."""
-        if self._writer is not None and self._reading is not None:
-            self._reading.cancel()
-            self._writer.close()
-            self._writer = None
-
-
-async def _discard(reader: asyncio.StreamReader) -> None:
-    """Read and discard guest output, which also goes to the console log."""
-    with contextlib.suppress(OSError):
-        while await reader.read(1 << 16):
-            pass
 
 
 class ConsoleServer:
