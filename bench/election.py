@@ -21,10 +21,10 @@ import msgspec
 from bench._election_served import served_series
 from bench.harness import BenchError, busy_machine, percentile, tail
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.sandbox.network import Network, both, choose, make_network
-from plasmacloud.lab.sandbox.network.base import LOOPBACK
-from plasmacloud.lab.sandbox.network.namespaces import SUBNET
 from plasmacloud.postgres import PostgresServer, StopMode, find_binaries
+from plasmacloud.sandbox.network import Network, both, choose, make_network
+from plasmacloud.sandbox.network.base import LOOPBACK
+from plasmacloud.sandbox.network.namespaces import SUBNET
 
 FAULTS = ("TERM", "KILL", "STOP", "PARTITION", "RESTART")
 MODES = {"blocking": 0.0, "polling": 0.2}

@@ -21,7 +21,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.cluster.supervisor.machine_state import read_state
-from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.vmc.qemu_programs import find_qemu
 
 NAMES = ("h1", "h2", "h3")

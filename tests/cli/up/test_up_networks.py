@@ -14,7 +14,7 @@ from test_up import TIMEOUT_S, Up, free_port_base, running
 from test_up_vms import ready, skip_unless_possible, vms_of
 
 from plasmacloud.guests.caller import Call, read_calls
-from plasmacloud.lab.sandbox.network import enter
+from plasmacloud.sandbox.network import enter
 
 pytestmark = pytest.mark.extended
 

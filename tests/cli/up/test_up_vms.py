@@ -14,8 +14,8 @@ from test_up import TIMEOUT_S, Up, free_port_base, gone, running
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.guests.ticker import TickLog, find_flaws, read_disk
-from plasmacloud.lab.sandbox.network.machines import machines_problem
 from plasmacloud.operations.local_cluster.vm_plan import SECOND_STORAGE, STORAGE, load_machines, programs, save_machines
+from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.vmc.qemu_programs import find_qemu
 from served_cluster import http
 

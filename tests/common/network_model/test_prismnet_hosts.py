@@ -16,11 +16,11 @@ from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.network_model.health import gateways
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.lab.sandbox.tools import environment
 from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR, Cloud, settled
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
 from plasmacloud.prismnet.controller import EPOCH, read_northbound
 from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed
+from plasmacloud.sandbox.tools import environment
 from served_cluster import PLASMA, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.lab.registry.targets import find_target
-from plasmacloud.lab.sandbox.disks.syncs import syncs_problem
+from plasmacloud.sandbox.disks.syncs import syncs_problem
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -187,7 +187,7 @@ def test_a_store_that_writes_but_never_syncs_fails_a_power_cut(tmp_path: Path) -
 def test_the_same_store_passes_where_only_processes_can_be_killed_and_the_report_says_so(tmp_path: Path) -> None:
     """This shows that the rollback is what catches the store, and how the lab behaves without seccomp."""
     lab = (
-        "import runpy; from plasmacloud.lab.sandbox.disks import power_cuts;"
+        "import runpy; from plasmacloud.sandbox.disks import power_cuts;"
         "power_cuts.syncs_problem = lambda: 'no seccomp'; runpy.run_module('plasmacloud', run_name='__main__')"
     )
     words = ["lab", "run", "power-loss", "--target", "canary-unsynced", "--trials", "3", "--out", tmp_path / "evidence"]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from plasmacloud.lab.sandbox.network.base import DirectedLink
 from plasmacloud.lab.scenarios.partition import Shape, links_to_cut, shapes, victim
+from plasmacloud.sandbox.network.base import DirectedLink
 
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")

@@ -20,8 +20,6 @@ from plasmacloud.lab.engine.recorder import PLAN
 from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.replay.plan import replay_plan
 from plasmacloud.lab.replay.shrink import CandidateResult, shrink
-from plasmacloud.lab.sandbox.network.base import DirectedLink, Stopped
-from plasmacloud.lab.sandbox.network.proxies import ProxyNetwork
 from plasmacloud.lab.scenarios.storm.generator import draw, survivable
 from plasmacloud.lab.scenarios.storm.planned_schedule import possible_kinds, schedule_of, with_schedule
 from plasmacloud.lab.scenarios.storm.schedule import (
@@ -37,6 +35,8 @@ from plasmacloud.lab.scenarios.storm.schedule import (
     roles,
 )
 from plasmacloud.lab.scenarios.storm.steps import links_of, name_nodes
+from plasmacloud.sandbox.network.base import DirectedLink, Stopped
+from plasmacloud.sandbox.network.proxies import ProxyNetwork
 
 HEADER = '{"target": "canary", "nodes": 3}\n'
 SERVICE = Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=0)

@@ -12,9 +12,9 @@ from pool_rig import Pool, serving, wait_for
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.lab.sandbox.disks.protocol import SyncAction
-from plasmacloud.lab.sandbox.disks.small_disk import SmallDisk, small_disks_problem
-from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+from plasmacloud.sandbox.disks.protocol import SyncAction
+from plasmacloud.sandbox.disks.small_disk import SmallDisk, small_disks_problem
+from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 
 EXPORT = "web-01234567.g1"
 

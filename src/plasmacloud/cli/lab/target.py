@@ -164,8 +164,8 @@ def require_service(file: str, plans: "Sequence[ScenarioPlan]") -> tuple[str, fl
 def _say_possible(target: "ServiceTarget") -> None:
     from plasmacloud.lab.planner import by_default, lacking
     from plasmacloud.lab.registry.scenarios import SCENARIOS
-    from plasmacloud.lab.sandbox.network import choose
     from plasmacloud.lab.scenarios.requirements import why_not_here
+    from plasmacloud.sandbox.network import choose
 
     fitting = [each for each in SCENARIOS.values() if target.lacks(each.name) is None and by_default(target, each)]
     here = {each.name: why_not_here(each, target) for each in fitting}

@@ -9,7 +9,7 @@ import msgspec
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.sandbox.disks.protocol import Dropped
+from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.verify.events import AnyEvent, LoopStall, ServiceResumed, UnsyncedDropped
 
 _TRAFFIC_S = 30.0

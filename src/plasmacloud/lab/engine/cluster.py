@@ -13,10 +13,10 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.connection import Connection
 from plasmacloud.lab.engine.server_logs import last_log_line
 from plasmacloud.lab.engine.target import NodeSpec, Target
-from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
-from plasmacloud.lab.sandbox.disks.small_disk import SmallDisk
-from plasmacloud.lab.sandbox.network.base import Network
-from plasmacloud.lab.sandbox.network.selection import NAMESPACES, choose, make_network
+from plasmacloud.sandbox.disks.power_cuts import PowerCuts
+from plasmacloud.sandbox.disks.small_disk import SmallDisk
+from plasmacloud.sandbox.network.base import Network
+from plasmacloud.sandbox.network.selection import NAMESPACES, choose, make_network
 
 HOST = "127.0.0.1"
 

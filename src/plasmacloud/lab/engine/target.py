@@ -16,7 +16,7 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.connection import Connection
 from plasmacloud.lab.engine.etcd_connection import NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
-from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
+from plasmacloud.sandbox.network.namespaces import namespaces_problem
 
 
 class NodeSpec(msgspec.Struct, frozen=True):

@@ -16,8 +16,8 @@ from typing import Final
 from plasmacloud.base.process import ProcessError
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.node_fault import NodeFault
-from plasmacloud.lab.sandbox.disks.protocol import SyncAction, Syncs
-from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs
+from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
+from plasmacloud.sandbox.disks.syncs import SupervisedSyncs
 from plasmacloud.verify.events import ProcessEnded
 
 _PROOF_S: Final = 10.0

@@ -11,8 +11,8 @@ from typing import Final
 
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.sandbox.network.base import DirectedLink, isolate
-from plasmacloud.lab.sandbox.network.impairment import Impairment
+from plasmacloud.sandbox.network.base import DirectedLink, isolate
+from plasmacloud.sandbox.network.impairment import Impairment
 from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
 
 _PROOF_S: Final = 5.0

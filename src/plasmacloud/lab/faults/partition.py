@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.sandbox.network.base import DirectedLink, isolate
+from plasmacloud.sandbox.network.base import DirectedLink, isolate
 from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
 
 _PROOF_S = 5.0

@@ -10,7 +10,7 @@ import time
 from plasmacloud.base.process import ProcessError
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
+from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeThawed
 
 _STATE_DEADLINE_S = 1.0

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.process import EndProcess
-from plasmacloud.lab.sandbox.disks.power_cuts import describe
+from plasmacloud.sandbox.disks.power_cuts import describe
 
 
 class PowerCut(EndProcess):

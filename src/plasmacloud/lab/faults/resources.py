@@ -15,9 +15,9 @@ from typing import Final
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.node_fault import NodeFault
-from plasmacloud.lab.sandbox.clocks import wall_clock
-from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
-from plasmacloud.lab.sandbox.process_tree import family, relations
+from plasmacloud.sandbox.clocks import wall_clock
+from plasmacloud.sandbox.network.processes import all_stopped, thread_states
+from plasmacloud.sandbox.process_tree import family, relations
 
 _STOP_S: Final = 2.0
 _LOOK_S: Final = 0.002

@@ -5,8 +5,8 @@ from typing import Final
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.impairment import Flapping, ImpairLinks
-from plasmacloud.lab.sandbox.network.impairment import Impairment
 from plasmacloud.lab.scenarios.sustained_fault import SustainedFaultScenario
+from plasmacloud.sandbox.network.impairment import Impairment
 
 LATE: Final = Impairment(delay_ms=25, jitter_ms=10)
 LOSSY: Final = Impairment(loss=0.1)

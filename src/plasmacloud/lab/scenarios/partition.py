@@ -10,8 +10,8 @@ from enum import StrEnum
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutLinks
-from plasmacloud.lab.sandbox.network.base import DirectedLink, both, isolate
 from plasmacloud.lab.scenarios.sustained_fault import HELD_S, SustainedFaultScenario
+from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
 
 
 class Shape(StrEnum):

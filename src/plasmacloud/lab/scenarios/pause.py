@@ -28,10 +28,10 @@ from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.pause import Freeze
-from plasmacloud.lab.sandbox.network.processes import all_stopped
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.workloads.read_probes import ReadProbes
+from plasmacloud.sandbox.network.processes import all_stopped
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.reads import ReadOp
 

@@ -1,10 +1,10 @@
 """The machine features that scenarios need. They are probed, because kernels, containers and policies differ."""
 
 from plasmacloud.lab.engine.target import Target
-from plasmacloud.lab.sandbox.clocks.wall_clock import clocks_problem
-from plasmacloud.lab.sandbox.disks.small_disk import small_disks_problem
-from plasmacloud.lab.sandbox.disks.syncs import syncs_problem
 from plasmacloud.lab.scenarios.base import Scenario
+from plasmacloud.sandbox.clocks.wall_clock import clocks_problem
+from plasmacloud.sandbox.disks.small_disk import small_disks_problem
+from plasmacloud.sandbox.disks.syncs import syncs_problem
 
 
 def why_not_here(scenario: Scenario, target: Target) -> str | None:

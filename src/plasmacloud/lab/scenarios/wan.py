@@ -5,9 +5,9 @@ from typing import Final
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutLinks
-from plasmacloud.lab.sandbox.network.base import isolate
-from plasmacloud.lab.sandbox.network.impairment import Impairment
 from plasmacloud.lab.scenarios.sustained_fault import HELD_S, SustainedFaultScenario
+from plasmacloud.sandbox.network.base import isolate
+from plasmacloud.sandbox.network.impairment import Impairment
 
 FAR: Final = Impairment(delay_ms=50, jitter_ms=5, loss=0.01)
 """The impairment of a WAN link, in each direction."""

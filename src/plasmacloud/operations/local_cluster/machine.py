@@ -6,8 +6,8 @@ from pathlib import Path
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.restart_policy import Ending, Restarts, describe_ending
 from plasmacloud.base.units import format_duration
-from plasmacloud.lab.sandbox.network.machines import Machines
 from plasmacloud.operations.local_cluster.reporter import Reporter
+from plasmacloud.sandbox.network.machines import Machines
 
 BOOT_S = 15.0
 """The reboot delay after a power loss, long enough for the machine's VMs to fail over."""

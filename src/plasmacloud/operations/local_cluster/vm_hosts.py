@@ -16,7 +16,6 @@ from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
 from plasmacloud.client import Client, ClientError
-from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.operations.local_cluster.data_services import data_servers, suggest_data, urls_of
 from plasmacloud.operations.local_cluster.iam import LOCAL_USER, identity_server, sign_in_link, suggest_login
 from plasmacloud.operations.local_cluster.machine import Machine
@@ -33,6 +32,7 @@ from plasmacloud.operations.local_cluster.vm_plan import (
     programs,
     save_machines,
 )
+from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.vmc.model.records import ALIVE, HOSTS, SERVERS, DiskServer, HostLease, HostRecord, decode_record
 from plasmacloud.vmc.qemu_programs import find_qemu
 

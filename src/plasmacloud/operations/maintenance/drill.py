@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import DrilledVm, DrillRecord
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, hold
-from plasmacloud.lab.sandbox.process_tree import family, relations, send
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.maintenance.machine import NotNow, Site
+from plasmacloud.sandbox.process_tree import family, relations, send
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.protection import join_names
 

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.lab.sandbox.network import NAMESPACES, PROXIES
-from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
 from plasmacloud.lab.targets.election.pgbouncer import find_pgbouncer
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.postgres.privileges import NAMESPACE
+from plasmacloud.sandbox.network import NAMESPACES, PROXIES
+from plasmacloud.sandbox.network.namespaces import namespaces_problem
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(240)]
 

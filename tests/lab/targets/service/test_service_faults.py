@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.lab import examples
-from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
+from plasmacloud.sandbox.network.namespaces import namespaces_problem
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(150)]
 

@@ -24,13 +24,13 @@ from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.server_logs import last_log_line, shorten
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.planner import make_plans
-from plasmacloud.lab.sandbox import process_tree
-from plasmacloud.lab.sandbox.process_tree import ServiceProcess, family
 from plasmacloud.lab.targets.service.definition import Read, Write
 from plasmacloud.lab.targets.service.python_class import PythonClient, load_class
 from plasmacloud.lab.targets.service.replies import Reply, check_written, value_in
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, described_target, make_target, open_target
 from plasmacloud.lab.targets.service.template import TRANSPORT_SECTIONS, Answers, render
+from plasmacloud.sandbox import process_tree
+from plasmacloud.sandbox.process_tree import ServiceProcess, family
 
 EXAMPLES = Path(examples.__path__[0])
 GOOD = """\

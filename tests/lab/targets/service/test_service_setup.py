@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
 from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, make_target
+from plasmacloud.sandbox.network.namespaces import namespaces_problem
 
 SERVER = """
 import http.server, pathlib, sys, time, urllib.request

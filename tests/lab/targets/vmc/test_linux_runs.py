@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from plasmacloud.lab.registry.suites import SUITES
-from plasmacloud.lab.sandbox.disks.syncs import syncs_problem
 from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll, guest_problem
+from plasmacloud.sandbox.disks.syncs import syncs_problem
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 

@@ -10,8 +10,8 @@ from itertools import pairwise
 import msgspec
 
 from plasmacloud.lab.report.html.source import Attempt, Sample, TimelineEvent, View
-from plasmacloud.lab.sandbox.disks.power_cuts import describe as describe_dropped
-from plasmacloud.lab.sandbox.disks.protocol import Dropped
+from plasmacloud.sandbox.disks.power_cuts import describe as describe_dropped
+from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.verify.availability import Gap, longest_gap
 
 _CLOSING = ("window-closed", "service-resumed", "caught-up")

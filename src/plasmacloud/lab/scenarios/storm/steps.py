@@ -10,8 +10,8 @@ from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.faults.pause import Freeze
 from plasmacloud.lab.faults.process import kill, terminate
-from plasmacloud.lab.sandbox.network.base import DirectedLink, both, isolate
 from plasmacloud.lab.scenarios.storm.schedule import CUTS, LEADER, Kind, PlannedFault, roles
+from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
 
 
 def name_nodes(leader: str, nodes: Sequence[str]) -> dict[str, str]:

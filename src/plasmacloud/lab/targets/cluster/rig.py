@@ -18,7 +18,7 @@ from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.sandbox.network.machines import Machines
+from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.verify.events import AnyEvent, Observed
 
 NAMES: Final = ("h1", "h2", "h3")

@@ -13,7 +13,6 @@ from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
-from plasmacloud.lab.sandbox.network.machines import machines_problem
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
 from plasmacloud.lab.targets.cluster.releases import why_no_history
@@ -21,6 +20,7 @@ from plasmacloud.lab.targets.cluster.rig import MEASUREMENTS, NAMES, ClusterRig,
 from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
 from plasmacloud.lab.targets.cluster.upgrade_steps import drive_upgrade
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
+from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.events import Observed
 

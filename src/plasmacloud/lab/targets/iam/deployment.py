@@ -13,10 +13,10 @@ from typing import Final
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.cluster import Cluster
-from plasmacloud.lab.sandbox.network.base import DirectedLink, Network, both
 from plasmacloud.lab.targets.chainfire.target import PROGRAM, ChainFire
 from plasmacloud.lab.targets.iam.administrators import NAME
 from plasmacloud.lab.targets.iam.servers import IdentityServers
+from plasmacloud.sandbox.network.base import DirectedLink, Network, both
 
 MEMBERS: Final = 3
 SERVERS: Final = ("iam1", "iam2")

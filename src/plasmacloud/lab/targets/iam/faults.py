@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.faults.resources import ShiftedClock
-from plasmacloud.lab.sandbox.clocks.wall_clock import clocks_problem
-from plasmacloud.lab.sandbox.network.base import DirectedLink, isolate
 from plasmacloud.lab.targets.iam.deployment import SERVERS, SERVICE
 from plasmacloud.lab.targets.iam.rig import IamRig
+from plasmacloud.sandbox.clocks.wall_clock import clocks_problem
+from plasmacloud.sandbox.network.base import DirectedLink, isolate
 from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof, ProcessEnded
 
 _END_S: Final = 10.0

@@ -15,7 +15,6 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite
-from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.iam.checks import (
     back_ms,
@@ -35,6 +34,7 @@ from plasmacloud.lab.targets.iam.observations import load
 from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.lab.targets.iam.steps import drive
 from plasmacloud.lab.targets.iam.table import render_states
+from plasmacloud.sandbox.network.namespaces import namespaces_problem
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
-from plasmacloud.lab.sandbox.network.pid_namespace import own_processes
 from plasmacloud.lab.targets.patroni.programs import Patroni
 from plasmacloud.postgres import Binaries
+from plasmacloud.sandbox.disks.power_cuts import PowerCuts
+from plasmacloud.sandbox.network.pid_namespace import own_processes
 
 SCOPE = "lab"
 HOST = "127.0.0.1"

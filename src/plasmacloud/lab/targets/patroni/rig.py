@@ -15,7 +15,6 @@ from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.sandbox.network.pid_namespace import kill_all
 from plasmacloud.lab.targets.patroni.node import HOST, SCOPE, NodePlan, PatroniNode
 from plasmacloud.lab.targets.patroni.observations import Primaries
 from plasmacloud.lab.targets.patroni.programs import INSTALL, find_patroni
@@ -24,6 +23,7 @@ from plasmacloud.lab.targets.stores import STORES, find_leader
 from plasmacloud.postgres import find_usable
 from plasmacloud.postgres.errors import PostgresError
 from plasmacloud.postgres.sessions import ask, command, open_session
+from plasmacloud.sandbox.network.pid_namespace import kill_all
 from plasmacloud.verify.events import CaughtUp, LeaderSeen, NodeStarted, Note, TrialBegan, UnexpectedExit
 from plasmacloud.verify.observations import KeyRecord, Reading
 

@@ -16,13 +16,13 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite
-from plasmacloud.lab.sandbox.network.machines import machines_problem
 from plasmacloud.lab.targets.patroni.checks import check_one_primary, check_rows, outages_ms, time_checks
 from plasmacloud.lab.targets.patroni.programs import find_patroni, patroni_problem
 from plasmacloud.lab.targets.patroni.rig import STORE, PatroniRig
 from plasmacloud.lab.targets.patroni.steps import CRASH, SWITCHOVER, drive
 from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.postgres import find_usable
+from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:

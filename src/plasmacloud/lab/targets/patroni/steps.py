@@ -3,9 +3,9 @@
 import signal
 import time
 
-from plasmacloud.lab.sandbox.disks.power_cuts import describe
-from plasmacloud.lab.sandbox.network.pid_namespace import kill_all
 from plasmacloud.lab.targets.patroni.rig import PatroniRig
+from plasmacloud.sandbox.disks.power_cuts import describe
+from plasmacloud.sandbox.network.pid_namespace import kill_all
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, WindowClosed
 
 SWITCHOVER = "switchover"

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from plasmacloud.common.network_model.health import gateways, votes
 from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.lab.sandbox.network.base import DirectedLink, both
-from plasmacloud.lab.sandbox.network.processes import none_runs, thread_states
 from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.lab.targets.prismnet.rig import ROUTER, NetworkRig
 from plasmacloud.lab.targets.vmc.deployment import MEMBER
+from plasmacloud.sandbox.network.base import DirectedLink, both
+from plasmacloud.sandbox.network.processes import none_runs, thread_states
 
 _OVN_FILES = "the databases of OVN and Open vSwitch (not tracked)"
 Role = Literal["nb", "sb", "gateway"]

@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from plasmacloud.common.network_model.state import Member
-from plasmacloud.lab.sandbox.network.base import DirectedLink
-from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
-from plasmacloud.lab.sandbox.network.namespaces import COMMAND_S, SWITCH, read_counters
-from plasmacloud.lab.sandbox.tools import environment
+from plasmacloud.sandbox.network.base import DirectedLink
+from plasmacloud.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.sandbox.network.namespaces import COMMAND_S, SWITCH, read_counters
+from plasmacloud.sandbox.tools import environment
 
 OUTSIDE: Final = "outside"
 OUTSIDE_ADDRESS: Final = "192.0.2.1"

@@ -15,10 +15,10 @@ from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.engine.server_logs import shorten
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.sandbox.process_tree import Orphans
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.setup_step import run_setup
 from plasmacloud.lab.targets.service.target import ServiceTarget
+from plasmacloud.sandbox.process_tree import Orphans
 from plasmacloud.verify.events import CaughtUp, Note
 
 _LOOK_S: Final = 0.25

@@ -21,11 +21,11 @@ from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.server_logs import last_log_line
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.sandbox.process_tree import Orphans
 from plasmacloud.lab.targets.service.connection import ServiceConnection
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.setup_step import run_setup
 from plasmacloud.lab.targets.service.target import ServiceTarget
+from plasmacloud.sandbox.process_tree import Orphans
 
 T = TypeVar("T")
 

@@ -15,12 +15,12 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.plan import TARGET_FILE, ScenarioPlan, Traits
 from plasmacloud.lab.engine.ports import check_free
 from plasmacloud.lab.engine.target import NodeSpec, Target
-from plasmacloud.lab.sandbox.process_tree import ServiceProcess
 from plasmacloud.lab.targets.service.connection import ServiceConnection, ServiceContext
 from plasmacloud.lab.targets.service.definition import MEMBER, Definition, milliseconds, words
 from plasmacloud.lab.targets.service.placeholders import fill, fill_all, named, quoted, values_for
 from plasmacloud.lab.targets.service.python_class import load_class
 from plasmacloud.lab.targets.service.requirements import Capabilities, lacking
+from plasmacloud.sandbox.process_tree import ServiceProcess
 
 HERE: Final = "target_folder"
 """The plan option that holds the folder to which the target file's paths are relative."""

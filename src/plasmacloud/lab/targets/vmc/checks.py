@@ -8,7 +8,6 @@ from itertools import pairwise
 
 from plasmacloud.guests.ticker import find_flaws
 from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
-from plasmacloud.lab.sandbox.network.processes import none_runs
 from plasmacloud.lab.targets.vmc.failovers import (
     Evidence,
     Failover,
@@ -20,6 +19,7 @@ from plasmacloud.lab.targets.vmc.failovers import (
 )
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
 from plasmacloud.lab.targets.vmc.store_records import ExportSeen, OwnerSeen, ReportSeen
+from plasmacloud.sandbox.network.processes import none_runs
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.statistics import summarize
 

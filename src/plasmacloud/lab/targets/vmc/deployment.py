@@ -21,13 +21,13 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.target import NodeSpec, Target
-from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
-from plasmacloud.lab.sandbox.disks.protocol import Dropped, SyncAction, Syncs
-from plasmacloud.lab.sandbox.network.machines import Machines, PowerOff
-from plasmacloud.lab.sandbox.network.processes import pid_namespace, processes_of
 from plasmacloud.lab.targets.chainfire.target import PROGRAM
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
+from plasmacloud.sandbox.disks.power_cuts import PowerCuts
+from plasmacloud.sandbox.disks.protocol import Dropped, SyncAction, Syncs
+from plasmacloud.sandbox.network.machines import Machines, PowerOff
+from plasmacloud.sandbox.network.processes import pid_namespace, processes_of
 
 MEMBER = "member"
 HOST = "host"

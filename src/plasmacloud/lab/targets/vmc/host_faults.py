@@ -7,10 +7,10 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
-from plasmacloud.lab.sandbox.network import isolate
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.observations import ClusterState, GuestProcess, OldCopy
 from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.sandbox.network import isolate
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, NodeThawed, ProcessEnded
 
 _END_S = 30.0

@@ -7,12 +7,12 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from plasmacloud.lab.sandbox.network.base import both
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, cut_power, restore_power
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.store_records import CopiesSeen
+from plasmacloud.sandbox.network.base import both
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _IN_SYNC_S: Final = 60.0

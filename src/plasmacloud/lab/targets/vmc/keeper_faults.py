@@ -6,12 +6,12 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import HOST
 from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, guests_on, wait_for_stale_guests
 from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _KEEPER: Final = " host run "

@@ -8,12 +8,12 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from plasmacloud.lab.sandbox.network import isolate
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, serving
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import RUNNING, VmRig
+from plasmacloud.sandbox.network import isolate
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 MIGRATING: Final = "migrating"

@@ -13,7 +13,6 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.sandbox.network.machines import Machines
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import Hosts
 from plasmacloud.lab.targets.vmc.guest_load import GuestLoad
@@ -27,6 +26,7 @@ from plasmacloud.lab.targets.vmc.store_records import (
     StoreWatch,
 )
 from plasmacloud.lab.targets.vmc.ticker_reader import Ticks
+from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.verify.events import LeaderSeen, NodeStarted, Note, UnexpectedExit
 from plasmacloud.verify.files import encode_lines
 

@@ -15,7 +15,6 @@ from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_lan
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
-from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
@@ -42,6 +41,7 @@ from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, HostFault, I
 from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
+from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:

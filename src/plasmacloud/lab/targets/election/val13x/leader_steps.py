@@ -4,11 +4,11 @@ import asyncio
 import signal
 import time
 
-from plasmacloud.lab.sandbox.network import both
 from plasmacloud.lab.targets.election.api import ServerApi
 from plasmacloud.lab.targets.election.guarded_sql import raise_epoch_behind, write_guarded
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.rig import Val13xRig
+from plasmacloud.sandbox.network import both
 from plasmacloud.verify.history import Outcome
 
 WAITING_WRITES = 4

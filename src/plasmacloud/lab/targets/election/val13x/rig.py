@@ -16,9 +16,6 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts, describe
-from plasmacloud.lab.sandbox.network import DirectedLink, Network
-from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.lab.targets.election.api import HEALTHY, ServerApi
 from plasmacloud.lab.targets.election.contended_keys import ContendedKeys, Put, put
 from plasmacloud.lab.targets.election.rig import END_DEADLINE_S, ElectionRig
@@ -32,6 +29,9 @@ from plasmacloud.lab.targets.election.val13x.observations import (
     append_observation,
 )
 from plasmacloud.postgres import PostgresError, PostgresServer
+from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
+from plasmacloud.sandbox.network import DirectedLink, Network
+from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeStarted, NodeThawed, ProcessEnded
 from plasmacloud.verify.history import Outcome
 

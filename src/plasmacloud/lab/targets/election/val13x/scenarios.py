@@ -19,9 +19,6 @@ from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.ports import check_free
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.suite import AnyRig
-from plasmacloud.lab.sandbox.network import Network, choose, make_network
-from plasmacloud.lab.sandbox.network.base import LOOPBACK
-from plasmacloud.lab.sandbox.network.namespaces import SUBNET
 from plasmacloud.lab.targets.election.checks import (
     check_clean_stops,
     check_client_rto,
@@ -42,6 +39,9 @@ from plasmacloud.lab.targets.election.val13x.report import reports
 from plasmacloud.lab.targets.election.val13x.rig import MIN_SYNC, Val13xRig
 from plasmacloud.lab.targets.election.val13x.steps import drive
 from plasmacloud.postgres import PostgresServer, find_usable
+from plasmacloud.sandbox.network import Network, choose, make_network
+from plasmacloud.sandbox.network.base import LOOPBACK
+from plasmacloud.sandbox.network.namespaces import SUBNET
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ from plasmacloud.guests import uefi_ticker
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.sandbox.network.machines import Machines
 from plasmacloud.lab.targets.chainfire.target import PROGRAM
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import Hosts, environment
@@ -19,6 +18,7 @@ from plasmacloud.lab.targets.vmc.guest_load import POLL_S, Counted, GuestLoad
 from plasmacloud.lab.targets.vmc.lifecycle.checks import disk_flaws
 from plasmacloud.lab.targets.vmc.lifecycle.observations import BOOTS, COMMANDS, DISKS, BootSeen, CommandSeen, DiskSeen
 from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.sandbox.network.machines import Machines
 
 COMMAND_S: Final = 180.0
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from plasmacloud.lab.sandbox.disks.protocol import SyncAction, Syncs
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import POOL
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, cut_power, restore_power
@@ -15,6 +14,7 @@ from plasmacloud.lab.targets.vmc.linux.expectations import ANSWERS, Answer, ask_
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.store_records import ServerSeen
+from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 HEAL_S: Final = 120.0

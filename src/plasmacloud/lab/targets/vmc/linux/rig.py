@@ -6,12 +6,12 @@ import time
 from plasmacloud.guests import linux
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.sandbox.network.machines import Machines
 from plasmacloud.lab.targets.vmc.deployment import Hosts
 from plasmacloud.lab.targets.vmc.linux.commits import Commits
 from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
 from plasmacloud.lab.targets.vmc.rig import RUNNING, VmRig
 from plasmacloud.lab.targets.vmc.store_records import ReportSeen
+from plasmacloud.sandbox.network.machines import Machines
 
 _ATTEMPTS = 3
 

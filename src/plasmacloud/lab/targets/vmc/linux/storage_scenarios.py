@@ -10,8 +10,6 @@ from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_lan
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig
-from plasmacloud.lab.sandbox.disks.protocol import SyncAction
-from plasmacloud.lab.sandbox.disks.syncs import syncs_problem
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.failovers import failovers, read_optional_lines
@@ -22,6 +20,8 @@ from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.pool_faults import InterruptedResync, ManyDisks, Trim, UnmountedDisk
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.steps import LASTS_S
+from plasmacloud.sandbox.disks.protocol import SyncAction
+from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:

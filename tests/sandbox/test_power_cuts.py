@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.engine.power_cut_totals import short_summary, summary, total_power_cuts
-from plasmacloud.lab.sandbox.disks import power_cuts
-from plasmacloud.lab.sandbox.disks.launch import call_numbers
-from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts, describe
-from plasmacloud.lab.sandbox.disks.protocol import Dropped
-from plasmacloud.lab.sandbox.disks.syncs import syncs_problem
-from plasmacloud.lab.sandbox.disks.undo_log import Ranges, UndoLog
+from plasmacloud.sandbox.disks import power_cuts
+from plasmacloud.sandbox.disks.launch import call_numbers
+from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
+from plasmacloud.sandbox.disks.protocol import Dropped
+from plasmacloud.sandbox.disks.syncs import syncs_problem
+from plasmacloud.sandbox.disks.undo_log import Ranges, UndoLog
 from plasmacloud.verify.events import FaultInjected, UnsyncedDropped
 
 DEADLINE_S = 60.0

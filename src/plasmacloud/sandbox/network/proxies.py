@@ -15,8 +15,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from plasmacloud.base.process import free_ports
-from plasmacloud.lab.sandbox.network.base import LOOPBACK, DirectedLink, Network, Stopped
-from plasmacloud.lab.sandbox.network.impairment import Carried, ImpairedLink, impaired_links
+from plasmacloud.sandbox.network.base import LOOPBACK, DirectedLink, Network, Stopped
+from plasmacloud.sandbox.network.impairment import Carried, ImpairedLink, impaired_links
 
 _CHUNK_BYTES = 65_536
 _EARLY_BYTES = 1 << 20

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from plasmacloud.lab.sandbox.clocks import wall_clock
-from plasmacloud.lab.sandbox.clocks.vdso import functions, patches
+from plasmacloud.sandbox.clocks import wall_clock
+from plasmacloud.sandbox.clocks.vdso import functions, patches
 
 HOUR_S = 3600
 CLOCKS = """

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.sandbox.network.base import Network
-from plasmacloud.lab.sandbox.network.namespaces import NamespaceNetwork, namespaces_problem
-from plasmacloud.lab.sandbox.network.proxies import ProxyNetwork
+from plasmacloud.sandbox.network.base import Network
+from plasmacloud.sandbox.network.namespaces import NamespaceNetwork, namespaces_problem
+from plasmacloud.sandbox.network.proxies import ProxyNetwork
 
 NAMESPACES = "namespaces"
 PROXIES = "proxies"

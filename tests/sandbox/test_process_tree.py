@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 
-from plasmacloud.lab.sandbox.process_tree import Orphans, relations
+from plasmacloud.sandbox.process_tree import Orphans, relations
 
 
 def start_orphan():

@@ -22,10 +22,10 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ProcessError
-from plasmacloud.lab.sandbox.disks.power_cuts import NOT_TRACKED, describe
-from plasmacloud.lab.sandbox.disks.protocol import Dropped
-from plasmacloud.lab.sandbox.network.base import Stopped, isolate
-from plasmacloud.lab.sandbox.network.namespaces import (
+from plasmacloud.sandbox.disks.power_cuts import NOT_TRACKED, describe
+from plasmacloud.sandbox.disks.protocol import Dropped
+from plasmacloud.sandbox.network.base import Stopped, isolate
+from plasmacloud.sandbox.network.namespaces import (
     COMMAND_S,
     SWITCH,
     FirstProcess,
@@ -33,7 +33,7 @@ from plasmacloud.lab.sandbox.network.namespaces import (
     namespaces_problem,
     variant,
 )
-from plasmacloud.lab.sandbox.network.processes import (
+from plasmacloud.sandbox.network.processes import (
     all_stopped,
     child_of,
     none_runs,
@@ -41,7 +41,7 @@ from plasmacloud.lab.sandbox.network.processes import (
     processes_of,
     thread_states,
 )
-from plasmacloud.lab.sandbox.tools import environment
+from plasmacloud.sandbox.tools import environment
 
 _ENTER = Path(__file__).with_name("enter.py")
 _OWN = ("unshare", "--net", "--uts", "--ipc", "--mount", "--pid", "--", sys.executable, "-I", "-S", str(_ENTER), "0")

@@ -16,9 +16,9 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError, free_ports
-from plasmacloud.lab.sandbox.network import both
-from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
-from plasmacloud.lab.sandbox.network.processes import pid_namespace, processes_of, thread_states
+from plasmacloud.sandbox.network import both
+from plasmacloud.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.sandbox.network.processes import pid_namespace, processes_of, thread_states
 
 DEADLINE_S = 20.0
 ECHO_PORT = 7
@@ -242,7 +242,7 @@ def test_cuts_and_power_are_apart(tmp_path: Path) -> None:
 STORY = """
 import asyncio, subprocess, sys, time
 from pathlib import Path
-from plasmacloud.lab.sandbox.network.machines import Machines
+from plasmacloud.sandbox.network.machines import Machines
 async def life():
     made = Machines(('a', 'b'), Path(sys.argv[1]))
     made.open()

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.lab.sandbox.disks.protocol import SyncAction, Syncs
-from plasmacloud.lab.sandbox.disks.small_disk import SmallDisk, small_disks_problem
-from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
-from plasmacloud.lab.sandbox.disks.unsynced import PAGE_BYTES, SECTOR_BYTES, changed, lost_pages, torn
+from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
+from plasmacloud.sandbox.disks.small_disk import SmallDisk, small_disks_problem
+from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+from plasmacloud.sandbox.disks.unsynced import PAGE_BYTES, SECTOR_BYTES, changed, lost_pages, torn
 
 DEADLINE_S = 20.0
 WRITER = """

@@ -4,8 +4,8 @@ import errno
 import os
 from typing import Final
 
-from plasmacloud.lab.sandbox.disks.calls import Call
-from plasmacloud.lab.sandbox.disks.write_tracker import extent_of
+from plasmacloud.sandbox.disks.calls import Call
+from plasmacloud.sandbox.disks.write_tracker import extent_of
 
 _WRITES: Final = ("write", "writev", "pwrite64", "pwritev", "pwritev2", "sendfile")
 _SPLICES: Final = ("splice", "copy_file_range")

@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.lab.sandbox.disks.protocol import SyncAction
-from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+from plasmacloud.sandbox.disks.protocol import SyncAction
+from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 
 WRITER = """
 import os, sys, time

@@ -19,12 +19,12 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.lab.sandbox.disks import dirty_pages
-from plasmacloud.lab.sandbox.disks.broken_disk import changes_file_in, needs_space
-from plasmacloud.lab.sandbox.disks.calls import Call, receive, switch_directly
-from plasmacloud.lab.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
-from plasmacloud.lab.sandbox.disks.unsynced import SECTOR_BYTES, Content, Patch, changed, lost_pages, torn
-from plasmacloud.lab.sandbox.disks.write_tracker import WriteTracker
+from plasmacloud.sandbox.disks import dirty_pages
+from plasmacloud.sandbox.disks.broken_disk import changes_file_in, needs_space
+from plasmacloud.sandbox.disks.calls import Call, receive, switch_directly
+from plasmacloud.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
+from plasmacloud.sandbox.disks.unsynced import SECTOR_BYTES, Content, Patch, changed, lost_pages, torn
+from plasmacloud.sandbox.disks.write_tracker import WriteTracker
 
 _FILE_MAX_BYTES: Final = 1 << 28
 _SECTORS_TO_TEAR: Final = 2

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.lab.sandbox.network.impairment import ImpairedLink, RelayConfig, impaired_links
+from plasmacloud.sandbox.network.impairment import ImpairedLink, RelayConfig, impaired_links
 
 SOL_PACKET: Final = 263
 PACKET_VNET_HDR: Final = 15

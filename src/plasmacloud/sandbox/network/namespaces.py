@@ -20,10 +20,10 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.lab.sandbox.network.base import LOOPBACK, DirectedLink, Network, Stopped
-from plasmacloud.lab.sandbox.network.impairment import Carried, RelayConfig
-from plasmacloud.lab.sandbox.tools import environment
 from plasmacloud.postgres.privileges import NAMESPACE
+from plasmacloud.sandbox.network.base import LOOPBACK, DirectedLink, Network, Stopped
+from plasmacloud.sandbox.network.impairment import Carried, RelayConfig
+from plasmacloud.sandbox.tools import environment
 
 SUBNET = "10.77.0"
 SWITCH = "switch"
@@ -202,7 +202,7 @@ class NamespaceNetwork(Network):
         if self._relay is None:
             self._relay = await asyncio.create_subprocess_exec(
                 *self._enter(SWITCH),
-                *(sys.executable, "-m", "plasmacloud.lab.sandbox.network.relay"),
+                *(sys.executable, "-m", "plasmacloud.sandbox.network.relay"),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env=environment(),

@@ -16,10 +16,10 @@ from collections.abc import Iterable, Iterator
 from mmap import MAP_ANONYMOUS, PROT_WRITE
 from typing import Final
 
-from plasmacloud.lab.sandbox.disks.calls import Call
-from plasmacloud.lab.sandbox.disks.launch import RWF_SYNCS
-from plasmacloud.lab.sandbox.disks.protocol import Dropped
-from plasmacloud.lab.sandbox.disks.undo_log import UndoLog
+from plasmacloud.sandbox.disks.calls import Call
+from plasmacloud.sandbox.disks.launch import RWF_SYNCS
+from plasmacloud.sandbox.disks.protocol import Dropped
+from plasmacloud.sandbox.disks.undo_log import UndoLog
 
 LOG_LIMIT_BYTES: Final = 256 << 20
 """A file with more overwritten bytes than this counts as written back."""

@@ -7,7 +7,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from plasmacloud.lab.sandbox.disks.unsynced import Patch
+from plasmacloud.sandbox.disks.unsynced import Patch
 
 _CHUNK_BYTES: Final = 1 << 20
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from plasmacloud.lab.sandbox.network.impairment import Carried, Impairment
+from plasmacloud.sandbox.network.impairment import Carried, Impairment
 
 LOOPBACK = "127.0.0.1"
 

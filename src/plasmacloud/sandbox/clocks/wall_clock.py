@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from plasmacloud.lab.sandbox.clocks.vdso import MACHINE, patches
+from plasmacloud.sandbox.clocks.vdso import MACHINE, patches
 
 
 class Library(NamedTuple):

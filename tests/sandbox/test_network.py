@@ -15,7 +15,7 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.sandbox.network import (
+from plasmacloud.sandbox.network import (
     MECHANISMS,
     NAMESPACES,
     PROXIES,
@@ -27,10 +27,10 @@ from plasmacloud.lab.sandbox.network import (
     isolate,
     make_network,
 )
-from plasmacloud.lab.sandbox.network import namespaces as namespaces_module
-from plasmacloud.lab.sandbox.network.impairment import ImpairedLink, Impairment
-from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem, read_counters
-from plasmacloud.lab.sandbox.network.proxies import ProxyNetwork
+from plasmacloud.sandbox.network import namespaces as namespaces_module
+from plasmacloud.sandbox.network.impairment import ImpairedLink, Impairment
+from plasmacloud.sandbox.network.namespaces import namespaces_problem, read_counters
+from plasmacloud.sandbox.network.proxies import ProxyNetwork
 
 DEADLINE_S = 20.0
 ECHO = """
@@ -299,7 +299,7 @@ def test_namespaces_end_with_the_process_that_made_them(tmp_path: Path) -> None:
     made(NAMESPACES, tmp_path)
     (port,) = free_ports(1)
     text = (
-        "import sys, time; from pathlib import Path; from plasmacloud.lab.sandbox.network import make_network\n"
+        "import sys, time; from pathlib import Path; from plasmacloud.sandbox.network import make_network\n"
         f"network = make_network('namespaces', {{'a': (), 'b': ({port},)}}, Path({str(tmp_path)!r}))\n"
         "network.open(); print('open', flush=True); time.sleep(60)"
     )

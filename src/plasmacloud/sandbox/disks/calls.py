@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from plasmacloud.lab.sandbox.disks.launch import call_numbers
+from plasmacloud.sandbox.disks.launch import call_numbers
 
 _RECEIVE: Final = 0xC0502100
 _SEND: Final = 0xC0182101

@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.lab.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES
-from plasmacloud.lab.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
+from plasmacloud.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES
+from plasmacloud.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
 
 _LAUNCH: Final = Path(__file__).with_name("launch.py")
 _ANSWER_S: Final = 20.0
@@ -37,7 +37,7 @@ class SupervisedSyncs:
         self._control.setblocking(False)
         self._turn = asyncio.Lock()
         fds = theirs.fileno(), starts.fileno()
-        argv = [sys.executable, "-m", "plasmacloud.lab.sandbox.disks.supervisor", *map(str, fds)]
+        argv = [sys.executable, "-m", "plasmacloud.sandbox.disks.supervisor", *map(str, fds)]
         self._process = ManagedProcess("the disk supervisor", argv, log_path=log, pass_fds=fds)
         try:
             self._process.start()

@@ -3,8 +3,8 @@
 Both implement `Network`, so a scenario specifies what to cut without knowing the mechanism.
 """
 
-from plasmacloud.lab.sandbox.network.base import DirectedLink, Network, Stopped, both, isolate
-from plasmacloud.lab.sandbox.network.selection import MECHANISMS, NAMESPACES, PROXIES, choose, make_network
+from plasmacloud.sandbox.network.base import DirectedLink, Network, Stopped, both, isolate
+from plasmacloud.sandbox.network.selection import MECHANISMS, NAMESPACES, PROXIES, choose, make_network
 
 __all__ = [
     "MECHANISMS",

@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.lab.sandbox.disks.protocol import Dropped
-from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+from plasmacloud.sandbox.disks.protocol import Dropped
+from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 
 NOT_TRACKED: Final = Dropped(problem="this scenario does not track writes")
 
