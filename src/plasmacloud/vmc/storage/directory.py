@@ -9,6 +9,8 @@
     DIR/disks/VM-UUID@NAME.raw    another volume
     DIR/disks/VM-UUID.json        the disk's metadata (`DiskMetadata`), such as the highest generation seen
 
+``VM`` is the VM's full name, so outside the project ``default`` it contains an ``@`` of its own.
+
 Beside each volume are its change log (``.changes``) and, during a resync, its stage (``.stage``). A volume that is
 still being created has the suffix ``.new``, and is renamed when it is complete.
 """
@@ -29,6 +31,8 @@ from plasmacloud.base.files.durable_file import sync_directory
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
+_DISK = re.compile(r".+-[0-9a-f]{8}")
+_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|staged?|json|json\.new|aside-\d+)")
 _NOTES_BYTES = 512
 _ENDING_S = 3.0
 """How long to wait for the lock. The child processes of a killed server exit within this time."""
@@ -146,11 +150,27 @@ class PoolDirectory:
 
     def volumes(self) -> dict[str, dict[str, int]]:
         """Return the sizes of all volumes, by disk and name. Raises ``OSError``."""
-        found: dict[str, dict[str, int]] = {}
+        sizes: dict[str, dict[str, int]] = {}
         for path in self._disks.glob("*.raw"):
-            disk, _, volume = path.stem.partition("@")
-            found.setdefault(disk, {})[volume] = path.stat().st_size
-        return found
+            disk, volume = self._disk_and_volume(path.stem)
+            sizes.setdefault(disk, {})[volume] = path.stat().st_size
+        return sizes
+
+    def _disk_and_volume(self, stem: str) -> tuple[str, str]:
+        """Return the arguments of `path` that give a file name with this stem.
+
+        A stem with one ``@`` is either ``VM-UUID@VOLUME`` or ``VM@PROJECT-UUID``. Names of VMs and volumes may
+        themselves end like a UUID. The files then decide, because only a disk has metadata.
+        """
+        disk, separator, volume = stem.rpartition("@")
+        if not separator:
+            return stem, ""
+        if "@" in disk:
+            return disk, volume
+        if (self._disks / f"{stem}.json").exists():
+            return stem, ""
+        has_disk = any((self._disks / f"{disk}{suffix}").exists() for suffix in (".json", ".raw"))
+        return (stem, "") if _DISK.fullmatch(volume) and not has_disk else (disk, volume)
 
     def exists(self, disk: str) -> bool:
         """Return whether the disk exists and is complete."""
@@ -198,9 +218,13 @@ class PoolDirectory:
         """Delete a disk and then its metadata. Raises ``OSError``."""
         self.check_lock()
         path = self.path(disk)
-        own = [path.with_suffix(suffix) for suffix in (".raw", ".new", ".changes", ".stage", ".staged", ".json")]
-        for gone in (*self._disks.glob(f"{disk}@*"), *own):
-            gone.unlink(missing_ok=True)
+        last = (path, path.with_suffix(".json"))  # These identify the other files if the removal is interrupted.
+        for file in list(self._disks.glob(f"{disk}[@.]*")):
+            name = _FILE.fullmatch(file.name)
+            if name and file not in last and self._disk_and_volume(name[1])[0] == disk:
+                file.unlink(missing_ok=True)
+        for file in last:
+            file.unlink(missing_ok=True)
         self.sync()
 
     def space(self) -> tuple[int, int]:
