@@ -2,10 +2,10 @@
 
 import os
 import platform
-from importlib import metadata
 
 import click
 
+from plasmacloud import __version__
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -17,7 +17,7 @@ def version(settings: Settings) -> None:
     """Print the PlasmaCloud and Python versions, and whether compiled modules are in use."""
     from plasmacloud.base.compiled import will_compiled_be_used
 
-    number, python = metadata.version("plasmacloud"), platform.python_version()
+    number, python = __version__, platform.python_version()
     modules = "compiled" if will_compiled_be_used(os.environ) else "python"
     if settings.output == "table":
         click.echo(f"plasma {number} (Python {python}, ChainFire modules: {modules})")

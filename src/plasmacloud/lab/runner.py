@@ -6,7 +6,6 @@ and the observations made so far are kept.
 
 import asyncio
 import gc
-import importlib.metadata
 import os
 import shutil
 import sys
@@ -16,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.files.directories import contents
 from plasmacloud.base.logging import configure_logging, get_logger
@@ -66,8 +66,7 @@ def run_plans(plans: Sequence[ScenarioPlan], root: Path, seed: int, display: Pla
     """Run all plans in order and write evidence, report and manifest below ``root``, which is empty."""
     names = [directory_name(plan) for plan in plans]
     assert len(set(names)) == len(names), "a scenario is planned twice on one target"
-    version = importlib.metadata.version("plasmacloud")
-    info = describe_run(command_line(), seed, root, names, version)
+    info = describe_run(command_line(), seed, root, names, __version__)
     (root / RUN).write_bytes(msgspec.json.format(msgspec.json.encode(info), indent=1) + b"\n")
     display.open(plans)
     try:

@@ -1,6 +1,5 @@
 """The ChainFire target, started with the same commands that an operator uses."""
 
-import importlib.metadata
 import importlib.util
 import shlex
 import sys
@@ -8,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from plasmacloud import __version__
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.plan import Traits
@@ -52,7 +52,7 @@ class ChainFire(Target):
         return None
 
     def version(self) -> str:
-        return f"plasmacloud {importlib.metadata.version('plasmacloud')}"
+        return f"plasmacloud {__version__}"
 
     def traits(self) -> Traits:
         return Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=300)

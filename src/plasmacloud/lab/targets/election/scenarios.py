@@ -1,9 +1,9 @@
 """Base class and report helpers for the suites that run election servers on a private PostgreSQL."""
 
-import importlib.metadata
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.suite import Suite
@@ -46,10 +46,9 @@ class ElectionSuite(Suite):
         shortened: str = "",
     ) -> ScenarioPlan:
         """Build the plan of an election suite. ``options`` are added to the common options (ports and programs)."""
-        version = importlib.metadata.version("plasmacloud")
         return ScenarioPlan(
             target=self.target,
-            target_version=f"plasmacloud {version} on {find_usable(request.postgres)}",
+            target_version=f"plasmacloud {__version__} on {find_usable(request.postgres)}",
             traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=1500),
             scenario=self.name,
             trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
