@@ -109,6 +109,7 @@ def lab() -> None:
 @click.option(
     "--threshold", "thresholds", multiple=True, metavar="SCENARIO.NAME=VALUE", help="Change a threshold; repeatable."
 )
+@click.option("--untimed", is_flag=True, help="Judge safety and eventual recovery, but not speed. For busy machines.")
 @click.option(
     "--port-base",
     type=click.IntRange(1024, 65_534),
@@ -175,6 +176,7 @@ def run(
     store: str,
     released: Path | None,
     live: bool,
+    untimed: bool = False,
 ) -> None:
     """Run SCENARIOs (default: all) and write an evidence directory.
 
@@ -186,6 +188,7 @@ def run(
     from plasmacloud.lab.engine.run_request import RunRequest
     from plasmacloud.lab.planner import make_plans
     from plasmacloud.lab.report.baseline import read_baseline
+    from plasmacloud.lab.untimed import without_time_limits
 
     if quick and preset not in ("full", "quick"):
         raise click.UsageError("--quick and --preset are mutually exclusive")
@@ -214,6 +217,8 @@ def run(
         minutes=minutes,
     )
     plans, remarks = make_plans(request)
+    if untimed:
+        plans = [without_time_limits(plan, request) for plan in plans]
     earlier = read_baseline(baseline) if baseline is not None else None
     _check_baseline(earlier, needed=fail_if_slower)
     ready_s = dict(require_service(name, plans) for name in dict.fromkeys(targets) if name.endswith(".toml"))

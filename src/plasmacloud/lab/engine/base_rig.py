@@ -61,8 +61,10 @@ class BaseRig:
         """Set the activity that the live display shows."""
         self.progress.doing = what
 
-    async def traffic(self, count: int, *, timeout: float = _TRAFFIC_S) -> None:
+    async def traffic(self, count: int, *, timeout: float | None = None) -> None:
         """Wait for ``count`` more acknowledged writes. A timeout is not an error here: the checks count traffic."""
+        if timeout is None:
+            timeout = self.plan.recovery_deadline_s if self.plan.untimed else _TRAFFIC_S
         target = self.workload.acknowledged + count
         await self.workload.wait(lambda: self.workload.acknowledged >= target, timeout=timeout)
 

@@ -16,6 +16,8 @@ TARGET_FILE: Final = "target_file"
 """Plan option that holds the text of a user's target file."""
 UNCUT: Final = "no_cuts"
 """Plan option that holds the reason why the target's network cannot be partitioned on this machine."""
+UNTIMED: Final = "untimed"
+"""Plan option that is present if the run does not judge speed."""
 
 
 class Traits(msgspec.Struct, frozen=True):
@@ -75,6 +77,11 @@ class ScenarioPlan(msgspec.Struct, frozen=True):
     def resolution_ms(self) -> float:
         """The interval between write attempts across all clients, which limits the precision of outage times."""
         return 1000 / self.rate_per_s
+
+    @property
+    def untimed(self) -> bool:
+        """Whether the run judges only safety and eventual recovery, so that observers may poll less often."""
+        return UNTIMED in self.options
 
     def threshold(self, name: str) -> float:
         """Return a threshold of the scenario. A missing one means a bug in the scenario or damaged evidence."""

@@ -60,7 +60,7 @@ class Rig(BaseRig):
         self.cluster = cluster
         self.rng = random.Random(f"{plan.seed}/{plan.target}/{plan.scenario}")
         self.workload: Workload = Workload(cluster, recorder, plan)
-        self.watcher = StatusPoller(cluster, recorder)
+        self.watcher = StatusPoller(cluster, recorder, untimed=plan.untimed)
         self.ended_pids: set[int] = set()  # processes that a fault has terminated
         self._barriers = 0
         self._barrier_revision = 0

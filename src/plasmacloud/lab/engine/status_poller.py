@@ -30,10 +30,12 @@ class WaitTimeout(PlasmaError):
 class StatusPoller:
     """Polls the status of all nodes. ``latest`` holds the latest response of each running node."""
 
-    def __init__(self, cluster: Cluster, recorder: Recorder) -> None:
+    def __init__(self, cluster: Cluster, recorder: Recorder, *, untimed: bool = False) -> None:
         self._cluster = cluster
         self._recorder = recorder
         self._calm_s, self._fast_s = cluster.target.polls_s or (CALM_S, FAST_S)
+        if untimed:
+            self._fast_s = self._calm_s
         self._interval_s = self._calm_s
         self._changes = ChangeSignal()
         self._tasks: list[asyncio.Task[None]] = []

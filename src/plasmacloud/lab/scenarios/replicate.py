@@ -23,7 +23,10 @@ class WriteReplicateCommit(Scenario):
     async def drive(self, rig: Rig) -> None:
         await start_under_load(rig)
         await rig.begin_trial(1)
-        await asyncio.sleep(rig.plan.load_s)
+        if rig.plan.untimed:
+            await rig.traffic(int(rig.plan.threshold("traffic_min")))
+        else:
+            await asyncio.sleep(rig.plan.load_s)
         await rig.finish(KEY_PREFIX)
 
     def judge(self, case: Case) -> list[Check]:
