@@ -14,6 +14,8 @@ from plasmacloud.base import logging
 from plasmacloud.base.compiled import VARIABLE
 from quick_tests import RULE, QuickTests
 from scheduling import computes
+from support.fork_server import kernel
+from support.fork_server.plugin import ForkServer
 
 # With its fork support, grpcio restarts its threads in every child that a test starts. They abort the child when it
 # closes the inherited descriptors before exec. No test uses grpcio in a forked child.
@@ -49,6 +51,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help=RULE)
     parser.addoption("--all", action="store_true", help="also run the tests that are marked `extended`, as CI does")
     parser.addoption("--failed-to", type=Path, metavar="FILE", help="write the ids of the failed tests, one per line")
+    parser.addoption(
+        "--real-starts", action="store_true", help="start every process with exec, without the fork server"
+    )
     parser.addoption("--record-costs", action="store_true", help="update tests/module_costs.json from this run")
 
 
@@ -127,3 +132,5 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Worker(workerinput) if workerinput else Controller(), "parallel-run")
     if config.getoption("quick"):
         config.pluginmanager.register(QuickTests(config.rootpath), "quick-tests")
+    elif kernel.is_supported() and not config.getoption("real_starts") and not config.getoption("numprocesses", None):
+        config.pluginmanager.register(ForkServer(preload=hasattr(config, "workerinput")), "fork-server")

@@ -7,13 +7,15 @@ ever signalled through the PID it was started with, while that child has not bee
 import asyncio
 import contextlib
 import ctypes
+import functools
 import os
 import signal
 import socket
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.files.child_log import open_child_log
@@ -23,6 +25,20 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _POLL_S = 0.005
 _libc = ctypes.CDLL(None, use_errno=True)
+
+Launcher = Callable[..., subprocess.Popen[bytes]]
+_launcher: Launcher | None = None
+
+
+def launch(argv: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Start a child with the options of `subprocess.Popen`. A ``preexec_fn`` must be picklable; see `use_launcher`."""
+    return (_launcher or subprocess.Popen)(argv, **options)
+
+
+def use_launcher(launcher: Launcher | None) -> None:
+    """Let `launch` call ``launcher``, or `subprocess.Popen` again. The tests install a fork server in this way."""
+    global _launcher
+    _launcher = launcher
 
 
 class ProcessError(PlasmaError):
@@ -90,7 +106,7 @@ class ManagedProcess:
         parent = os.getpid()
         with open_child_log(self.log_path) as log:
             try:
-                self._child = subprocess.Popen(
+                self._child = launch(
                     self.argv,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
@@ -99,7 +115,7 @@ class ManagedProcess:
                     cwd=self.cwd,
                     pass_fds=self.pass_fds,
                     start_new_session=True,
-                    preexec_fn=lambda: die_with_parent(parent),
+                    preexec_fn=functools.partial(die_with_parent, parent),
                 )
             except OSError as error:
                 raise ProcessError(f"cannot start {self.name}: {self.argv[0]}: {error.strerror}") from error

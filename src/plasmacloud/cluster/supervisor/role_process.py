@@ -6,6 +6,7 @@ So a held lock means that the role is running, and the file identifies its proce
 
 import contextlib
 import fcntl
+import functools
 import os
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.child_log import open_child_log
+from plasmacloud.base.process import launch
 
 
 class RoleProcess:
@@ -55,15 +57,9 @@ class RoleProcess:
 
     def start(self, argv: Sequence[str], environment: Mapping[str, str]) -> None:
         """Start the process with ``environment`` added to ours. Raises `ConfigError` on failure."""
-
-        def own() -> None:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.truncate(lock.fileno(), 0)
-            os.pwrite(lock.fileno(), str(os.getpid()).encode(), 0)
-
         try:
             with self._file.open("ab") as lock, open_child_log(self.log) if self.log else nullcontext() as output:
-                self._child = subprocess.Popen(
+                self._child = launch(
                     argv,
                     env={**os.environ, **environment},
                     stdin=subprocess.DEVNULL,
@@ -71,7 +67,7 @@ class RoleProcess:
                     stderr=output,
                     pass_fds=(lock.fileno(),),
                     start_new_session=True,
-                    preexec_fn=own,
+                    preexec_fn=functools.partial(_take_lock, lock.fileno()),
                 )
         except (OSError, subprocess.SubprocessError) as error:
             raise ConfigError(f"cannot start {self.name}: {error}") from error
@@ -105,6 +101,13 @@ class RoleProcess:
         except BlockingIOError:
             return False
         return True
+
+
+def _take_lock(descriptor: int) -> None:
+    """Lock the role's file and write this process's PID to it. This runs between fork and exec."""
+    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    os.truncate(descriptor, 0)
+    os.pwrite(descriptor, str(os.getpid()).encode(), 0)
 
 
 def _read(pid: int, file: str) -> list[str]:

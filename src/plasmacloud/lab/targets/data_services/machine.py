@@ -3,12 +3,12 @@
 When either process exits, both are stopped, the service first.
 """
 
+import functools
 import os
 import signal
-import subprocess
 import sys
 
-from plasmacloud.base.process import die_with_parent
+from plasmacloud.base.process import die_with_parent, launch
 
 _STOP_S = 10.0
 
@@ -17,7 +17,7 @@ def main(words: list[str]) -> int:
     """Run both commands and return the exit status of the one that exits first."""
     at, parent = words.index("--"), os.getpid()
     store, service = (
-        subprocess.Popen([sys.executable, "-m", "plasmacloud", *each], preexec_fn=lambda: die_with_parent(parent))
+        launch([sys.executable, "-m", "plasmacloud", *each], preexec_fn=functools.partial(die_with_parent, parent))
         for each in (words[:at], words[at + 1 :])
     )
     signal.signal(signal.SIGTERM, lambda *_: service.terminate())
