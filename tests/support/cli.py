@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from click.testing import CliRunner
 
-from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.process import ManagedProcess, launch
 from plasmacloud.cli.main import cli
 from support.wait import DEADLINE_S
 
@@ -39,16 +39,15 @@ def invoke(*args, input=None, env=None):
 def run_process(*args, input=None, env=None, timeout=DEADLINE_S, text=True, **options):
     """Run a command as a process and return its `CompletedProcess`. Prefer `invoke`, which is much cheaper."""
     argv = [*PLASMA, *map(str, args)]
-    return subprocess.run(
-        argv,
-        input=input,
-        env=_environment(env),
-        timeout=timeout,
-        text=text,
-        capture_output=True,
-        check=False,
-        **options,
-    )
+    streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    if input is not None:
+        streams["stdin"] = subprocess.PIPE
+    with launch(argv, env=_environment(env), text=text, **(streams | options)) as process:
+        try:
+            stdout, stderr = process.communicate(input, timeout)
+        finally:
+            process.kill()
+    return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
 
 
 def start_process(*args, log_path, env=None, cwd=None):
