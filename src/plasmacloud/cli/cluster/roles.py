@@ -1,6 +1,7 @@
 """Validation of role configurations against their commands' flags, and building of the roles' command lines."""
 
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from itertools import chain, pairwise, starmap
@@ -57,10 +58,20 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
                 stops_within_s=kind.stops_within_s(flags),
                 has_guests=name == "host",
                 trial_flags=("--hold-cluster-version",) if name == "store" else (),
+                wrapper=_wrapper(name),
                 metrics=f"{url_of(flags, kind.page)}/metrics" if kind.page else "",
             )
         )
     return roles
+
+
+def _wrapper(role: str) -> tuple[str, ...]:
+    """Return the command in ``PLASMA_WRAP_ROLE``, through which the lab observes a role's disk writes."""
+    variable = f"PLASMA_WRAP_{role.upper()}"
+    try:
+        return tuple(shlex.split(os.environ.get(variable, "")))
+    except ValueError as error:
+        raise ConfigError(f"{variable} is not a valid command line: {error}") from error
 
 
 def unit_drop_in(roles: Sequence[Role]) -> str:

@@ -51,7 +51,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
 
     ``argv`` is its command line, and ``environment`` carries secrets that must not appear there. ``metrics`` is the URL
     of its metrics, if any. ``has_guests`` means that stopping it stops VMs. ``trial_flags`` are added while a release
-    is on trial, to keep a rollback possible.
+    is on trial, to keep a rollback possible. ``wrapper`` is a command that executes ``argv`` in its own process.
     """
 
     name: str
@@ -62,6 +62,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     metrics: str = ""
     has_guests: bool = False
     trial_flags: tuple[str, ...] = ()
+    wrapper: tuple[str, ...] = ()
 
     def command(self, release: Release) -> tuple[str, ...]:
         """Return ``argv`` with the interpreter and trial flags of the given release."""
@@ -268,10 +269,10 @@ class Supervisor:
         self._publish()
 
     def _start(self, name: str, now: float) -> None:
-        process = self._processes[name]
+        role, process = self._roles[name], self._processes[name]
         self._supervision.started(name, now)
         try:
-            process.start(self._roles[name].command(self._release), self._roles[name].environment)
+            process.start((*role.wrapper, *role.command(self._release)), role.environment)
         except ConfigError as error:
             wait_s = self._supervision.ended(name, error.exit_code, str(error), now)
             log.error("cannot start role", role=name, reason=str(error), again_in=format_duration(wait_s))

@@ -2,7 +2,8 @@
 
 A seccomp filter stops the program, and every process that it starts, in each fsync and fdatasync. The descriptor on
 which the supervisor receives these calls is sent through the socket ``FD``, together with ``REGISTRATION``. Then this
-process becomes the command. ``FEATURES`` is a comma-separated list of the constants below.
+process becomes the command. ``FEATURES`` is a comma-separated list of the constants below. For a program that
+inherits no descriptor from the lab, ``FD`` is the path of a socket.
 
 This file uses only the standard library, because it runs before every supervised program.
 """
@@ -14,7 +15,7 @@ import signal
 import socket
 import struct
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 TRACK_WRITES = "track-writes"
 """Also stop the program in every call that changes the contents of a file or makes them durable."""
@@ -126,9 +127,26 @@ def _allow_inspection(supervisor: socket.socket) -> None:
     _libc.prctl(_PR_SET_PTRACER, ctypes.c_ulong(lab), 0, 0, 0)
 
 
+def at_path(operation: Callable[[str], None], path: str) -> None:
+    """Bind or connect a socket to a path, even if it is longer than a socket address may be."""
+    directory = os.open(os.path.dirname(path), os.O_PATH)
+    try:
+        operation(f"/proc/self/fd/{directory}/{os.path.basename(path)}")
+    finally:
+        os.close(directory)
+
+
+def _connect(fd_or_path: str) -> socket.socket:
+    if fd_or_path.isdecimal():
+        return socket.socket(fileno=int(fd_or_path))
+    supervisor = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    at_path(supervisor.connect, fd_or_path)
+    return supervisor
+
+
 def main() -> None:
     fd, features, registration, *command = sys.argv[1:]
-    with socket.socket(fileno=int(fd)) as supervisor:
+    with _connect(fd) as supervisor:
         _allow_inspection(supervisor)
         listener = install(os.uname().machine, features.split(","))
         socket.send_fds(supervisor, [os.fsencode(registration)], [listener])

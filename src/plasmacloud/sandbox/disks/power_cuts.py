@@ -21,12 +21,12 @@ class PowerCuts:
         self._log = logs / "supervisor.log"
         self._otherwise = NOT_TRACKED
 
-    def enable(self, *, failing_syncs: bool = False) -> None:
+    def enable(self, *, failing_syncs: bool = False, socket_path: Path | None = None) -> None:
         """Start the supervisor. This must happen on the main thread, before the first call of `inside`."""
         if (problem := syncs_problem()) is not None:
             self._otherwise = Dropped(problem=problem)
         else:
-            self.supervisor = SupervisedSyncs(self._log, failing_syncs=failing_syncs)
+            self.supervisor = SupervisedSyncs(self._log, failing_syncs=failing_syncs, socket_path=socket_path)
 
     def inside(self, node: str, *directories: Path, io_uring: bool = False) -> tuple[str, ...]:
         """Return the wrapper arguments for a command that keeps a node's data in ``directories``.

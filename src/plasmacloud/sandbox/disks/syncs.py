@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES
+from plasmacloud.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES, at_path
 from plasmacloud.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
 
 _LAUNCH: Final = Path(__file__).with_name("launch.py")
@@ -27,13 +27,20 @@ _POLL_S: Final = 0.005
 class SupervisedSyncs:
     """One supervisor process for all nodes of a cluster, running until `close`.
 
-    Set ``failing_syncs`` if syncs will be delayed or made to fail, rather than only observed.
+    Set ``failing_syncs`` if syncs will be delayed or made to fail, rather than only observed. With a
+    ``socket_path``, commands reach the supervisor there and need not inherit `nodes`.
     """
 
-    def __init__(self, log: Path, *, failing_syncs: bool = True) -> None:
+    def __init__(self, log: Path, *, failing_syncs: bool = True, socket_path: Path | None = None) -> None:
         self._failing_syncs = failing_syncs
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.nodes, starts = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        if socket_path is None:
+            self.nodes, starts = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._address = str(self.nodes.fileno())
+        else:
+            self.nodes, starts = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(2))
+            self._address = str(socket_path.absolute())
+            at_path(starts.bind, self._address)
         self._control.setblocking(False)
         self._turn = asyncio.Lock()
         fds = theirs.fileno(), starts.fileno()
@@ -54,7 +61,7 @@ class SupervisedSyncs:
         wanted = {TRACK_WRITES: bool(directories), SEPARATE_SYNCS: self._failing_syncs, NO_IO_URING: not io_uring}
         features = ",".join(feature for feature, on in wanted.items() if on)
         registration = msgspec.json.encode(Registration(node, tuple(str(each.resolve()) for each in directories)))
-        return sys.executable, "-I", "-S", str(_LAUNCH), str(self.nodes.fileno()), features, registration.decode()
+        return sys.executable, "-I", "-S", str(_LAUNCH), self._address, features, registration.decode()
 
     async def power_off(self, node: str) -> Syncs:
         """Wait until the killed processes of a node have ended, then remove what never reached its disk."""

@@ -25,6 +25,18 @@ def processes_of(namespace: int) -> list[int]:
     return sorted(found)
 
 
+def outside_pid(namespace: int, inside: int) -> int | None:
+    """Return the PID that a process of a PID namespace has outside it, or None if there is no such process."""
+    for pid in processes_of(namespace):
+        try:
+            status = Path(f"/proc/{pid}/status").read_bytes()
+        except OSError:
+            continue
+        if int(status.partition(b"\nNSpid:")[2].partition(b"\n")[0].split()[-1]) == inside:
+            return pid
+    return None
+
+
 def child_of(pid: int) -> int | None:
     """Return the first child of a process, or None if it has none."""
     for entry in os.listdir("/proc"):

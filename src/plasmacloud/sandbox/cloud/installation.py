@@ -1,0 +1,109 @@
+"""The files and store records that `plasma cluster init` and `join` leave, generated for a whole cloud at once.
+
+A test compares them with those of the real commands. Certificates are also valid for 127.0.0.1, so that clients
+outside the machines can use forwarded ports.
+"""
+
+import shutil
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from plasmacloud.base import pki
+from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.files.machine_roster import read_roster, roster_file, write_roster
+from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
+from plasmacloud.sandbox.network.base import LOOPBACK
+
+_PREFIX: Final = "/plasmacloud/cluster/v1/"
+
+
+def install(cloud: CloudPlan, *, bootstrap: bool) -> None:
+    """Write every machine's configuration, and the certificates that are missing. Raises `ConfigError`.
+
+    With ``bootstrap``, the founder creates a new store.
+    """
+    if cloud.tls:
+        _issue_certificates(cloud)
+    for machine in cloud.machines:
+        write_config(cloud, machine, bootstrap=bootstrap and machine is cloud.founder)
+        roster = roster_file(machine.pki / f"{machine.name}.crt")
+        if cloud.is_closed and not roster.exists():
+            known = [machine] if machine is cloud.founder else cloud.machines
+            write_roster(roster, {_key(each): each.name for each in known})
+
+
+def write_config(cloud: CloudPlan, machine: MachinePlan, *, bootstrap: bool = False) -> None:
+    """Write a machine's ``server.toml``."""
+    seeds = cloud.store_machines if cloud.has_static_store else (cloud.founder,)
+    settings = {
+        "name": machine.name,
+        "address": machine.address,
+        "data-dir": machine.directory,
+        **({"pki": machine.pki} if cloud.tls else {"insecure": True}),
+        "endpoints": [seed.store_endpoint for seed in seeds],
+        **machine.settings,
+    }
+    defaults: dict[str, dict[str, Any]] = {}
+    if not cloud.has_static_store:
+        defaults["store"] = {"bootstrap": True} if bootstrap else {"join": settings["endpoints"]}
+    if cloud.is_closed:
+        defaults["metrics"] = {"iam": True}
+        if "token-file" not in machine.roles.get("api", {}):
+            defaults["api"] = {"iam": True}
+        if "identity" in machine.roles:
+            defaults["console"] = {"iam": True}
+    tables = (f"\n[{role}]\n{_toml({**defaults.get(role, {}), **keys})}" for role, keys in machine.roles.items())
+    machine.config.parent.mkdir(parents=True, exist_ok=True)
+    write_durably(machine.config, (_toml(settings) + "".join(tables)).encode())
+
+
+def store_records(cloud: CloudPlan) -> dict[str, str]:
+    """Return the keys and values that admit the machines to the cluster and, if the plan says so, close it."""
+    records = {
+        f"{_PREFIX}machines/{machine.name}": {
+            "name": machine.name,
+            "address": machine.address,
+            "key": _key(machine) if cloud.tls else "",
+            "roles": [role for role in machine.roles if role != "cluster"],
+            "since_ns": time.time_ns(),
+        }
+        for machine in cloud.machines
+    }
+    if cloud.is_closed:
+        records[f"{_PREFIX}closed"] = {}
+    return {key: msgspec.json.encode(value).decode() for key, value in records.items()}
+
+
+def admits_all(cloud: CloudPlan, machine: MachinePlan) -> bool:
+    """Return whether a machine's servers accept connections from all machines of the cloud."""
+    if not cloud.is_closed:
+        return True
+    roster = read_roster(roster_file(machine.pki / f"{machine.name}.crt"))
+    return {each.name for each in cloud.machines} <= set(roster.values())
+
+
+def _issue_certificates(cloud: CloudPlan) -> None:
+    authority = cloud.founder.pki
+    if not (authority / "ca.crt").exists():
+        pki.init_authority(authority)
+    for machine in cloud.machines:
+        if (machine.pki / f"{machine.name}.crt").exists():
+            continue
+        request = pki.request_certificate(machine.pki, machine.name)
+        if machine is not cloud.founder:
+            for name in ("ca.crt", "ca.key") if "store" in machine.roles else ("ca.crt",):
+                shutil.copy(authority / name, machine.pki)
+        certificate = pki.sign_request(authority, request, [machine.address, machine.name, LOOPBACK])
+        pki.install(machine.pki, machine.name, certificate)
+
+
+def _key(machine: MachinePlan) -> str:
+    return pki.key_digest(machine.pki / f"{machine.name}.crt")
+
+
+def _toml(values: Mapping[str, Any]) -> str:
+    """Format ``key = value`` lines. JSON strings, numbers, lists and booleans are also valid TOML."""
+    return "".join(f"{key} = {msgspec.json.encode(value, enc_hook=str).decode()}\n" for key, value in values.items())

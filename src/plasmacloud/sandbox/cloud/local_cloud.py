@@ -1,0 +1,185 @@
+"""A running local cloud: forming it, entering an operator's commands, and switching its machines off and on."""
+
+import asyncio
+import itertools
+import secrets
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.sandbox.cloud.installation import admits_all, install, store_records, write_config
+from plasmacloud.sandbox.cloud.plan import CloudPlan
+from plasmacloud.sandbox.cloud.server import Server
+from plasmacloud.sandbox.network.machines import Machines, PowerOff
+
+ADMINISTRATOR: Final = "admin"
+_POLL_S: Final = 0.1
+_ERROR_CHARACTERS: Final = 500
+_COMMAND_SETTINGS: Final = {"PLASMA_TIMEOUT": "30s"}
+"""The machines share one disk, so a stall of it stops every store member at once. Commands wait that out."""
+
+
+class CloudError(PlasmaError):
+    """A machine did not become ready, or a command failed."""
+
+
+class CommandResult(NamedTuple):
+    """The exit status of a command, and its standard output and standard error combined."""
+
+    status: int
+    output: str
+
+
+class LocalCloud:
+    """Runs a `CloudPlan` on open ``machines``, which the caller closes, or on loopback addresses if there are none.
+
+    ``logs`` receives each supervisor's log. ``timeout_s`` limits every wait and every command.
+    """
+
+    def __init__(
+        self, plan: CloudPlan, logs: Path, machines: Machines | None = None, *, timeout_s: float = 180.0
+    ) -> None:
+        self.plan = plan
+        self.machines = machines
+        self.timeout_s = timeout_s
+        self.servers = {each.name: Server(each, machines, logs / f"{each.name}-server.log") for each in plan.machines}
+        self.password_file = plan.founder.config.with_name("admin-password")
+        """The password of `ADMINISTRATOR`, who exists if the cloud is closed and has the identity role."""
+        self._command_numbers = itertools.count(1)
+
+    async def start(self) -> None:
+        """Write the configuration, start all machines and wait until they are ready. Raises `CloudError`.
+
+        A new cloud forms as an installed one does: the founder starts the store and admits the others, which join.
+        Existing data is kept, and an interrupted start is completed.
+        """
+        plan, founder = self.plan, self.servers[self.plan.founder.name]
+        formed = plan.founder.config.with_name("formed")
+        is_new = not formed.exists()
+        install(plan, bootstrap=is_new)
+        first = [founder] if is_new and not plan.has_static_store else list(self.servers.values())
+        for server in first:
+            server.start()
+        if is_new:
+            await self._admit_machines(founder)
+            write_config(plan, plan.founder)
+            formed.touch()
+        for server in self.servers.values():
+            if server not in first:
+                server.start()
+        if plan.is_closed and any("identity" in machine.roles for machine in plan.machines):
+            await self.create_administrator()
+        await self.wait_ready()
+
+    async def _admit_machines(self, founder: Server) -> None:
+        def store_problems() -> list[str]:
+            store = founder.roles().get("store")
+            return [] if store is not None and store.state == "ready" else founder.problems()
+
+        await self._wait([founder], store_problems)
+        puts = [{"put": {"key": key, "value": value}} for key, value in store_records(self.plan).items()]
+        transaction = founder.plan.config.with_name("machines.json")
+        transaction.write_bytes(msgspec.json.encode({"success": puts}))
+        await self.plasma("kv", "txn", "--file", transaction, on=founder.plan.name)
+        transaction.unlink()
+        pending = [f"{founder.plan.name} has not updated its roster of machines"]
+        await self._wait([founder], lambda: [] if admits_all(self.plan, founder.plan) else pending)
+
+    async def create_administrator(self) -> None:
+        """Create `ADMINISTRATOR` with the password in `password_file`, unless that has been done."""
+        if not self.password_file.exists():
+            new = self.password_file.with_suffix(".new")
+            new.touch(mode=0o600)
+            new.write_text(secrets.token_urlsafe(24))
+            await self.plasma("iam", "init", ADMINISTRATOR, "--again", "--new-password-file", new)
+            new.replace(self.password_file)
+
+    async def wait_ready(self, *names: str) -> None:
+        """Wait until these machines, or all, have every role ready and know every store member. Raises `CloudError`."""
+        servers = [self.servers[name] for name in names or self.servers]
+
+        def problems() -> list[str]:
+            return [problem for server in servers for problem in server.problems()] or [
+                f"{server.plan.name} does not know all store members"
+                for server in servers
+                if len(server.store_endpoints()) < len(self.plan.store_machines)
+            ]
+
+        await self._wait(servers, problems)
+
+    async def _wait(self, servers: Sequence[Server], problems: Callable[[], list[str]]) -> None:
+        deadline_s = time.monotonic() + self.timeout_s
+        while pending := problems():
+            for process in (server.process for server in servers if not server.process.running):
+                raise CloudError(f"{process.name} exited with status {process.returncode}: {_tail(process.log_path)}")
+            if time.monotonic() > deadline_s:
+                raise CloudError(
+                    f"the cloud is not ready after {self.timeout_s:g} s: {'; '.join(pending)}",
+                    hint=f"see the logs in {servers[0].process.log_path.parent}",
+                )
+            await asyncio.sleep(_POLL_S)
+
+    async def run(self, *arguments: str | Path, on: str | None = None) -> CommandResult:
+        """Run `plasma` as root of a machine, by default the first that is up. Raises `ProcessError` on timeout."""
+        running = (name for name, server in self.servers.items() if server.process.running)
+        server = self.servers[on or next(running, self.plan.founder.name)]
+        output = server.plan.directory / f"command-{next(self._command_numbers)}.out"
+        process = ManagedProcess(
+            _title(arguments), server.command(*arguments), log_path=output, env=_COMMAND_SETTINGS | server.environment()
+        )
+        try:
+            process.start()
+            return CommandResult(await process.wait_async(self.timeout_s), output.read_text(errors="replace"))
+        finally:
+            process.kill()
+            output.unlink(missing_ok=True)
+
+    async def plasma(self, *arguments: str | Path, on: str | None = None) -> str:
+        """Run a command like `run`, and return its output. Raises `CloudError` unless it succeeds."""
+        status, output = await self.run(*arguments, on=on)
+        if status:
+            raise CloudError(f"{_title(arguments)} exited with status {status}: {output.strip()[-_ERROR_CHARACTERS:]}")
+        return output
+
+    async def power_off(self, *names: str) -> list[PowerOff]:
+        """Kill everything on these machines at the same instant. Only machines in namespaces return a proof."""
+        proofs = [] if self.machines is None else await self.machines.power_off_all(names)
+        for name in names:
+            self.servers[name].kill()
+        return proofs
+
+    async def power_on(self, name: str) -> None:
+        """Boot a machine that is off and start `plasma server`, as systemd would. This does not wait for its roles."""
+        self.servers[name].kill()
+        if self.machines is not None:
+            await self.machines.power_on(name)
+        self.servers[name].start()
+
+    async def stop(self, grace_s: float = 60.0) -> None:
+        """Send SIGTERM to all supervisors at once. They agree among themselves to stop guests, storage, then store."""
+        await asyncio.gather(*(server.process.stop_async(grace_s) for server in self.servers.values()))
+
+    def copy_role_logs(self, directory: Path) -> None:
+        """Copy the log of every role to ``MACHINE-ROLE.log`` in a directory."""
+        for name, server in self.servers.items():
+            for log in (server.plan.run_dir / "log").glob("*.log"):
+                shutil.copyfile(log, directory / f"{name}-{log.name}")
+
+    def close(self) -> None:
+        """Kill all servers (see `Server.kill`)."""
+        for server in self.servers.values():
+            server.kill()
+
+
+def _title(arguments: Sequence[str | Path]) -> str:
+    return f"`plasma {' '.join(map(str, arguments[:2]))}`"
+
+
+def _tail(log: Path) -> str:
+    return log.read_text(errors="replace").strip()[-_ERROR_CHARACTERS:]
