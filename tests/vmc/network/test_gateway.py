@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
@@ -29,8 +30,9 @@ async def ask(port: int) -> tuple[str, bytes]:
     return problem, found
 
 
+@pytest.mark.parametrize("prepare", ["true", "mount -t tmpfs none /dev/net"], ids=["with TAP", "without TAP"])
 def test_a_port_of_a_guest_is_reached_from_its_host(
-    kernel_guest: Callable[..., tuple[str, ...]], tmp_path: Path
+    kernel_guest: Callable[..., tuple[str, ...]], tmp_path: Path, prepare: str
 ) -> None:
     (tmp_path / "page").write_bytes(os.urandom(300_000))
     server = [sys.executable, "-m", "http.server", "80"]
@@ -40,7 +42,8 @@ def test_a_port_of_a_guest_is_reached_from_its_host(
         "--user",
         "--map-root-user",
         "--net",
-        "--",
+        "--mount",
+        *("sh", "-c", f'{prepare} && exec "$@"', "sh"),
         sys.executable,
         "-m",
         "plasmacloud",

@@ -20,6 +20,7 @@ import msgspec
 
 from plasmacloud.vmc.network.bridges import open_tap, set_up
 from plasmacloud.vmc.network.dhcp import SERVER_MAC, server_of
+from plasmacloud.vmc.network.veth import open_veth
 from plasmacloud.vmc.network.wire import MAX_FRAME
 
 _NIC_NAME: Final = "vms"
@@ -56,7 +57,10 @@ def run_gateway(encoded: str) -> None:
 
 def _create_nic(guest: str) -> int:
     own = server_of(guest)
-    tap = open_tap(_NIC_NAME)
+    try:
+        tap = open_tap(_NIC_NAME)
+    except OSError:  # Containers and minimal systems often do not offer /dev/net/tun.
+        tap = open_veth(_NIC_NAME)
     name = _NIC_NAME.encode()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         fcntl.ioctl(control, _SIOCSIFHWADDR, _HARDWARE.pack(name, _ETHERNET, SERVER_MAC))
