@@ -11,7 +11,7 @@ from plasmacloud.guests import ticker
 from plasmacloud.guests.ticker import Tick, TickLog, find_flaws, read_log
 
 
-def test_the_image_is_what_the_source_says(tmp_path):
+def test_the_image_is_what_its_source_assembles_to(tmp_path):
     if not shutil.which("as") or not shutil.which("ld"):
         pytest.skip("no assembler here (binutils)")
     if "elf_i386" not in subprocess.run(["ld", "-V"], capture_output=True, text=True, check=True).stdout:
@@ -50,14 +50,14 @@ def test_an_empty_disk_has_no_log_and_no_flaw():
     assert find_flaws(log) == ()
 
 
-def test_the_log_comes_in_the_order_of_the_ticks_also_when_the_ring_has_turned():
+def test_the_log_is_in_tick_order_after_the_ring_wraps():
     log = read_log(disk([(n, 1) for n in range(1, 3001)], sector(3000, 1)))
     assert [tick.counter for tick in log.ring] == list(range(1993, 3001))
     assert log.state == Tick(3000, 1, 4000)
     assert find_flaws(log) == ()
 
 
-def test_a_guest_that_lost_power_and_goes_on_leaves_no_flaw():
+def test_a_guest_that_resumes_after_a_power_cut_leaves_no_flaw():
     before = disk([(1, 1), (2, 1), (3, 1)], sector(2, 1))  # power was lost between ring and state
     assert find_flaws(read_log(before)) == ()
     after = disk([(1, 1), (2, 1), (3, 1), (3, 2), (4, 2)], sector(4, 2))  # so tick 3 is written again
@@ -81,7 +81,7 @@ def test_a_flaw_is_named(ticks, state, flaw):
     assert any(flaw in found for found in find_flaws(read_log(disk(ticks, state))))
 
 
-def test_an_acknowledged_tick_that_was_written_anew_by_a_later_boot_is_lost():
+def test_an_acknowledged_tick_that_was_rewritten_by_a_later_boot_is_lost():
     log = read_log(disk([(1, 1), (2, 2), (3, 2)], sector(3, 2)))  # boot 1 had printed tick 2
     assert find_flaws(log) == ()
     assert find_flaws(log, [Tick(2, 1)]) == ("tick 2 of boot 1 was acknowledged and is lost",)

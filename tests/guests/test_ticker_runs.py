@@ -1,8 +1,6 @@
-"""The guest in a real QEMU: it counts, goes on after a loss of power, notices a second copy, and can be turned off."""
+"""The ticker under QEMU: it resumes after a crash, detects a second instance, and obeys the power button."""
 
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -11,6 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import ticker
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk, read_log
 from plasmacloud.vmc.qemu_programs import find_qemu
+from support.wait import DEADLINE_S, wait_until
 
 
 class Guest:
@@ -31,11 +30,11 @@ class Guest:
         )
 
     def printed(self) -> list[str]:
-        """Whole lines of the console."""
+        """Return the complete lines of the console."""
         return self.console.read_text().split("\n")[:-1] if self.console.exists() else []
 
     def ticks(self) -> list[Tick]:
-        """Those that it says were acknowledged."""
+        """Return the ticks that the guest has acknowledged."""
         boot = int(next(line for line in self.printed() if line.startswith("boot ")).split()[1], 16)
         return [Tick(int(line[1:], 16), boot) for line in self.printed() if line.startswith("T")]
 
@@ -66,15 +65,8 @@ def start(tmp_path):
         guest.kill()
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.02)
-
-
 @pytest.mark.parametrize("machine", ["pc", "q35"])
-def test_it_counts_on_and_loses_nothing_when_it_is_killed(start, machine):
+def test_a_killed_ticker_resumes_with_every_acknowledged_tick(start, machine):
     first = start(machine)
     wait_until(lambda: "T00000005" in " ".join(first.printed()))
     assert find_flaws(read_disk(first.disk)) == ()
@@ -90,23 +82,23 @@ def test_it_counts_on_and_loses_nothing_when_it_is_killed(start, machine):
     assert find_flaws(log, acknowledged + second.ticks()) == ()
 
 
-def test_two_copies_at_once_show_on_the_disk(start):
+def test_two_concurrent_instances_are_detected_on_the_disk(start):
     copies = [start(), start()]
     wait_until(lambda: any("second copy at" in line for guest in copies for line in guest.printed()))
     wait_until(lambda: any("another copy had written" in flaw for flaw in find_flaws(read_disk(copies[0].disk))))
 
 
 @pytest.mark.parametrize("machine", ["pc", "q35"])
-def test_the_power_button_turns_it_off(start, machine):
+def test_the_power_button_stops_the_ticker_between_ticks(start, machine):
     guest = start(machine)
     wait_until(lambda: len(guest.printed()) > 1)
     guest.execute("system_powerdown")
-    assert guest.process.wait(30) == 0
+    assert guest.process.wait(DEADLINE_S) == 0
     log = read_disk(guest.disk)
     assert log.state == log.ring[-1]
 
 
-def test_it_does_not_go_on_from_a_damaged_state(start, tmp_path):
+def test_the_ticker_refuses_to_resume_from_a_damaged_state(start, tmp_path):
     with (tmp_path / "disk").open("r+b") as disk:
         disk.seek(512)
         disk.write(b"TICK\1\0\0\0")

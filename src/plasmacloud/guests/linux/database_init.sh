@@ -21,15 +21,24 @@ obey() { # Run a command from the console: `fill` writes a file of 16 MiB, and `
   esac && echo "DONE $1."
 }
 
+@REFERENCE_WORKLOAD@
+
 trap '' PIPE
 mount -t devtmpfs dev /dev
 mount -t proc proc /proc
 for module in /modules/*; do insmod "$module"; done
 
-mkdir -p /data /etc/acpi/PWRF
+mkdir -p /data /sys /etc/acpi/PWRF
 printf '#!/bin/sh\n: >/stop\n' >/etc/acpi/PWRF/00000080
 chmod +x /etc/acpi/PWRF/00000080
 acpid -f -l /dev/null -p /acpid.pid &
+
+reference=false
+if [ -e /dev/vdb ] && mount -t sysfs sys /sys; then
+  read -r serial </sys/block/vdb/serial
+  [ "$serial" != @VOLUME_NAME@ ] || reference=true
+fi
+if $reference; then start_network & fi
 
 mount -t ext4 -o noatime,errors=remount-ro /dev/vda2 /data || fail "the file system cannot be mounted"
 while read -r typed; do obey "$typed"; done </dev/console &
@@ -47,12 +56,15 @@ sql "PRAGMA locking_mode = EXCLUSIVE;" && sql "PRAGMA synchronous = FULL; PRAGMA
 set -- $row
 boot=$1 number=$2
 echo "BOOT $boot found transaction $number of boot $3."
+if $reference && [ "$number" = 0 ]; then write_cold_data; fi
 
 while [ ! -e /stop ]; do
   number=$((number + 1))
+  if $reference; then write_blocks; fi
   sql "BEGIN; INSERT INTO transactions SELECT number, $boot, @PAYLOAD@ FROM (SELECT $number AS number); COMMIT; SELECT 1;" \
     || fail "transaction $number cannot be committed"
   echo "COMMIT $number in boot $boot."
+  if $reference; then publish_commit; fi
   read -r -t 0.05 _ <&5
 done
 

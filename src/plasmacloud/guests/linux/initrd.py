@@ -18,8 +18,10 @@ def make_initrd(recipe: Recipe, root: Path) -> bytes:
     """Return the guest's whole root file system. It is not compressed, because emulated decompression is slow."""
     busybox = find_file(root, PROGRAM_DIRECTORIES, "busybox")
     files = {"init": recipe.init.encode(), "bin/busybox": busybox.read_bytes()}
-    for index, (name, module) in enumerate(load_order(root, recipe.modules).items()):
-        files[f"modules/{index:02}-{name}.ko"] = module
+    required = load_order(root, recipe.modules)
+    for index, (name, module) in enumerate((required | load_order(root, recipe.optional_modules)).items()):
+        directory = "modules" if name in required else "optional-modules"
+        files[f"{directory}/{index:02}-{name}.ko"] = module
     for name in recipe.programs:
         program = find_file(root, PROGRAM_DIRECTORIES, name)
         files[f"bin/{name}"] = program.read_bytes()

@@ -5,10 +5,14 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.guests.linux import data_volume
+
 IMAGE: Final = "linux"
 """The name of the built-in image."""
 MEMORY_MIB: Final = 128
 """The memory that the guest needs."""
+SERVICE_PORT: Final = 7000
+"""The TCP port on which the reference workload answers."""
 
 BOOT_OFFSET: Final = 1 << 20
 """Where the partition with the kernel and the initrd begins, as in ``loader.s``. The guest never writes to it."""
@@ -58,6 +62,8 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     init: str
     """The script that runs as process 1. It finds the kernel modules in ``/modules``, named in loading order."""
     modules: tuple[str, ...]
+    optional_modules: tuple[str, ...] = ()
+    """Modules that the script loads only when it needs them, from ``/optional-modules``."""
     programs: tuple[str, ...] = ()
     """Debian packages whose program of the same name goes into the initrd, with its libraries."""
     schema: str = ""
@@ -69,14 +75,33 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     """Raise this number when a change to the builder must replace cached images."""
 
 
-def _script(name: str) -> str:
-    return Path(__file__).with_name(name).read_text()
+def _script(name: str, **values: object) -> str:
+    """Return a script with each ``@KEY@`` replaced by its value."""
+    text = Path(__file__).with_name(name).read_text()
+    for key, value in values.items():
+        text = text.replace(f"@{key}@", str(value))
+    return text
 
 
+_REFERENCE_WORKLOAD: Final = _script(
+    "reference_workload.sh",
+    COLD_EXTENTS=data_volume.COLD_EXTENTS,
+    COLD_EXTENT_BYTES=data_volume.COLD_EXTENT_BYTES,
+    COLD_STRIDE_BYTES=data_volume.COLD_STRIDE_BYTES,
+    RINGS=" ".join(f"{ring.offset} {ring.block_bytes} {ring.slots} {ring.period}" for ring in data_volume.RINGS),
+    SERVICE_PORT=SERVICE_PORT,
+)
 DATABASE_GUEST: Final = Recipe(
     name=IMAGE,
-    init=_script("database_init.sh").replace("@PAYLOAD@", PAYLOAD_SQL).replace("@DATABASE@", DATABASE_FILE),
+    init=_script(
+        "database_init.sh",
+        PAYLOAD=PAYLOAD_SQL,
+        DATABASE=DATABASE_FILE,
+        VOLUME_NAME=data_volume.VOLUME_NAME,
+        REFERENCE_WORKLOAD=_REFERENCE_WORKLOAD,
+    ),
     modules=("virtio_pci", "virtio_blk", "evdev", "button"),
+    optional_modules=("virtio_net",),
     programs=("sqlite3",),
     schema=SCHEMA,
 )
