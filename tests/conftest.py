@@ -12,8 +12,11 @@ import pytest
 
 from plasmacloud.base import logging
 from plasmacloud.base.compiled import VARIABLE
-from quick_tests import RULE, QuickTests
-from scheduling import computes
+from runner.costs import CostReport, CpuMeter
+from runner.quick_tests import RULE, QuickTests
+from runner.scheduling import computes
+from runner.skips import StrictSkips
+from runner.tiers import RELEASE_PARTS, Tiers
 from support.fork_server import kernel
 from support.fork_server.plugin import ForkServer
 
@@ -49,7 +52,9 @@ def _adopt_no_orphans() -> Iterator[None]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help=RULE)
-    parser.addoption("--all", action="store_true", help="also run the tests that are marked `extended`, as CI does")
+    parser.addoption("--all", action="store_true", help="run every test of our own behaviour, as CI does")
+    parser.addoption("--release", choices=RELEASE_PARTS, help="run only this part of ./dev release-check")
+    parser.addoption("--strict-skips", action="store_true", help="fail on skips that tests/allowed_skips.toml lacks")
     parser.addoption("--failed-to", type=Path, metavar="FILE", help="write the ids of the failed tests, one per line")
     parser.addoption(
         "--real-starts", action="store_true", help="start every process with exec, without the fork server"
@@ -59,16 +64,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
-    from parallel_run import worker_count
+    from runner.parallel_run import worker_count
 
     return None if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else worker_count(config)
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """With ``-m extended``, do not import the modules that have no such test: each worker would pay for that."""
-    if config.getoption("markexpr") == "extended" and collection_path.match("test_*.py"):
-        return "mark.extended" not in collection_path.read_text() or None
-    return None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -90,14 +88,6 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 def pytest_itemcollected(item: pytest.Item) -> None:
     if computes(item.nodeid):
         item.add_marker("computes")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the extended tests, unless the user gave ``--all`` or named the tests to run."""
-    if config.getoption("all") or config.args_source is pytest.Config.ArgsSource.ARGS:
-        return
-    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("extended")])
-    items[:] = [item for item in items if not item.get_closest_marker("extended")]
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
@@ -122,15 +112,33 @@ def pytest_configure(config: pytest.Config) -> None:
     hypothesis.settings.register_profile(  # a busy machine must not fail a property
         "untimed",
         deadline=None,
+        derandomize=config.getoption("hypothesis_seed") is None,
+        database=None,
         suppress_health_check={*hypothesis.settings().suppress_health_check, hypothesis.HealthCheck.too_slow},
     )
     hypothesis.settings.load_profile("untimed")
+    _register_plugins(config)
+
+
+def _register_plugins(config: pytest.Config) -> None:
+    runs_tests = not config.getoption("numprocesses", None)
+    config.pluginmanager.register(Tiers(config), "tiers")
+    if config.getoption("strict_skips"):
+        config.pluginmanager.register(StrictSkips(), "strict-skips")
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(CostReport(), "cost-report")
+    if runs_tests:
+        try:
+            config.pluginmanager.register(CpuMeter(), "cpu-meter")
+        except OSError as error:
+            if config.getoption("record_costs"):
+                raise pytest.UsageError(f"--record-costs needs performance counters ({error}); run as root") from error
     if config.pluginmanager.hasplugin("xdist"):  # the environments of tools/try_versions do not have it
-        from parallel_run import Controller, Worker
+        from runner.parallel_run import Controller, Worker
 
         workerinput = getattr(config, "workerinput", None)
         config.pluginmanager.register(Worker(workerinput) if workerinput else Controller(), "parallel-run")
     if config.getoption("quick"):
         config.pluginmanager.register(QuickTests(config.rootpath), "quick-tests")
-    elif kernel.is_supported() and not config.getoption("real_starts") and not config.getoption("numprocesses", None):
+    elif kernel.is_supported() and not config.getoption("real_starts") and runs_tests:
         config.pluginmanager.register(ForkServer(preload=hasattr(config, "workerinput")), "fork-server")

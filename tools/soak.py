@@ -13,23 +13,21 @@ import os
 import random
 import shlex
 import shutil
-import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tools.long_command import ROOT, interrupt_on_signals, run
+
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import parse_duration
 
-ROOT = Path(__file__).resolve().parents[1]
 PLASMA = (sys.executable, "-m", "plasmacloud")
 LONGEST_TURN_S = 600.0
 SHORTEST_TURN_S = 6.0  # the shortest storm that the lab accepts
 _OVERRUN_S = 900.0
-_STOP_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -73,6 +71,10 @@ STAGES = {
         "coverage-guided fuzzing of the wire protocols",
         lambda turn: (sys.executable, "tests/rpc/fuzz_run.py", f"--seconds={turn.seconds:.0f}", f"--seed={turn.seed}"),
     ),
+    "properties": Stage(
+        "the property tests, with other examples than CI's",
+        lambda turn: (sys.executable, "-m", "pytest", "--all", "-m", "hypothesis", f"--hypothesis-seed={turn.seed}"),
+    ),
     "storm": Stage("random faults on three real ChainFire members", _storm),
     "large": Stage("random faults on seven real ChainFire members", lambda turn: _storm(turn, "--nodes=7")),
     "vm-disks": Stage(
@@ -86,25 +88,6 @@ STAGES = {
         "the Ansible example, which must change nothing the second time", lambda turn: _client("ansible", turn)
     ),
 }
-
-
-def run(command: Sequence[str], limit_s: float) -> bool:
-    """Return whether the command succeeded within the limit. No process of its group outlives this call."""
-    process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, start_new_session=True)
-    try:
-        return process.wait(limit_s) == 0
-    except subprocess.TimeoutExpired:
-        print(f"soak: the stage did not end within {limit_s:.0f} s", flush=True)
-        return False
-    finally:
-        try:
-            with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
-                os.killpg(process.pid, signal.SIGINT)  # the lab stops its clusters and writes its evidence
-                process.wait(_STOP_S)
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait(_STOP_S)
 
 
 def soak(names: Sequence[str], duration_s: float, seed: int, out: Path) -> int:
@@ -147,8 +130,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="(default: random)")
     parser.add_argument("--out", type=Path, default=ROOT / "plasma-lab", help="for evidence (default: plasma-lab)")
     given = parser.parse_args()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
+    interrupt_on_signals()
     out = given.out.absolute() / time.strftime(f"soak-%Y%m%d-%H%M%S-{os.getpid()}")
     try:
         return soak(given.only or list(STAGES), given.duration, given.seed, out)

@@ -10,6 +10,10 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
+from tools.package.acceptance.walkthrough import STEPS
+from tools.package.debian_package import assemble
+from tools.package.locked import server_lock
+from tools.package.wheel import build_wheel
 
 from plasmacloud.base.compiled import MODULES, binary_directory, find_binaries
 from plasmacloud.base.errors import ConfigError
@@ -20,12 +24,7 @@ from plasmacloud.operations.maintenance import installation
 from plasmacloud.operations.maintenance.installation import adopt_packaged_release, install, remove_unused
 
 ROOT = Path(__file__).parents[2]
-sys.path.append(str(ROOT))
 
-from tools.package.acceptance.walkthrough import STEPS  # noqa: E402
-from tools.package.debian_package import assemble  # noqa: E402
-from tools.package.locked import server_lock  # noqa: E402
-from tools.package.wheel import build_wheel  # noqa: E402
 
 needs_dpkg = pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="dpkg is not installed")
 

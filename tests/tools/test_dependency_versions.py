@@ -9,7 +9,7 @@ import pytest
 
 SCRIPT = Path(__file__).parents[2] / "tools" / "try_versions"
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release("versions"), pytest.mark.timeout(900)]
 
 
 def try_versions(*arguments: str) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path, PurePath
 
 import pytest
 
-from quick_tests import is_about
+from runner.quick_tests import is_about
 
 FAULTS = Path("/somewhere/tests/storage/test_wal_faults.py")
 

@@ -9,16 +9,15 @@ from pathlib import Path
 import psutil
 import pytest
 
-from served_cluster import eventually
+from support.wait import wait_until
 
-SCRIPT = Path(__file__).parents[2] / "tools" / "soak.py"
-SOAK = [sys.executable, str(SCRIPT)]
+SOAK = [sys.executable, "-m", "tools.soak"]
 
 
 def test_a_failing_stage_ends_the_soak_and_keeps_only_its_evidence(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    soak = runpy.run_path(str(SCRIPT))
+    soak = runpy.run_module("tools.soak")
     for name, status in (("good", 0), ("bad", 1)):
         script = f'mkdir "$0"; exit {status}'
         soak["STAGES"][name] = soak["Stage"]("", lambda turn, script=script: ["sh", "-c", script, str(turn.out)])
@@ -48,7 +47,7 @@ def test_a_short_soak_ends_by_itself(tmp_path: Path) -> None:
 def test_an_interrupt_stops_the_cluster_of_a_storm(tmp_path: Path) -> None:
     with subprocess.Popen([*SOAK, "--only=storm", f"--out={tmp_path}"], stdout=subprocess.DEVNULL) as soak:
         try:
-            eventually("a cluster runs", lambda: len(list(tmp_path.glob("**/member.json"))) >= 3)
+            wait_until(lambda: len(list(tmp_path.glob("**/member.json"))) >= 3)
             started = psutil.Process(soak.pid).children(recursive=True)
         finally:
             soak.send_signal(signal.SIGINT)

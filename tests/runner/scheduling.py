@@ -14,16 +14,13 @@ while it is idle, and two of them starve the other tests on a slow machine.
 Tests that are marked ``computes`` have no deadlines of their own. They run at a low priority, on the CPU time that
 the others leave: on every fourth worker from the start, and on all workers at the end.
 
-The expected costs are in ``module_costs.json``, which ``./dev test --all --record-costs`` rewrites. They affect only
-the order of the tests, never which tests run.
+The expected costs are in ``module_costs.json``, which ``./dev test --all --record-costs`` rewrites.
 """
 
-import json
 from collections.abc import Iterable, Mapping
-from pathlib import Path
-from typing import NamedTuple
 
-COSTS = Path(__file__).with_name("module_costs.json")
+from runner.costs import Cost, module_of
+
 _COMPUTING = (
     "tests/sim/",
     "tests/raft/",
@@ -45,24 +42,7 @@ _WHOLE_CLOUD_MODULES = (
     "tests/console/test_daily_work.py",
     "tests/lab/targets/test_cluster_runs.py",
 )
-
-
-class Cost(NamedTuple):
-    """What a module takes. The CPU time includes that of the processes that it starts."""
-
-    wall_s: float
-    cpu_s: float
-
-    @property
-    def cores(self) -> float:
-        return self.cpu_s / max(self.wall_s, 1.0)
-
-
 UNKNOWN = Cost(wall_s=10.0, cpu_s=3.0)
-
-
-def module_of(test: str) -> str:
-    return test.partition("::")[0]
 
 
 def unit_of(test: str) -> str:
@@ -79,15 +59,6 @@ def cost_of(unit: str, costs: Mapping[str, Cost]) -> Cost:
 def computes(test: str) -> bool:
     """Return whether a test is a simulation, a model or a fuzzer, which pass however little CPU time they get."""
     return test.startswith(_COMPUTING) or module_of(test).endswith("_model.py")
-
-
-def read_costs() -> dict[str, Cost]:
-    return {module: Cost(*cost) for module, cost in json.loads(COSTS.read_text()).items()}
-
-
-def write_costs(costs: Mapping[str, Cost]) -> None:
-    lines = (f'"{module}": [{wall_s:.0f}, {cpu_s:.0f}]' for module, (wall_s, cpu_s) in sorted(costs.items()))
-    COSTS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 def choose(waiting: Mapping[str, Cost], running: Iterable[Cost], cores: int) -> str:

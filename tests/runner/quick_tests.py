@@ -16,13 +16,12 @@ from pathlib import Path, PurePath
 import pytest
 from hypothesis import settings
 
-from scheduling import Cost, read_costs
+from runner.tiers import costly_modules
 
 RULE = (
     "run the test modules that changed since the last common commit with main, or are named after a module that did; "
     "and of the cheap modules, the tests that start no process and are not marked slow"
 )
-CHEAP = Cost(wall_s=3, cpu_s=2)
 _STARTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.exec"})
 
 
@@ -31,9 +30,7 @@ class QuickTests:
 
     def __init__(self, root: Path) -> None:
         self._changed = changed_files(root)
-        self._costly = {
-            root / name for name, cost in read_costs().items() if cost.wall_s > CHEAP.wall_s or cost.cpu_s > CHEAP.cpu_s
-        }
+        self._costly = {root / name for name in costly_modules()}
         self._refuses = False
         self._refused = False
         self._errors: list[Exception] = []
@@ -51,7 +48,8 @@ class QuickTests:
         kept, left_out = [], []
         for item in items:
             slow = item.get_closest_marker("slow") is not None
-            (left_out if slow and not self._is_about_a_change(item) else kept).append(item)
+            unwanted = item.get_closest_marker("extended") or (slow and not self._is_about_a_change(item))
+            (left_out if unwanted else kept).append(item)
         items[:] = sorted(kept, key=lambda item: not self._is_about_a_change(item))  # what was asked about comes first
         config.hook.pytest_deselected(items=left_out)
 

@@ -14,8 +14,10 @@ from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
 from plasmacloud.base.process import PORT_RANGE
-from scheduling import Cost, choose, computes, cost_of, idlest, module_of, read_costs, unit_of, write_costs
-from spare_cpu import SpareCpu
+from runner.costs import Cost, module_of, read_costs
+from runner.scheduling import choose, computes, cost_of, idlest, unit_of
+from runner.spare_cpu import SpareCpu
+from runner.tiers import FAILOVERS, is_default_tier
 
 _PORTS = "19100-32699"  # the kernel takes the ports of outgoing connections from 32768 upwards
 _MOST_WORKERS = 20
@@ -75,12 +77,23 @@ class CostScheduling(LoadScopeScheduling):
         return cost_of(unit, self._costs)
 
 
+class DefaultTierScheduling(LoadScopeScheduling):
+    """Runs the failovers first and one after another, beside the cheap modules."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return "failovers" if nodeid in FAILOVERS.values() else module_of(nodeid)
+
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        if "failovers" in self.workqueue:
+            self.workqueue.move_to_end("failovers", last=False)
+        super()._assign_work_unit(node)
+
+
 class Controller:
     """The hooks of the process that distributes the tests."""
 
     def __init__(self) -> None:
         self._pids: list[int] = []
-        self._costs: dict[str, Cost] = {}
 
     def pytest_xdist_newgateway(self, gateway: Gateway) -> None:
         self._pids.append(gateway.remote_exec("import os; channel.send(os.getpid())").receive(60))
@@ -88,7 +101,9 @@ class Controller:
     def pytest_configure_node(self, node: WorkerController) -> None:
         node.workerinput["by_cost"] = _by_cost(node.config)
 
-    def pytest_xdist_make_scheduler(self, config: pytest.Config) -> CostScheduling | None:
+    def pytest_xdist_make_scheduler(self, config: pytest.Config) -> LoadScopeScheduling | None:
+        if is_default_tier(config) and config.getoption("dist") == "load":
+            return DefaultTierScheduling(config)
         return CostScheduling(config, _CORES) if _by_cost(config) else None
 
     def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
@@ -98,15 +113,6 @@ class Controller:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(pid, signal.SIGINT)
 
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        wall_s, cpu_s = self._costs.get(module := module_of(report.nodeid), (0.0, 0.0))
-        self._costs[module] = Cost(wall_s + report.duration, cpu_s + getattr(report, "cpu_s", 0.0))
-
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if session.config.getoption("record_costs"):
-            kept = {name: cost for name, cost in read_costs().items() if (session.config.rootpath / name).exists()}
-            write_costs(kept | self._costs)
-
 
 class Worker:
     """The hooks of a process that runs tests."""
@@ -114,7 +120,6 @@ class Worker:
     def __init__(self, workerinput: dict[str, object]) -> None:
         self._by_cost = workerinput["by_cost"]
         self._lowered = False
-        self._cpu_s = 0.0
         self._spare = SpareCpu()
         self._waits_before: set[str] = set()
         if self._by_cost and is_further_worker(str(workerinput["workerid"]), _CORES):
@@ -138,7 +143,6 @@ class Worker:
         gc.freeze()
         gc.set_threshold(_YOUNG_OBJECTS)
         gc.enable()
-        self._cpu_s = sum(os.times()[:4])
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
@@ -154,18 +158,10 @@ class Worker:
             self._lowered = True
             _lower_priority()
 
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-        """Add the CPU time. That of a server counts when the server ends, which is within its module."""
-        report = yield
-        before, self._cpu_s = self._cpu_s, sum(os.times()[:4])
-        report.cpu_s = self._cpu_s - before
-        return report
-
 
 def worker_count(config: pytest.Config) -> int:
     """Return the number of workers for ``-n auto``. Short runs get fewer, because each has to collect the tests."""
-    if config.getoption("quick") or config.args_source is pytest.Config.ArgsSource.ARGS:
+    if not config.getoption("all") or config.args_source is pytest.Config.ArgsSource.ARGS:
         return min(_CORES, _MOST_WORKERS)
     return min(_CORES * 2, _MOST_WORKERS)
 
@@ -188,7 +184,7 @@ def _number(worker: str) -> int:
 
 
 def _by_cost(config: pytest.Config) -> bool:
-    return config.getoption("dist") == "load" and not config.getoption("quick")
+    return config.getoption("dist") == "load" and not config.getoption("quick") and not is_default_tier(config)
 
 
 def _lower_priority() -> None:

@@ -1,0 +1,48 @@
+"""Which tests belong to `./dev test`, to `./dev test --all` and to `./dev release-check`."""
+
+import pytest
+
+from runner.costs import Cost, module_of, read_costs
+
+CHEAP = Cost(wall_s=6.0, cpu_s=2.0)
+"""The most that a module of the default tier may cost. A new module counts as cheap until its cost is recorded."""
+
+FAILOVERS = {}
+"""The one failover with real processes that the default tier runs for each component."""
+
+RELEASE_PARTS = ("versions", "compiled", "third-party", "nested-kvm")
+
+
+def costly_modules(limit=CHEAP):
+    return {name for name, cost in read_costs().items() if cost.wall_s > limit.wall_s or cost.cpu_s > limit.cpu_s}
+
+
+def is_default_tier(config):
+    chosen = any(map(config.getoption, ("all", "quick", "release")))
+    return not chosen and config.args_source is not pytest.Config.ArgsSource.ARGS
+
+
+class Tiers:
+    def __init__(self, config):
+        self._config = config
+        self._costly = costly_modules() if is_default_tier(config) else set()
+        self._unused = {config.rootpath / name for name in self._costly - set(map(module_of, FAILOVERS.values()))}
+
+    def pytest_ignore_collect(self, collection_path):
+        """Do not import a module of which no test will run, because every worker would pay for that."""
+        return collection_path in self._unused or None
+
+    def pytest_collection_modifyitems(self, config, items):
+        config.hook.pytest_deselected(items=[item for item in items if not self._is_selected(item)])
+        items[:] = filter(self._is_selected, items)
+
+    def _is_selected(self, item):
+        release = item.get_closest_marker("release")
+        part = release.args[0] if release else None
+        if release and part not in RELEASE_PARTS:
+            raise pytest.UsageError(f"{item.nodeid} would never run: {part!r} is not one of {RELEASE_PARTS}")
+        if part != self._config.getoption("release"):
+            return False
+        if not is_default_tier(self._config) or item.nodeid in FAILOVERS.values():
+            return True
+        return module_of(item.nodeid) not in self._costly and not item.get_closest_marker("extended")

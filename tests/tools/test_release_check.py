@@ -1,0 +1,42 @@
+"""`./dev release-check` covers everything that CI leaves out, and resumes only what has passed on the same sources."""
+
+import subprocess
+
+import pytest
+from tools.release_check import PARTS, all_steps, check, select, sources_digest
+
+from plasmacloud.lab.registry.scenarios import SCENARIOS
+from plasmacloud.lab.registry.suites import SUITES
+from runner.tiers import RELEASE_PARTS
+
+
+def test_every_marked_test_and_every_lab_scenario_has_a_step():
+    steps = all_steps()
+    assert {command[-1] for command in steps.values()} >= {*RELEASE_PARTS, *SUITES, *SCENARIOS}
+    assert select(steps, list(PARTS)) == steps
+
+
+def test_parts_and_single_steps_can_be_chosen():
+    assert list(select(all_steps(), ["lab/storm", "package"])) == ["package", "lab/storm"]
+    with pytest.raises(ValueError, match="no part or step 'labs'"):
+        select(all_steps(), ["labs"])
+
+
+@pytest.mark.parametrize(
+    ("resume", "sources", "repeated"),
+    [(True, "same", "bad"), (True, "changed", "bad good"), (False, "same", "bad good")],
+)
+def test_a_step_is_left_out_only_when_resuming_after_it_passed_on_the_same_sources(tmp_path, resume, sources, repeated):
+    log = tmp_path / "log"
+    steps = {name: ["sh", "-c", f'echo {name} >>"$0"; [ {name} = good ]', str(log)] for name in ("bad", "good")}
+    assert not check(steps, tmp_path, "same", resume=False)
+    log.unlink()
+    assert not check(steps, tmp_path, sources, resume=resume)
+    assert log.read_text().split() == repeated.split()
+
+
+def test_an_uncommitted_change_counts_as_other_sources(tmp_path):
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    before = sources_digest(tmp_path)
+    (tmp_path / "new.py").touch()
+    assert sources_digest(tmp_path) != before
