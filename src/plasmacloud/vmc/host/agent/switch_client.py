@@ -14,6 +14,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.child_log import open_child_log
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.process import launch
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, SwitchConfig, SwitchSpec
 
@@ -79,7 +80,7 @@ class SwitchClient:
         log.info("starting the switch")
         argv = [sys.executable, "-m", "plasmacloud", "host", "switch", msgspec.json.encode(self._config).decode()]
         with open_child_log(self._log_path) as said:
-            self._process = subprocess.Popen(
+            self._process = launch(
                 argv,
                 stdin=subprocess.DEVNULL,
                 stdout=said,

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.files.child_log import open_child_log
+from plasmacloud.base.process import launch
 from plasmacloud.vmc.host.config import StoreConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.firmware import state_process
@@ -65,7 +66,7 @@ class StateProcesses:
                     self.locate(stem, devices, export)
                 lock = sockets.enter_context(self._private(stem, "lock").open("wb"))
                 fcntl.flock(lock, fcntl.LOCK_SH)  # The process inherits it, which `has_died` relies on.
-                child = subprocess.Popen(
+                child = launch(
                     [sys.executable, "-m", state_process.__name__, msgspec.json.encode(config).decode()],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
