@@ -11,6 +11,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.lab.commands import PRESET_NAMES, lab
 from plasmacloud.cli.main import cli
 from plasmacloud.lab.engine import target as targets_base
+from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.lab.engine.plan import DEMO, FULL, PRESETS, QUICK, RESILIENCE
 from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.target import NodeSpec
@@ -47,11 +48,15 @@ def request(**changes: object) -> RunRequest:
     return msgspec.structs.replace(base, **changes)
 
 
+def causes(coverage):
+    return {omission.name: omission.cause for omission in coverage.omitted}
+
+
 def test_all_scenarios_by_default_with_twenty_trials_of_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: None)
     for name in ("syncs_problem", "small_disks_problem", "clocks_problem"):
         monkeypatch.setattr(possible, name, lambda: None)
-    plans, remarks = make_plans(request())
+    plans, coverage = make_plans(request())
     assert [plan.scenario for plan in plans] == [
         "cluster-formation",
         "write-replicate-commit",
@@ -84,7 +89,7 @@ def test_all_scenarios_by_default_with_twenty_trials_of_a_failover(monkeypatch: 
     trials = {plan.scenario: plan.trials for plan in plans}
     assert (trials["leader-kill"], trials["leader-term"], trials["cluster-formation"]) == (20, 20, 1)
     assert plans[0].hold_s == 30
-    assert remarks == []
+    assert coverage == Coverage()
 
 
 def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
@@ -92,17 +97,18 @@ def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
 ) -> None:
     """Where the project's history is not there, a program is named."""
 
-    def planned(**changes: object) -> tuple[list[str], list[str]]:
-        plans, remarks = make_plans(request(**changes))
-        return [plan.scenario for plan in plans if plan.scenario == "rolling-upgrade"], remarks
+    def planned(**changes: object):
+        plans, coverage = make_plans(request(**changes))
+        return [plan.scenario for plan in plans if plan.scenario == "rolling-upgrade"], coverage.omitted
 
     asked = {"scenarios": ("rolling-upgrade",), "targets": ("chainfire",)}
     with pytest.raises(ConfigError, match="cannot run on canary: the target has no earlier release"):
         planned(scenarios=("rolling-upgrade",))
     monkeypatch.setattr(previous_release, "_COMMIT", "0" * 40)
-    found, (remark,) = planned(targets=("chainfire",))
+    found, (omission,) = planned(targets=("chainfire",))
     assert not found
-    assert "rolling-upgrade is not run: the Git history of plasmacloud" in remark
+    assert "the Git history of plasmacloud" in omission.cause
+    assert "--released" in omission.remedy
     with pytest.raises(ConfigError, match="no release to upgrade from") as refused:
         planned(**asked)
     assert "pass --released with" in str(refused.value.hint)
@@ -130,11 +136,11 @@ def test_the_minutes_of_a_storm_become_rounds_and_long_ones_write_more_slowly() 
 
 def test_a_storm_says_when_no_network_can_be_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: "there is no nft")
-    (plan,), remarks = make_plans(request(scenarios=("storm",)))
-    assert remarks == ["storm runs without network partitions: no network namespaces: there is no nft"]
+    (plan,), coverage = make_plans(request(scenarios=("storm",)))
+    assert coverage.remarks == ["storm runs without network partitions: no network namespaces: there is no nft"]
     assert {fault.fault for fault in schedule_of(plan).faults} <= {Kind.KILL, Kind.RESTART, Kind.FREEZE}
-    plans, remarks = make_plans(request())
-    assert "partition is not run: no network namespaces: there is no nft" in remarks
+    plans, coverage = make_plans(request())
+    assert causes(coverage)["canary/partition"] == "no network namespaces: there is no nft"
     assert "partition" not in {plan.scenario for plan in plans}
     with pytest.raises(ConfigError, match="partition cannot run on canary: no network namespaces"):
         make_plans(request(scenarios=("partition",)))
@@ -142,8 +148,8 @@ def test_a_storm_says_when_no_network_can_be_cut(monkeypatch: pytest.MonkeyPatch
 
 def test_what_the_machine_cannot_do_is_left_out_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(possible, "syncs_problem", lambda: "system calls cannot be supervised")
-    plans, remarks = make_plans(request(targets=("canary",)))
-    assert "fsync-error is not run: system calls cannot be supervised" in remarks
+    plans, coverage = make_plans(request(targets=("canary",)))
+    assert causes(coverage)["canary/fsync-error"] == "system calls cannot be supervised"
     assert {plan.scenario for plan in plans} & {"fsync-error", "torn-write", "cpu-starved"} == {"cpu-starved"}
     with pytest.raises(ConfigError, match="torn-write cannot run on canary: system calls"):
         make_plans(request(scenarios=("torn-write",)))
@@ -155,16 +161,17 @@ def test_the_demo_adds_the_comparison_when_etcd_is_there(monkeypatch: pytest.Mon
     for target in TARGETS.values():
         monkeypatch.setattr(type(target), "missing", lambda self: None)
         monkeypatch.setattr(type(target), "version", lambda self: "1")
-    plans, remarks = make_plans(request(targets=(), preset=DEMO))
+    plans, coverage = make_plans(request(targets=(), preset=DEMO))
     assert [plan.target for plan in plans] == ["chainfire"] * 7 + ["etcd", "etcd-tuned"]
     assert {plan.scenario for plan in plans[-2:]} == {"leader-kill"}
     assert [plan.reference for plan in plans] == [False] * 7 + [True] * 2
     for target in (etcd.Etcd, etcd.EtcdTuned):
         monkeypatch.setattr(target, "missing", lambda self: "not installed")
-    plans, remarks = make_plans(request(targets=(), preset=DEMO))
+    plans, coverage = make_plans(request(targets=(), preset=DEMO))
     assert {plan.target for plan in plans} == {"chainfire"}
     no_etcd = [f"no comparison with {name}: not installed" for name in ("etcd", "etcd-tuned")]
-    assert remarks == ["vm-power-cut is not run: no QEMU", "val13 is not run: no PostgreSQL", *no_etcd]
+    assert coverage.remarks == no_etcd
+    assert causes(coverage) == {"vmc/vm-power-cut": "no QEMU", f"{Val13.target}/val13": "no PostgreSQL"}
 
 
 def test_lost_hosts_come_first_and_say_what_is_missing_when_they_were_asked_for(
@@ -173,9 +180,9 @@ def test_lost_hosts_come_first_and_say_what_is_missing_when_they_were_asked_for(
     monkeypatch.setattr(vms, "machines_problem", lambda: None)
     monkeypatch.setattr(vms, "find_qemu", lambda: ("QEMU 9", None))
     monkeypatch.setattr(linux_suites, "guest_problem", lambda: "no apt mirror")
-    (first, *_), remarks = make_plans(request(targets=(), preset=DEMO))
+    (first, *_), coverage = make_plans(request(targets=(), preset=DEMO))
     assert first.options["guest"] == "ticker"
-    assert "vm-power-cut runs the ticker instead of Linux: no apt mirror" in remarks
+    assert "vm-power-cut runs the ticker instead of Linux: no apt mirror" in causes(coverage).values()
     assert "runs the ticker instead of Linux" in first.shortened, "the evidence says so too"
     monkeypatch.setattr(linux_suites, "guest_problem", lambda: None)
     (first, *_), _ = make_plans(request(targets=(), preset=DEMO))

@@ -164,6 +164,12 @@ def test_files_with_writable_mappings_are_left_alone_and_named(data: Path) -> No
     dropped = cut(data.parent, on_files(data, statements))
     assert contents(data) == {"mapped": b"abc3456789", "protected": b"abc3456789", "private": OLD}
     assert describe(dropped).endswith("processes were killed for mapped (memory-mapped), protected (memory-mapped)")
+    assert dropped.gap.startswith("the lab could not track mapped (memory-mapped); turn")
+
+
+def test_mapped_lock_files_leave_no_gap_in_the_tracking(data: Path) -> None:
+    dropped = cut(data.parent, on_files(data, dict.fromkeys(("lock.mdb", "db-shm"), "mmap.mmap(fd, 10)")))
+    assert (len(dropped.untracked), dropped.gap) == (2, "")
 
 
 @pytest.mark.parametrize(("call", "named"), [("io_uring_setup", "io_uring"), ("io_submit", "Linux AIO")])
@@ -172,6 +178,7 @@ def test_asynchronous_io_leaves_all_files_alone(data: Path, call: str, named: st
     text = on_files(data, {"file": f"os.write(fd, b'a'); libc.syscall({number}, 0, 0, 0); os.write(fd, b'b')"})
     dropped = cut(data.parent, text, io_uring=True)
     assert describe(dropped).startswith(f"only processes were killed: the node uses {named}")
+    assert dropped.gap.startswith(f"{dropped.problem}; turn")
     assert contents(data) == {"file": b"ab23456789"}
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.lab.engine.checks import Case
-from plasmacloud.lab.engine.power_cut_totals import total_power_cuts
+from plasmacloud.lab.engine.power_cut_totals import check_writes_tracked, total_power_cuts
 from plasmacloud.lab.engine.recorder import Record, load_record
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.suite import WriteCounts, count_from
@@ -43,6 +43,8 @@ def _judgement(
     distributions: dict[str, list[float]],
     writes: WriteCounts,
 ) -> ScenarioResult:
+    if untracked := check_writes_tracked(case.record.events):
+        checks, verdict = [*checks, untracked], combine([verdict, untracked.verdict])
     return ScenarioResult(
         target=case.plan.target,
         target_version=case.plan.target_version,

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.engine.coverage import Coverage, Omission
 from plasmacloud.lab.engine.plan import DEMO, NETWORK, UNCUT, ScenarioPlan
 from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import Suite
@@ -24,10 +25,12 @@ COMPARISON_TARGETS = ("etcd", "etcd-tuned")
 COMPARISON_SCENARIO = "leader-kill"
 COMPARISON_TRIALS = 10
 """The demo adds this comparison: a result means more next to another system's on the same machine."""
+_PROVIDE = "provide what is missing and run the lab again; in a checkout, `./dev lab` fetches the common programs"
+_OTHER_MACHINE = "run the lab on a machine that allows this, such as Linux 5.9 or newer outside a container"
 
 
-def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], list[str]]:
-    """Return the plans in order, and remarks for the user. Raises `ConfigError` if the request cannot be run."""
+def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], Coverage]:
+    """Return the plans in order, and what they leave out. Raises `ConfigError` if the request cannot be run."""
     if request.nodes < 3 or request.nodes % 2 == 0:
         raise ConfigError(f"cannot test a cluster of {request.nodes} nodes", hint="use 3, 5 or 7 nodes")
     _check_thresholds(request.thresholds)
@@ -35,27 +38,30 @@ def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], list[str]]:
     general = tuple(name for name in request.targets if name not in own)
     names = tuple(name for name in request.scenarios if name not in SUITES)
     plans: list[ScenarioPlan] = []
-    remarks: list[str] = []
+    coverage = Coverage()
     if names or (not request.scenarios and (general or not request.targets)):
-        plans += _scenario_plans(request, names or request.preset.scenarios or tuple(SCENARIOS), general, remarks)
+        plans += _scenario_plans(request, names or request.preset.scenarios or tuple(SCENARIOS), general, coverage)
         for target, own_names in request.preset.on_targets.items() if not names and not request.targets else ():
-            plans += _scenario_plans(request, own_names, (target,), remarks)
+            plans += _scenario_plans(request, own_names, (target,), coverage)
     elif general:
         raise ConfigError(f"{', '.join(request.scenarios)} cannot run on {', '.join(general)}", hint=_suite_targets())
     first: list[ScenarioPlan] = []
     for suite in _suites(request):
+        name = f"{suite.target}/{suite.name}"
         problem = suite.missing_for(request) if suite.name not in request.scenarios else None
         if problem is not None:
-            remarks.append(f"{suite.name} is not run: {problem}")
+            coverage.omitted.append(Omission(name, problem, _PROVIDE))
         else:
             (first if suite.goes_first else plans).append(suite.plan(request))
-            remarks += suite.remarks()
+            coverage.omitted.extend(Omission(name, substitute, _PROVIDE) for substitute in suite.substitutions())
+            coverage.remarks.extend(suite.remarks())
     plans = [*first, *plans]
     if request.preset is DEMO and not request.targets and not request.scenarios:
-        _add_comparison(request, plans, remarks)
+        _add_comparison(request, plans, coverage)
     if not plans:
-        raise ConfigError(f"nothing to run: {'; '.join(remarks) or 'these targets have no such scenarios'}")
-    return plans, remarks
+        reasons = [*(f"{each.name}: {each.cause}" for each in coverage.omitted), *coverage.remarks]
+        raise ConfigError(f"nothing to run: {'; '.join(reasons) or 'these targets have no such scenarios'}")
+    return plans, coverage
 
 
 def _suites(request: RunRequest) -> list[Suite]:
@@ -72,7 +78,7 @@ def _suite_targets() -> str:
 
 
 def _scenario_plans(
-    request: RunRequest, names: Sequence[str], targets: Sequence[str], remarks: list[str]
+    request: RunRequest, names: Sequence[str], targets: Sequence[str], coverage: Coverage
 ) -> list[ScenarioPlan]:
     scenarios = [find_scenario(name) for name in dict.fromkeys(names)]
     if request.targets and not targets:
@@ -89,13 +95,13 @@ def _scenario_plans(
         if problem:
             raise ConfigError(f"the target {target.name} cannot run here: {problem}")
     for target in systems:
-        remarks += lacking(target, [each for each in scenarios if each.name not in request.scenarios])
+        coverage.remarks.extend(lacking(target, [each for each in scenarios if each.name not in request.scenarios]))
     return [
         _plan(request, target, scenario)
         for target in systems
         for scenario in scenarios
         if scenario.only_on == target.name or (not scenario.only_on and (targets or target.name == DEFAULT_TARGET))
-        if _can_run(request, target, scenario, remarks)
+        if _can_run(request, target, scenario, coverage)
     ]
 
 
@@ -114,7 +120,7 @@ def lacking(target: Target, scenarios: Sequence[Scenario]) -> list[str]:
     return [f"not run on {target.name}: {', '.join(names)}: {need}" for need, names in needed.items()]
 
 
-def _can_run(request: RunRequest, target: Target, scenario: Scenario, remarks: list[str]) -> bool:
+def _can_run(request: RunRequest, target: Target, scenario: Scenario, coverage: Coverage) -> bool:
     """Return whether a scenario can run on a target. Raises `ConfigError` if it cannot but was requested by name."""
     need = target.lacks(scenario.name)
     if need is not None:
@@ -130,10 +136,10 @@ def _can_run(request: RunRequest, target: Target, scenario: Scenario, remarks: l
     if problem := why_not_here(scenario, target):
         if scenario.name in request.scenarios:
             raise ConfigError(f"{scenario.name} cannot run on {target.name}: {problem}")
-        remarks.append(f"{scenario.name} is not run: {problem}")
+        coverage.omitted.append(Omission(f"{target.name}/{scenario.name}", problem, _OTHER_MACHINE))
         return False
     if isinstance(scenario, Storm) and (problem := target.uncuttable()):
-        remarks.append(f"{scenario.name} runs without network partitions: {problem}")
+        coverage.remarks.append(f"{scenario.name} runs without network partitions: {problem}")
     if not scenario.upgrades:
         return True
     if target.released_as([]) is None:
@@ -144,16 +150,16 @@ def _can_run(request: RunRequest, target: Target, scenario: Scenario, remarks: l
     if problem is not None:
         if scenario.name in request.scenarios:
             raise ConfigError(f"{scenario.name} has no release to upgrade from: {problem}", hint=RELEASED_HINT)
-        remarks.append(f"{scenario.name} is not run: {problem}")
+        coverage.omitted.append(Omission(f"{target.name}/{scenario.name}", problem, RELEASED_HINT))
     return problem is None
 
 
-def _add_comparison(request: RunRequest, plans: list[ScenarioPlan], remarks: list[str]) -> None:
+def _add_comparison(request: RunRequest, plans: list[ScenarioPlan], coverage: Coverage) -> None:
     shorter = msgspec.structs.replace(request, trials=request.trials or COMPARISON_TRIALS)
     for other in map(find_target, COMPARISON_TARGETS):
         problem = other.missing()
         if problem:
-            remarks.append(f"no comparison with {other.name}: {problem}")
+            coverage.remarks.append(f"no comparison with {other.name}: {problem}")
         else:
             plan = _plan(shorter, other, SCENARIOS[COMPARISON_SCENARIO])
             plans.append(msgspec.structs.replace(plan, reference=True))

@@ -22,6 +22,7 @@ from plasmacloud.base.logging import configure_logging, get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.cluster import Cluster
+from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.lab.engine.evidence import LAB_LOG, RUN, command_line, describe_run, write_manifest
 from plasmacloud.lab.engine.plan import NETWORK, ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
@@ -62,11 +63,13 @@ def prepare_directory(root: Path) -> None:
         raise ConfigError(f"cannot create the directory {root}: {error.strerror}") from error
 
 
-def run_plans(plans: Sequence[ScenarioPlan], root: Path, seed: int, display: PlainDisplay) -> RunOutcome:
+def run_plans(
+    plans: Sequence[ScenarioPlan], root: Path, seed: int, display: PlainDisplay, coverage: Coverage | None = None
+) -> RunOutcome:
     """Run all plans in order and write evidence, report and manifest below ``root``, which is empty."""
     names = [directory_name(plan) for plan in plans]
     assert len(set(names)) == len(names), "a scenario is planned twice on one target"
-    info = describe_run(command_line(), seed, root, names, __version__)
+    info = describe_run(command_line(), seed, root, names, __version__, coverage)
     (root / RUN).write_bytes(msgspec.json.format(msgspec.json.encode(info), indent=1) + b"\n")
     display.open(plans)
     try:

@@ -67,7 +67,8 @@ class UnsyncedDropped(Event, frozen=True, tag="unsynced-dropped"):
     """A simulated power cut rolled ``files`` files of a node back to their last sync, dropping ``dropped_bytes``.
 
     ``untracked`` lists the files that were skipped, each with the reason. If ``problem`` is set, it says why all files
-    were skipped, so that the fault only killed processes.
+    were skipped, so that the fault only killed processes. ``gap`` gives the cause and the remedy if the lab tried to
+    track the node's data and could not. Evidence of 0.3.0 and earlier never has it, and so keeps its verdict.
     """
 
     node: str
@@ -75,6 +76,7 @@ class UnsyncedDropped(Event, frozen=True, tag="unsynced-dropped"):
     files: int
     untracked: tuple[str, ...] = ()
     problem: str = ""
+    gap: str = ""
 
 
 class ServiceResumed(Event, frozen=True, tag="service-resumed"):

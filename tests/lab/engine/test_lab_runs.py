@@ -184,7 +184,7 @@ def test_a_store_that_writes_but_never_syncs_fails_a_power_cut(tmp_path: Path) -
         assert dropped in shown
 
 
-def test_the_same_store_passes_where_only_processes_can_be_killed_and_the_report_says_so(tmp_path: Path) -> None:
+def test_the_same_store_is_inconclusive_where_only_processes_can_be_killed(tmp_path: Path) -> None:
     """This shows that the rollback is what catches the store, and how the lab behaves without seccomp."""
     lab = (
         "import runpy; from plasmacloud.sandbox.disks import power_cuts;"
@@ -192,7 +192,9 @@ def test_the_same_store_passes_where_only_processes_can_be_killed_and_the_report
     )
     words = ["lab", "run", "power-loss", "--target", "canary-unsynced", "--trials", "3", "--out", tmp_path / "evidence"]
     ran = subprocess.run([sys.executable, "-c", lab, *words], capture_output=True, text=True, timeout=100)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert ran.returncode == 1, ran.stdout + ran.stderr
+    assert "INCONCLUSIVE canary-unsynced/power-loss writes-tracked" in ran.stdout
+    assert "FAIL" not in ran.stdout
     assert "only processes were killed, and unsynced writes survived: no seccomp" in " ".join(ran.stdout.split())
 
 

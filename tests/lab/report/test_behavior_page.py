@@ -34,13 +34,12 @@ def test_times_are_those_of_the_run() -> None:
     assert "the run of 2026-01-02 on 0123456789" in text
 
 
-def test_what_failed_or_was_not_run_is_not_praised() -> None:
+def test_a_failure_is_marked_and_untested_components_get_no_section() -> None:
     text = page(result("vm-host-death", target="vms", verdict=Verdict.FAIL, lost=2))
     assert "**FAIL**: it goes on" in text
     assert "2 of 10" in text
     assert "0 of 1 scenarios passed" in text
-    assert "ChainFire" not in text.partition("## Virtual machines")[0]
-    assert "## Identities" not in text
+    assert [line for line in text.splitlines() if line.startswith("## ")] == ["## Virtual machines"]
 
 
 def test_other_systems_have_no_place_here() -> None:

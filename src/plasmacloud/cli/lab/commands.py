@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
+    from plasmacloud.lab.engine.coverage import Coverage
     from plasmacloud.lab.engine.plan import ScenarioPlan
     from plasmacloud.lab.engine.suite import Suite
     from plasmacloud.lab.report.baseline import Baseline
@@ -180,7 +181,8 @@ def run(
 ) -> None:
     """Run SCENARIOs (default: all) and write an evidence directory.
 
-    Exit status: 0 if everything passed, 1 if any scenario failed or was inconclusive or void, 130 after Ctrl-C.
+    Exit status: 0 if everything passed, 1 if any scenario failed, was inconclusive or void, or cannot run on this
+    machine, 130 after Ctrl-C.
     """
     from plasmacloud.cli.lab.target import require_service
     from plasmacloud.lab.budget import fit, too_slow
@@ -216,7 +218,7 @@ def run(
         released=released,
         minutes=minutes,
     )
-    plans, remarks = make_plans(request)
+    plans, coverage = make_plans(request)
     if untimed:
         plans = [without_time_limits(plan, request) for plan in plans]
     earlier = read_baseline(baseline) if baseline is not None else None
@@ -226,20 +228,22 @@ def run(
         problem = too_slow(plan.scenario, ready_s.get(plan.target, 0.0))
         if problem is not None and plan.scenario not in scenarios:
             plans.remove(plan)
-            remarks.append(f"not run on {plan.target}: {plan.scenario}: {problem}")
+            coverage.remarks.append(f"not run on {plan.target}: {plan.scenario}: {problem}")
     if budget is not None:
         plans, too_long = fit(plans, parse_duration(budget), ready_s)
-        remarks += too_long
+        coverage.remarks.extend(too_long)
         if not plans:
             raise ConfigError(f"no scenario fits in a budget of {budget}", hint="allow at least 30s for one scenario")
-    for remark in remarks:
+    for omission in coverage.omitted:
+        errors.say(f"the run cannot pass without {omission.name}: {omission.cause}")
+    for remark in coverage.remarks:
         errors.say(remark)
     root = evidence_directory(out)
     if live:
         from plasmacloud.lab.report.live_page import start_live_page
 
         click.echo(f"live      {start_live_page(root)}")
-    run_and_exit(ctx, plans, root, request.seed, earlier, fail_if_slower=fail_if_slower)
+    run_and_exit(ctx, plans, root, request.seed, earlier, fail_if_slower=fail_if_slower, coverage=coverage)
 
 
 def evidence_directory(named: Path | None) -> Path:
@@ -259,6 +263,7 @@ def run_and_exit(
     earlier: "Baseline | None" = None,
     *,
     fail_if_slower: bool = False,
+    coverage: "Coverage | None" = None,
 ) -> NoReturn:
     """Run the plans, print the summary and exit with the verdict's status. ``earlier`` is the baseline, if any."""
     from rich.text import Text
@@ -271,9 +276,9 @@ def run_and_exit(
     if earlier is not None:
         keep_baseline(root, earlier)
     console = lab_console()
-    outcome = run_plans(plans, root, seed, display_for(console))
+    outcome = run_plans(plans, root, seed, display_for(console), coverage)
     report = outcome.report
-    console.print(render_summary(report.verdict, report.interrupted, report.not_run, report.results))
+    console.print(render_summary(report.run, report.verdict, report.interrupted, report.not_run, report.results))
     slower = earlier is not None and _print_comparison(console, report, earlier)
     console.print(Text(f"page      {root}/report.html", style="bold"), soft_wrap=True)
     console.print(Text(f"evidence  {root}/   check again: plasma lab report {root}", style="bold"), soft_wrap=True)
@@ -384,7 +389,7 @@ def report(
     found = again.report
     console = lab_console()
     console.print(*environment(found.run), sep="\n", soft_wrap=True)
-    console.print(render_summary(found.verdict, found.interrupted, found.not_run, found.results))
+    console.print(render_summary(found.run, found.verdict, found.interrupted, found.not_run, found.results))
     slower = earlier is not None and _print_comparison(console, found, earlier)
     if html is not None:
         write_page(html, report_page(directory, found, earlier))

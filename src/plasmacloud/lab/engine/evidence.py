@@ -36,6 +36,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.verify.files import UnreadableEvidence
 
 RUN = "run.json"
@@ -69,9 +70,13 @@ class RunInfo(msgspec.Struct, frozen=True):
     file_system: str
     scenarios: list[str]
     """The planned scenarios in order, as TARGET/SCENARIO."""
+    coverage: Coverage = msgspec.field(default_factory=Coverage)
+    """Evidence of 0.3.0 and earlier does not record what was left out."""
 
 
-def describe_run(command: list[str], seed: int, out: Path, scenarios: list[str], version: str) -> RunInfo:
+def describe_run(
+    command: list[str], seed: int, out: Path, scenarios: list[str], version: str, coverage: Coverage | None = None
+) -> RunInfo:
     """Describe the current machine and this run."""
     return RunInfo(
         format=1,
@@ -90,6 +95,7 @@ def describe_run(command: list[str], seed: int, out: Path, scenarios: list[str],
         load_average=round(os.getloadavg()[0], 2),
         file_system=_file_system(out),
         scenarios=scenarios,
+        coverage=coverage or Coverage(),
     )
 
 

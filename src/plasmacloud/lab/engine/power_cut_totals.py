@@ -4,8 +4,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.engine.result import PowerCutTotals
+from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.events import Event, FaultInjected, UnsyncedDropped
 
+TRACKING_CHECK: Final = "writes-tracked"
 _POWER_FAULTS: Final = ("power-", "storage-off")
 _NAMED_FILES: Final = 5
 
@@ -23,6 +25,16 @@ def total_power_cuts(events: Sequence[Event]) -> PowerCutTotals | None:
         untracked=sorted({name for event in found for name in event.untracked}),
         problems=sorted({event.problem for event in found if event.problem}),
     )
+
+
+def check_writes_tracked(events: Sequence[Event]) -> Check | None:
+    """Return an inconclusive check if a power cut may have kept unsynced data that it was meant to drop."""
+    cuts = [event for event in events if isinstance(event, UnsyncedDropped)]
+    gaps = [cut.gap for cut in cuts if cut.gap]
+    if not gaps:
+        return None
+    measured = f"{len(gaps)} of {len(cuts)} power cuts could not drop all unsynced data"
+    return Check(TRACKING_CHECK, Verdict.INCONCLUSIVE, measured, "0", shorten(dict.fromkeys(gaps)))
 
 
 def short_summary(totals: PowerCutTotals) -> str:

@@ -88,6 +88,10 @@ class Suite(ABC):
         """Return what the user should know about how the suite will run on this machine."""
         return []
 
+    def substitutions(self) -> list[str]:
+        """Return what this machine forces the suite to replace with something simpler. The run is then inconclusive."""
+        return []
+
     @abstractmethod
     def plan(self, request: "RunRequest") -> ScenarioPlan:
         """Return the plan. Raises `ConfigError` if the suite cannot run, for example because a port is in use."""

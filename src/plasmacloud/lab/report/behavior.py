@@ -1,7 +1,7 @@
 """Generation of the operator page that lists which faults each component survives, from the report of a run.
 
-The tables show only what was measured: a scenario that was not run is omitted, and one that did not pass is marked. No
-run can show what a component does not survive or what to do then, so that text is written here.
+The tables show only what was measured: a scenario that could not run is listed apart, and one that did not pass is
+marked. No run can show what a component does not survive or what to do then, so that text is written here.
 """
 
 from collections.abc import Sequence
@@ -10,19 +10,21 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.lab.engine.metrics import OF_FAULT, PARTS, in_order, metric_label
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.statistics import summarize
 
 
-class RunIdentity(msgspec.Struct, frozen=True):
+class RunIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
     """The start time and commit that identify a run, and the machine that it ran on."""
 
     started: str
     commit: str | None = None
     cpu_count: int | None = None
     cpu_model: str | None = None
+    coverage: Coverage | None = None
 
     def __str__(self) -> str:
         return f"the run of {self.started[:10]}" + (f" on {self.commit[:10]}" if self.commit else "")
@@ -179,6 +181,9 @@ def render_page(report: RunReport) -> str:
         own = [result for result in results if _component(result) is component]
         if own:
             text += f"\n## {component.title}\n\n{_table(own)}\n{component.limits}\n"
+    omitted = run.coverage.omitted if run.coverage else []
+    if untested := [each for each in omitted if report.repeated.keys().isdisjoint(each.name.split("/"))]:
+        text += "\n## Not tested\n\n" + "".join(f"- {_plain(str(each))}\n" for each in untested)
     if report.repeated:
         text += "\n## Results from other runs\n\n"
         text += "".join(f"- `{scenario}` comes from {later}.\n" for scenario, later in report.repeated.items())

@@ -7,26 +7,30 @@ import xml.etree.ElementTree as ET
 from collections.abc import Sequence
 
 from plasmacloud.base.printable import without_commands
+from plasmacloud.lab.engine.coverage import Omission
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Check, Verdict
 
 
-def junit_xml(results: Sequence[ScenarioResult], started: str) -> str:
+def junit_xml(results: Sequence[ScenarioResult], started: str, omitted: Sequence[Omission] = ()) -> str:
     """Render the results as a JUnit XML document."""
     root = ET.Element("testsuites", name="plasma lab")
     totals = {"tests": 0, "failures": 0, "errors": 0}
-    for result in results:
+    suites = [(f"{result.target}.{result.scenario}", result.checks) for result in results]
+    for omission in omitted:
+        untested = Check("tested", Verdict.INCONCLUSIVE, omission.cause, "the scenario runs", (str(omission),))
+        suites.append((omission.name.replace("/", "."), [untested]))
+    for name, checks in suites:
         counts = {
-            "tests": len(result.checks),
-            "failures": sum(check.verdict is Verdict.FAIL for check in result.checks),
-            "errors": sum(check.verdict not in (Verdict.PASS, Verdict.FAIL) for check in result.checks),
+            "tests": len(checks),
+            "failures": sum(check.verdict is Verdict.FAIL for check in checks),
+            "errors": sum(check.verdict not in (Verdict.PASS, Verdict.FAIL) for check in checks),
         }
-        name = f"{result.target}.{result.scenario}"
         suite = ET.SubElement(root, "testsuite", name=name, timestamp=started[:19])
         for key, value in counts.items():
             suite.set(key, str(value))
             totals[key] += value
-        for check in result.checks:
+        for check in checks:
             _case(suite, name, check)
     for key, value in totals.items():
         root.set(key, str(value))

@@ -10,7 +10,7 @@ from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.evaluation import judge_directory, judge_record
 from plasmacloud.lab.registry.suites import SUITES
 from plasmacloud.lab.report.html.page import PageInputs, render_page
-from plasmacloud.verify.checks import combine
+from plasmacloud.verify.checks import Verdict, combine
 
 
 def up_to_last_trial(record: Record) -> Record | None:
@@ -47,5 +47,7 @@ def page_so_far(root: Path) -> str:
                 doing += f", {known.plan.trials} of {record.plan.trials} trials"
     to_come = [name for name in run.scenarios if root / name not in begun]
     verdict = combine(result.verdict for result in results)
+    if run.coverage.omitted:
+        verdict = combine([verdict, Verdict.INCONCLUSIVE])
     under_way = f"In progress: {doing or 'startup'}." + (f" Remaining: {', '.join(to_come)}." if to_come else "")
     return render_page(root, PageInputs(run, verdict, False, (), results, under_way=under_way))

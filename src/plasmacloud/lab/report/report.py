@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
+from plasmacloud.lab.engine.coverage import Omission
 from plasmacloud.lab.engine.evidence import (
     JUNIT,
     REPORT_HTML,
@@ -64,16 +65,17 @@ def build_report(root: Path, judged: Mapping[Path, ScenarioResult] | None = None
     subjects = [result for result in results if not result.reference]
     verdict = combine(result.verdict for result in subjects)
     interrupted = any(result.interrupted for result in results)
-    if verdict is Verdict.PASS and (not_run or interrupted or unreadable):
+    if verdict is Verdict.PASS and (run.coverage.omitted or not_run or interrupted or unreadable):
         verdict = Verdict.INCONCLUSIVE
     return Report(run, verdict, interrupted, not_run, results), unreadable
 
 
 def write_report(root: Path, report: Report) -> None:
     (root / REPORT_JSON).write_bytes(encode_report(report))
-    (root / JUNIT).write_text(
-        junit_xml([r for r in report.results if not r.reference], report.run.started), encoding="utf-8"
-    )
+    subjects = [result for result in report.results if not result.reference]
+    not_started = [Omission(name, "the run was interrupted", "run the lab again") for name in report.not_run]
+    junit = junit_xml(subjects, report.run.started, [*report.run.coverage.omitted, *not_started])
+    (root / JUNIT).write_text(junit, encoding="utf-8")
     (root / REPORT_TEXT).write_text(report_text(report), encoding="utf-8")
     (root / REPORT_HTML).write_text(report_page(root, report), encoding="utf-8")
 

@@ -16,6 +16,7 @@ from plasmacloud.lab.engine.power_cut_totals import summary as power_cut_summary
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.report.comparison import Change, Comparison
+from plasmacloud.lab.report.verdict_box import passed_scenarios, untested
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import max_coverage, summarize
 
@@ -41,20 +42,20 @@ def verdict_text(verdict: Verdict) -> Text:
     return Text(verdict.value, style=f"bold {STYLES[verdict]}")
 
 
-def banner(verdict: Verdict, interrupted: bool, results: Sequence[ScenarioResult]) -> RenderableType:
+def banner(run: RunInfo, verdict: Verdict, interrupted: bool, results: Sequence[ScenarioResult]) -> RenderableType:
     """Render the overall result in a box, excluding reference results."""
     results = [result for result in results if not result.reference]
     acknowledged = sum(result.acknowledged for result in results)
     lost = sum(result.lost for result in results)
     faults = sum(result.injected for result in results)
     head = Text(f"{verdict.value}{'  (INTERRUPTED)' if interrupted else ''}", style=f"bold {STYLES[verdict]}")
-    passed = sum(result.verdict is Verdict.PASS for result in results)
     line = (
-        f"{passed} of {len(results)} scenarios passed, {faults} faults injected, "
+        f"{passed_scenarios(run, results)}, {faults} faults injected, "
         f"{acknowledged:,} acknowledged writes, {lost:,} lost"
     )
     first = [Text(text, style="bold") for text, _ in headlines(results)]
-    return Panel(Group(*first, head, Text(line)), border_style=STYLES[verdict], box=box.ROUNDED, expand=True)
+    gaps = [Text(text, style=STYLES[Verdict.INCONCLUSIVE]) for text in untested(run, results)]
+    return Panel(Group(*first, head, Text(line), *gaps), border_style=STYLES[verdict], box=box.ROUNDED, expand=True)
 
 
 _COLUMNS = ("trials", "acked", "lost", "outage p50", "p99", "max (ms)")
@@ -192,7 +193,7 @@ def findings(results: Sequence[ScenarioResult], limit: int = _SHOWN_FINDINGS) ->
     return lines
 
 
-def footnotes(results: Sequence[ScenarioResult], not_run: Sequence[str]) -> list[RenderableType]:
+def footnotes(run: RunInfo, results: Sequence[ScenarioResult], not_run: Sequence[str]) -> list[RenderableType]:
     """Return the notes that explain the limits of the measurements."""
     notes: list[str] = []
     sizes = {len(result.distributions["rto_ms"]) for result in results if result.distributions.get("rto_ms")}
@@ -217,6 +218,7 @@ def footnotes(results: Sequence[ScenarioResult], not_run: Sequence[str]) -> list
     if failed:
         notes.append(f"for comparison only, not part of the verdict: {', '.join(failed)}")
     notes += list(dict.fromkeys(result.shortened for result in results if result.shortened))
+    notes += map(without_commands, run.coverage.remarks)
     if not_run:
         notes.append(f"not run: {', '.join(not_run)}")
     return [Text(note, style="dim") for note in notes]
@@ -234,16 +236,16 @@ def environment(run: RunInfo) -> list[RenderableType]:
 
 
 def render_summary(
-    verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[ScenarioResult]
+    run: RunInfo, verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[ScenarioResult]
 ) -> RenderableType:
-    parts: list[RenderableType] = [banner(verdict, interrupted, results), SummaryTable(results)]
+    parts: list[RenderableType] = [banner(run, verdict, interrupted, results), SummaryTable(results)]
     comparison = comparison_table(results)
     if comparison is not None:
         parts.append(comparison)
     problems = findings(results)
     if problems:
         parts += [*problems, Text()]
-    return Group(*parts, *footnotes(results, not_run))
+    return Group(*parts, *footnotes(run, results, not_run))
 
 
 def render_full(
@@ -254,13 +256,13 @@ def render_full(
         Text("PlasmaCloud HA validation lab"),
         *environment(run),
         Text(),
-        banner(verdict, interrupted, results),
+        banner(run, verdict, interrupted, results),
         SummaryTable(results),
     ]
     comparison = comparison_table(results)
     if comparison is not None:
         parts.append(comparison)
-    parts += footnotes(results, not_run)
+    parts += footnotes(run, results, not_run)
     for result in results:
         parts += [Text(), *_scenario_section(result)]
     return Group(*parts)

@@ -7,6 +7,7 @@ from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 
 NOT_TRACKED: Final = Dropped(problem="this scenario does not track writes")
+_NEEDS_SECCOMP: Final = "run the lab on Linux 5.9 or newer, where seccomp user notification is allowed"
 
 
 class PowerCuts:
@@ -24,7 +25,7 @@ class PowerCuts:
     def enable(self, *, failing_syncs: bool = False, socket_path: Path | None = None) -> None:
         """Start the supervisor. This must happen on the main thread, before the first call of `inside`."""
         if (problem := syncs_problem()) is not None:
-            self._otherwise = Dropped(problem=problem)
+            self._otherwise = Dropped(problem=problem, gap=f"{problem}; {_NEEDS_SECCOMP}")
         else:
             self.supervisor = SupervisedSyncs(self._log, failing_syncs=failing_syncs, socket_path=socket_path)
 

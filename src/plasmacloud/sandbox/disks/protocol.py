@@ -39,13 +39,15 @@ class Dropped(msgspec.Struct, frozen=True):
     """What a power cut did to the files of one node.
 
     ``untracked`` names the files that were left alone, each with the reason. ``problem`` says why all files were left
-    alone, so that only processes were killed.
+    alone, so that only processes were killed. ``gap`` gives the cause and the remedy if data that should have been
+    tracked was not. It is empty for lock files, and for data that a scenario leaves alone by design.
     """
 
     dropped_bytes: int = 0
     files: int = 0
     untracked: tuple[str, ...] = ()
     problem: str = ""
+    gap: str = ""
 
 
 class SyncRequest(msgspec.Struct, frozen=True):

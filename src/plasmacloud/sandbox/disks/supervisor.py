@@ -168,7 +168,7 @@ class Node:
     def power_off(self) -> None:
         """Reset the files to the content that had reached the disk."""
         if self.listeners:
-            self.tracker.give_up("some processes of the node survived")
+            self.tracker.give_up("some processes of the node survived", "keep the service from detaching its processes")
         self.syncs.dropped = self.tracker.cut_power()
         for file in self.files.values():
             if self.order.do is SyncAction.TEAR and file.failed and file.synced is not None:

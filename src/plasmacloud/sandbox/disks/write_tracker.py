@@ -29,8 +29,12 @@ _END: Final = 1 << 63
 _RWF_APPEND: Final = 16
 _FALLOCATE_ERASES: Final = 0x02 | 0x10
 _FALLOCATE_SHIFTS: Final = 0x08 | 0x20
-_IO_URING: Final = "the node uses io_uring, which the lab cannot see into (a target file can set io_uring = false)"
+_IO_URING: Final = "the node uses io_uring, which the lab cannot see into"
+_AIO: Final = "the node uses Linux AIO, whose writes and syncs the lab cannot see"
 _MAPPED: Final = "memory-mapped"
+_LOCK_FILES: Final = tuple(f"{suffix} ({_MAPPED})" for suffix in ("lock.mdb", "-lock", "-shm"))
+"""The descriptions of LMDB's and SQLite's shared memory, which holds no data and is rebuilt after a crash."""
+_ALLOW_INSPECTION: Final = "run the lab as a user who may inspect the service's processes and files, such as root"
 
 Inode = tuple[int, int]
 
@@ -48,16 +52,17 @@ class WriteTracker:
         self._mappers: set[int] = set()
         """The processes that have mapped a tracked file read-only. Only their mprotect calls need a closer look."""
         self._has_written = False
-        self._problem = ""
+        self._problem = self._remedy = ""
         self._pruned_s = 0.0
 
     def track(self, directories: Iterable[str]) -> None:
         """Track the files below these directories, too."""
         self._roots = tuple({*self._roots, *(os.path.join(directory, "") for directory in directories)})
 
-    def give_up(self, problem: str) -> None:
+    def give_up(self, problem: str, remedy: str) -> None:
         """Leave all files alone at the next power cut."""
-        self._problem = self._problem or problem
+        if not self._problem:
+            self._problem, self._remedy = problem, remedy
         self._sync_all()
 
     def before(self, call: Call) -> None:
@@ -70,7 +75,7 @@ class WriteTracker:
         except OSError as error:
             # A missing entry in /proc is a bad descriptor, which the kernel will refuse as well.
             if error.errno != errno.ENOENT and call.is_waiting():
-                self.give_up(f"the lab could not inspect a call of {call.name}: {error.strerror}")
+                self.give_up(f"the lab could not inspect a call of {call.name}: {error.strerror}", _ALLOW_INSPECTION)
 
     def cut_power(self) -> Dropped:
         """Roll every tracked file back to its last sync. All processes of the node must have ended."""
@@ -83,13 +88,16 @@ class WriteTracker:
                 files += 1
             except OSError as error:
                 untracked.append(f"{self._name(log.link)} (rollback failed: {error.strerror})")
+        gap = _gap_in(untracked)
         if len(untracked) > _NAMED_FILES:
             untracked[_NAMED_FILES:] = [f"{len(untracked) - _NAMED_FILES} more files"]
-        problem = self._problem
+        problem, remedy = self._problem, self._remedy
         if not self._roots:
             problem = "the node's files are not tracked, because programs outside the node may write to them"
+            remedy = "let the clients reach the data only through the service"
         elif not (problem or self._has_written):
             problem = "the lab saw no write below the node's data directory"
+            remedy = "start the service directly, and let it keep its data in that directory"
         self._sync_all()
         for fd, _ in self._untracked.values():
             os.close(fd)
@@ -97,7 +105,7 @@ class WriteTracker:
         self._sync_writes.clear()
         self._mappers.clear()
         self._problem = ""
-        return Dropped(dropped_bytes, files, tuple(untracked), problem)
+        return Dropped(dropped_bytes, files, tuple(untracked), problem, f"{problem}; {remedy}" if problem else gap)
 
     def _dispatch(self, call: Call) -> None:
         arguments = call.arguments
@@ -123,9 +131,9 @@ class WriteTracker:
             case "mprotect" if self._mappers and call.process() in self._mappers:
                 self._use_mappings(call)
             case "io_uring_setup":
-                self.give_up(_IO_URING)
+                self.give_up(_IO_URING, "turn io_uring off in the service, or set io_uring = false in the target file")
             case "io_submit":
-                self.give_up("the node uses Linux AIO, whose writes and syncs the lab cannot see")
+                self.give_up(_AIO, "turn native asynchronous I/O off in the service")
 
     def _write(self, call: Call, argument: int) -> None:
         link = call.link(argument)
@@ -256,6 +264,15 @@ class WriteTracker:
             self._sync(inode)
         for inode in [inode for inode, (fd, _) in self._untracked.items() if not os.fstat(fd).st_nlink]:
             os.close(self._untracked.pop(inode)[0])
+
+
+def _gap_in(untracked: Iterable[str]) -> str:
+    """Return the cause and the remedy for the first of these files that may hold data, or an empty string."""
+    for file in untracked:
+        if not file.endswith(_LOCK_FILES):
+            remedy = "turn memory-mapped writes off in the service" if _MAPPED in file else _ALLOW_INSPECTION
+            return f"the lab could not track {file}; {remedy}"
+    return ""
 
 
 def extent_of(call: Call) -> tuple[int, int]:

@@ -35,6 +35,7 @@ from plasmacloud.lab.report.html.source import load_view
 from plasmacloud.lab.report.html.strips import Strip, draw_strips, standalone
 from plasmacloud.lab.report.html.style import PAGE_STYLE, SCRIPT, policy
 from plasmacloud.lab.report.html.tiles import OUTAGE, tiles
+from plasmacloud.lab.report.verdict_box import passed_scenarios, untested
 from plasmacloud.verify.checks import Verdict
 
 TRIAL_BYTES = 1_900_000
@@ -127,9 +128,8 @@ def render_trials(results: Sequence[ScenarioResult], scenes: Mapping[str, Scene]
 def _banner(facts: PageInputs) -> Markup:
     run, verdict = facts.run, facts.verdict
     subjects = [result for result in facts.results if not result.reference]
-    passed = sum(result.verdict is Verdict.PASS for result in subjects)
     lead = (
-        f"{passed} of {len(subjects)} scenarios passed; {sum(r.injected for r in subjects):,} faults injected; "
+        f"{passed_scenarios(run, subjects)}; {sum(r.injected for r in subjects):,} faults injected; "
         f"{sum(r.acknowledged for r in subjects):,} acknowledged writes, {sum(r.lost for r in subjects):,} lost."
     )
     rows: list[tuple[str, Child]] = [
@@ -145,6 +145,7 @@ def _banner(facts: PageInputs) -> Markup:
     ]
     if facts.not_run:
         rows.append(("Not run", ", ".join(facts.not_run)))
+    rows += [("Note", remark) for remark in run.coverage.remarks]
     word = [
         el("span", f"{sign(verdict)} ", aria_hidden="true"),
         verdict.value,
@@ -158,6 +159,7 @@ def _banner(facts: PageInputs) -> Markup:
             el("h1", word),
             [el("p", text, class_="first") for text, _ in headlines(subjects)],
             el("p", lead, class_="lead"),
+            [el("p", text, class_="lead") for text in untested(run, subjects)],
             el("p", facts.under_way, class_="lead") if facts.under_way else None,
             class_=f"top {verdict.value}",
         ),

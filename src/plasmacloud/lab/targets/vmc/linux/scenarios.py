@@ -57,7 +57,7 @@ class VmPowerCut(VmHostDeath):
     def fault(self) -> HostFault:
         return PrimaryPowerCut()
 
-    def remarks(self) -> list[str]:
+    def substitutions(self) -> list[str]:
         problem = guest_problem()
         return [f"{self.name} runs the ticker instead of Linux: {problem}"] if problem else []
 
@@ -67,7 +67,7 @@ class VmPowerCut(VmHostDeath):
             plan,
             clients=1,
             recovery_deadline_s=120.0,
-            shortened="; ".join(filter(None, (plan.shortened, *self.remarks()))),
+            shortened="; ".join(filter(None, (plan.shortened, *self.substitutions()))),
             options={**plan.options, "vms": "1", GUEST: names.IMAGE if guest_problem() else linux.IMAGE},
         )
 

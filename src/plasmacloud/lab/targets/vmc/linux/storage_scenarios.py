@@ -52,7 +52,7 @@ class VmDiskError(scenarios.VmPowerCut):
     def missing_for(self, request: "RunRequest") -> str | None:
         return super().missing_for(request) or scenarios.guest_problem()
 
-    def remarks(self) -> list[str]:
+    def substitutions(self) -> list[str]:
         return []
 
     def plan(self, request: "RunRequest") -> ScenarioPlan:

@@ -1,0 +1,25 @@
+"""What a run leaves out. The evidence records this, so that no report claims more than was tested."""
+
+import msgspec
+
+
+class Omission(msgspec.Struct, frozen=True):
+    """A scenario, named TARGET/SCENARIO, that the user asked for and that this machine cannot run as specified."""
+
+    name: str
+    cause: str
+    remedy: str
+
+    def __str__(self) -> str:
+        return f"{self.name} was not tested: {self.cause}. To test it, {self.remedy}."
+
+
+class Coverage(msgspec.Struct, frozen=True):
+    """The limits of a run.
+
+    Anything in ``omitted`` makes the run inconclusive. ``remarks`` do not affect the verdict: they name what does not
+    apply to a target, exceeds the user's time budget, or is only for comparison.
+    """
+
+    omitted: list[Omission] = []
+    remarks: list[str] = []
