@@ -1,31 +1,26 @@
-"""A store of one member, and servers of one service on it: real processes, started as an operator does."""
+"""Server processes of one data service, on a store with one member."""
 
 import json
 import os
-import sys
 import urllib.error
 import urllib.request
 
-from click.testing import CliRunner
-
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.cli.main import cli
-from polling import attempts
+from support.cli import PLASMA, invoke
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
-PLASMA = [sys.executable, "-m", "plasmacloud"]
 
-
-def eventually(what, condition, timeout=90.0):
-    for _ in attempts(timeout, 0.1):
-        if found := condition():
-            return found
-    raise AssertionError(f"not in time: {what}")
+def eventually(what, condition, timeout=DEADLINE_S):
+    return wait_until(condition, what, timeout=timeout)
 
 
 def http(url, body=None, headers=None, method=None):
-    """Status, body and headers; status 0: nobody is there."""
+    """Return the status, body and headers. The status is 0 if the connection failed."""
     try:
-        with urllib.request.urlopen(urllib.request.Request(url, body, headers or {}, method=method), timeout=60) as got:
+        with urllib.request.urlopen(
+            urllib.request.Request(url, body, headers or {}, method=method), timeout=DEADLINE_S
+        ) as got:
             return got.status, got.read(), got.headers
     except urllib.error.HTTPError as error:
         with error:
@@ -35,24 +30,23 @@ def http(url, body=None, headers=None, method=None):
 
 
 class ServedCluster:
-    """For ``with``. ``flags``: of every server."""
+    """A ``with`` block starts the store, and finally checks the logs for tracebacks. Every server gets ``flags``."""
 
-    def __init__(self, service, directory, *flags, env=None):
+    def __init__(self, service, directory, *flags, env=None, store_flags=()):
         self.service, self.directory, self.flags = service, directory, flags
         self.env = os.environ | (env or {})
         self.servers, self.ports = {}, {}
-        self.endpoint, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-        serve = ["chainfire", "serve", "--name", "store", "--data-dir", str(directory / "store")]
-        serve += ["--listen-client", self.endpoint, "--listen-peer", peer, "--initial-cluster", f"store={peer}"]
-        self.store = ManagedProcess("store", [*PLASMA, *serve], log_path=directory / "store.log")
+        self.store = ChainFire(directory / "store", flags=store_flags)
+        self.endpoint = self.store.address
 
     def __enter__(self):
         self.store.start()
         return self
 
     def __exit__(self, failure, *_):
-        for process in (*self.servers.values(), self.store):
+        for process in self.servers.values():
             process.kill()
+        self.store.stop()
         for name in self.servers:
             log = self.log(name)
             print(name, log[-3000:])
@@ -70,7 +64,7 @@ class ServedCluster:
     def start(self, *names):
         for name in names:
             self.launch(name)
-        eventually("the servers are ready", lambda: all(map(self.is_ready, names)))
+        wait_until(lambda: all(map(self.is_ready, names)), "the servers are ready")
 
     def is_ready(self, name):
         assert self.servers[name].running, self.log(name)
@@ -83,7 +77,7 @@ class ServedCluster:
         return self.servers[name].log_path.read_text(errors="replace")
 
     def run(self, *words, code=0, **more):
-        done = CliRunner().invoke(cli, ["--endpoints", self.endpoint, *map(str, words)], **more)
+        done = invoke("--endpoints", self.endpoint, *words, **more)
         assert code in (None, done.exit_code), (done.output, done.exception)
         return done
 
@@ -94,4 +88,4 @@ class ServedCluster:
         return self.ask("status", code=None)
 
     def wait_safe(self):
-        eventually("any one machine may die", lambda: self.status()["safe"])
+        wait_until(lambda: self.status()["safe"], "any one machine may die")

@@ -8,7 +8,8 @@ import pytest
 from flare_cluster import FlareCluster
 
 from plasmacloud.base.process import ManagedProcess, free_ports
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import wait_until
 
 ALERTMANAGER = shutil.which("prometheus-alertmanager") or shutil.which("alertmanager")
 pytestmark = [
@@ -37,7 +38,7 @@ def test_alerts_hold_through_a_storm_and_a_failover(tmp_path):
     def ready(value, pods, name):
         now = time.time_ns() // 1_000_000
         samples = [({"__name__": "ready", "pod": str(n)}, now, value) for n in pods]
-        eventually("a write", lambda: cluster.write(samples, name)[0] == 204)
+        wait_until(lambda: cluster.write(samples, name)[0] == 204, "a write")
 
     def problems():
         return " ".join(cluster.status()["problems"])
@@ -62,29 +63,29 @@ def test_alerts_hold_through_a_storm_and_a_failover(tmp_path):
             load(
                 "quiet", {"alert": "Watchdog", "expr": "vector(1)"}, {"alert": "Slow", "expr": "vector(1)", "for": "1h"}
             )
-            eventually(
-                "status shows both problems",
+            wait_until(
                 lambda: "cannot be delivered" in problems() and "rule broken" in problems(),
+                "status shows both problems",
             )
             assert "many-to-many" in cluster.run("flaredb", "status", code=1).output
             leader = next(each["name"] for each in cluster.status()["stores"] if each["places"])
             other = next(name for name in cluster.servers if name != leader)
             assert b'plasma_flaredb_rules_failing{tenant="default"} 1.0' in http(f"{cluster.url(leader)}/metrics")[1]
-            eventually(
-                "the rule after the broken one has been evaluated too",
+            wait_until(
                 lambda: [each["health"] for each in cluster.get("rules", other)["groups"][0]["rules"]] == ["err", "ok"],
+                "the rule after the broken one has been evaluated too",
             )
 
             manager.start()
-            eventually("all alerts arrive", lambda: len(received("Down")) == PODS and received("Watchdog"))
+            wait_until(lambda: len(received("Down")) == PODS and received("Watchdog"), "all alerts arrive")
             assert {"summary": "7 is 0% ready"} in [each["annotations"] for each in received("Down")]
-            since = eventually("an alert is pending", lambda: slow_alerts(other))
+            since = wait_until(lambda: slow_alerts(other), "an alert is pending")
             cluster.servers[leader].kill()
             ready(1, range(1, PODS), other)
-            eventually("the new leader resolves them", lambda: len(received("Down")) == 1)
-            assert eventually("the timer has survived", lambda: slow_alerts(other)) == since
-            eventually("their series end", lambda: len(cluster.get("query", other, query="ALERTS")["result"]) == 1)
+            wait_until(lambda: len(received("Down")) == 1, "the new leader resolves them")
+            assert wait_until(lambda: slow_alerts(other), "the timer has survived") == since
+            wait_until(lambda: len(cluster.get("query", other, query="ALERTS")["result"]) == 1, "their series end")
             load("default")
-            eventually("removed rules resolve their alerts", lambda: not received("Down") and not problems())
+            wait_until(lambda: not received("Down") and not problems(), "removed rules resolve their alerts")
         finally:
             manager.kill()

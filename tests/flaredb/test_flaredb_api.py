@@ -14,7 +14,8 @@ import duckdb
 import pytest
 from flare_cluster import PROTO, FlareCluster
 
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import DEADLINE_S, wait_until
 
 ALERTS = queue.Queue()
 
@@ -41,7 +42,7 @@ def flare(tmp_path_factory):
 
 def new_tenant(flare, *flags):
     flare.run("flaredb", "tenant", "create", name := f"t{secrets.token_hex(4)}", *flags)
-    eventually("it has a region", lambda: flare.write([], tenant=name)[0] == 204)
+    wait_until(lambda: flare.write([], tenant=name)[0] == 204, "it has a region")
     return name
 
 
@@ -190,7 +191,7 @@ def test_rollups_outlive_the_retention(flare):
         (name, 60_000): value
         for name, value in {"min": 1, "max": 5, "sum": 9, "count": 3, "last": 3, "first": 5, "increase": 3}.items()
     }
-    eventually("it has expired", lambda: not flare.samples("r", tenant=raw))
+    wait_until(lambda: not flare.samples("r", tenant=raw), "it has expired")
     assert flare.samples("r", "rollup", tenant=rolled) == wanted
     assert flare.get("query", query="max_over_time(r[1m])", time=60, tenant=raw)["result"][0]["value"] == [60, "5"]
     assert flare.get("label/__name__/values", tenant=raw) == ["r"]
@@ -208,15 +209,15 @@ def test_samples_that_come_after_their_rollup_get_into_it(flare):
         return {(name, start + hours * hour): value for name, value in zip(names, values, strict=True)}
 
     untouched = of(3, 5, 5, 5, 1, 5, 5, 0)
-    eventually(
-        "it is rolled up", lambda: flare.samples("r", "rollup", tenant=rolled) == of(1, 5, 5, 5, 1, 5, 5, 0) | untouched
+    wait_until(
+        lambda: flare.samples("r", "rollup", tenant=rolled) == of(1, 5, 5, 5, 1, 5, 5, 0) | untouched, "it is rolled up"
     )
     flare.write([({"__name__": "r"}, start + at, -2) for at in (20, -24 * hour)], tenant=raw)
     wanted = of(-23, -2, -2, -2, 1, -2, -2, 0) | of(1, -2, 5, 3, 2, -2, 5, -2) | untouched
-    eventually("it is rolled up again", lambda: flare.samples("r", "rollup", tenant=rolled) == wanted)
+    wait_until(lambda: flare.samples("r", "rollup", tenant=rolled) == wanted, "it is rolled up again")
     flare.write([({"__name__": "r"}, start + 5 * hour, 7)], tenant=raw)  # so soon again it has to wait
     flare.run("flaredb", "tenant", "set", raw, "--retention", "1d")
-    eventually("all has expired but that", lambda: flare.samples("r", tenant=raw) == {(None, start + 5 * hour): 7})
+    wait_until(lambda: flare.samples("r", tenant=raw) == {(None, start + 5 * hour): 7}, "all has expired but that")
     flare.run("flaredb", "tenant", "delete", raw, "--yes")
 
 
@@ -295,7 +296,7 @@ def test_native_histograms_are_written_queried_exported_and_forwarded(flare, tmp
         return [each["histograms"] for each in flare.get("query", query="wait[1m]", time=9, tenant=tenant)["result"]]
 
     assert histograms(first) == histograms(imported) == [[[1, wanted]]] * 3
-    eventually("they are forwarded", lambda: histograms(forwarded) == histograms(first))
+    wait_until(lambda: histograms(forwarded) == histograms(first), "they are forwarded")
     assert "count 12, sum 27" in flare.run("flaredb", "query", "sum(wait)", "--at", "9", "--tenant", first).output
     flare.run("flaredb", "tenant", "delete", first, "--yes")
 
@@ -318,11 +319,11 @@ def test_rules_record_and_alert(flare, tmp_path):
         rules = next(each["rules"] for each in flare.get("rules", type=kind)["groups"] if each["name"] == "g")
         return [(rule["name"], rule["state"], rule["duration"]) for rule in rules]
 
-    eventually("Grafana sees it fire", lambda: shown("alert") == [("Hot", "firing", 1)])
+    wait_until(lambda: shown("alert") == [("Hot", "firing", 1)], "Grafana sees it fire")
     assert [name for name, *_ in shown("record")] == ["heat:twice"]
     flare.write([({"__name__": "heat", "n": "oven"}, int(time.time() * 1000), 1)])
-    eventually("it is over", lambda: not flare.get("query", query='ALERTS{alertname="Hot"}')["result"])
-    eventually("the platform is scraped", lambda: flare.get("query", query='up{job="plasma"} == 1')["result"])
+    wait_until(lambda: not flare.get("query", query='ALERTS{alertname="Hot"}')["result"], "it is over")
+    wait_until(lambda: flare.get("query", query='up{job="plasma"} == 1')["result"], "the platform is scraped")
 
 
 def test_who_may_call(flare, tmp_path):
@@ -330,11 +331,11 @@ def test_who_may_call(flare, tmp_path):
     flare.run("flaredb", "drain", "n1", code=6)
     flare.run("kv", "put", "/plasmacloud/flaredb/v1/drained/n2", "")
     flare.launch("n2", "--token-file", str(tmp_path / "token"), "--iam")
-    eventually("it serves", lambda: flare.is_ready("n2"))
+    wait_until(lambda: flare.is_ready("n2"), "it serves")
     url = f"{flare.url('n2')}/api/v1/query?query=up"
     assert [http(url, headers={"Authorization": each})[0] for each in ("", "Bearer wrong", f"Bearer {token}")] == [
         401,
         401,
         200,
     ]
-    assert flare.servers["n2"].stop(30) == 0
+    assert flare.servers["n2"].stop(DEADLINE_S) == 0

@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from flare_cluster import FlareCluster
 
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -26,12 +27,12 @@ def load(cluster, written):
             batch = [({"n": str(n), "__name__": "load"}, at, at + n / 4) for n in range(20)]
             corrected = rng.randrange(0, at + 1, 20)  # A smaller value replaces an earlier one.
             batch += [({"n": str(n), "__name__": "load"}, corrected, -at) for n in range(at % 3, 20, 3)]
-            eventually("a write", lambda batch=batch: cluster.write(batch, next(names))[0] == 204)
+            wait_until(lambda batch=batch: cluster.write(batch, next(names))[0] == 204, "a write")
             written.update({(labels["n"], at_ms): value for labels, at_ms, value in batch})
 
     def more():
         before = len(written)
-        eventually("more is written", lambda: len(written) >= before + 100)
+        wait_until(lambda: len(written) >= before + 100, "more is written")
 
     with ThreadPoolExecutor() as threads:
         running = threads.submit(run)
@@ -58,17 +59,17 @@ def test_regions_through_bad_days(tmp_path):
         cluster.start("n1", "n2", "n3")
         with load(cluster, written) as more:
             cluster.run("flaredb", "tenant", "set", "default", "--regions", "3")
-            eventually("it is split", lambda: len(regions(cluster)) == 3)
+            wait_until(lambda: len(regions(cluster)) == 3, "it is split")
             more()
             cluster.wait_safe()
             cluster.servers["n2"].kill()
             shutil.rmtree(tmp_path / "n2")
             more()
             cluster.start("n4")
-            eventually("it is replaced", lambda: holders(cluster) == {"n1", "n3", "n4"})
+            wait_until(lambda: holders(cluster) == {"n1", "n3", "n4"}, "it is replaced")
             cluster.wait_safe()
             cluster.run("flaredb", "tenant", "set", "default", "--regions", "1")
-            eventually("they are merged", lambda: len(regions(cluster)) == 1)
+            wait_until(lambda: len(regions(cluster)) == 1, "they are merged")
         cluster.wait_safe()
         for name in ("n1", "n3", "n4"):
             assert cluster.samples("load", name=name) == written
@@ -78,11 +79,11 @@ def test_regions_through_bad_days(tmp_path):
         for file in tmp_path.glob("n1/regions/*/*.*"):
             file.write_bytes(file.read_bytes()[:5] + b"rot" + file.read_bytes()[8:])
         cluster.start("n1", "n3", "n4")
-        eventually("what is damaged is replaced", lambda: regions(cluster)[0]["members"] != members)
+        wait_until(lambda: regions(cluster)[0]["members"] != members, "what is damaged is replaced")
         cluster.wait_safe()
-        eventually("it sleeps", lambda: b"plasma_flaredb_sleeping 1.0" in http(f"{cluster.url()}/metrics")[1])
-        assert cluster.servers["n3"].stop(30) == 0
-        cluster.store.kill()
+        wait_until(lambda: b"plasma_flaredb_sleeping 1.0" in http(f"{cluster.url()}/metrics")[1], "it sleeps")
+        assert cluster.servers["n3"].stop(DEADLINE_S) == 0
+        cluster.store.stop()
         with load(cluster, written):
             pass
         assert cluster.samples("load") == written
@@ -91,19 +92,18 @@ def test_regions_through_bad_days(tmp_path):
 
         cluster.servers["n1"].kill()  # and the others are lost for good
         cluster.store.start()
-        eventually("the store answers", lambda: cluster.run("kv", "put", "back", "", code=None).exit_code == 0)
         cluster.run("flaredb", "salvage", tmp_path / "n1", tmp_path / "saved")
         cluster.run("flaredb", "tenant", "delete", "default", "--yes")
-        eventually("their leases are over", lambda: not cluster.status()["stores"])
+        wait_until(lambda: not cluster.status()["stores"], "their leases are over")
         cluster.start("n1", "n5", "n6")
         cluster.run("flaredb", "import", tmp_path / "saved")
         assert cluster.samples("load") == written
 
         cluster.run("kv", "del", "/plasmacloud/flaredb/v1/tenants/default")  # A missing record deletes nothing.
-        eventually(
-            "status shows it", lambda: any("salvage --unclaimed" in each for each in cluster.status()["problems"])
+        wait_until(
+            lambda: any("salvage --unclaimed" in each for each in cluster.status()["problems"]), "status shows it"
         )
-        assert cluster.servers["n5"].stop(30) == 0
+        assert cluster.servers["n5"].stop(DEADLINE_S) == 0
         assert (
             f": {len(written)} samples"
             in cluster.run("flaredb", "salvage", tmp_path / "n5", tmp_path / "kept", "--unclaimed").output
@@ -118,18 +118,18 @@ def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
         there.start("n1")
         with load(here, written):
             here.run("flaredb", "tenant", "forward", "default", f"{there.url()}/api/v1/write")
-        eventually("it has all", lambda: there.samples("load") == written)
+        wait_until(lambda: there.samples("load") == written, "it has all")
         there.servers["n1"].kill()
         with load(here, written):
-            eventually(
-                "the lag shows",
+            wait_until(
                 lambda: any(
                     each.get("forward_lag_s", 0) > 1
                     for store in here.status()["stores"]
                     for each in store["replicas"].values()
                 ),
+                "the lag shows",
             )
         here.servers["n1"].kill()
         here.start("n1")
         there.start("n1")
-        eventually("it has all", lambda: there.samples("load") == written)
+        wait_until(lambda: there.samples("load") == written, "it has all")

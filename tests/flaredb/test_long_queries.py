@@ -13,6 +13,7 @@ from plasmacloud.flaredb.promql.reader import SampleSource
 from plasmacloud.flaredb.promql.rollups import RollupTier, summarize
 from plasmacloud.flaredb.storage.commands import AppendSamples, RegisterSeries, Selection, encode
 from plasmacloud.flaredb.storage.samples import FOREVER, STALE, pack_run
+from support.wait import DEADLINE_S
 
 HOUR = 3_600_000
 TIMES = np.arange(7_000, 12 * HOUR, 15_000)
@@ -36,7 +37,7 @@ def region_of(series):
 
 
 def evaluate(source, query, steps):
-    found = engine.Evaluation(source, np.array(steps), timeout_s=60).run(query)
+    found = engine.Evaluation(source, np.array(steps), timeout_s=DEADLINE_S).run(query)
     return {name: np.where(present, values, np.nan).tolist() for name, values, present in zip(*found[:3], strict=True)}
 
 

@@ -6,6 +6,8 @@ from typing import Any
 import httpx
 from console_cloud import Cloud
 
+from support.wait import DEADLINE_S
+
 PASSWORD = "correct horse"
 
 
@@ -14,7 +16,7 @@ class TeamSite(Cloud):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.http = httpx.Client(timeout=30, trust_env=False)
+        self.http = httpx.Client(timeout=DEADLINE_S, trust_env=False)
 
     def start_iam(self) -> None:
         self.plasma("iam", "init", "ann", "--new-password-file", "-", stdin=PASSWORD)

@@ -1,8 +1,7 @@
-"""`plasma vm serve --iam`: roles decide, and go on deciding while the identity server, or the store, is gone."""
+"""`plasma vm serve --iam` enforces roles, also while the identity server or the store is down."""
 
 import http.client
 import json
-import sys
 import urllib.error
 import urllib.request
 from base64 import urlsafe_b64encode
@@ -10,12 +9,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from iam_server import ChainFire, IamServer, Store, User, until
+from iam_server import IamServer, User
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
 from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
+from support.cli import PLASMA
+from support.store import ChainFire, Store
+from support.wait import DEADLINE_S, wait_until
 
 PASSWORD = "correct horse"
 NOT_UTF_8 = urlsafe_b64encode(b'{"alg":"ES256","typ":"at+jwt","kid":"\xff"}').decode().rstrip("=") + ".e30.e30"
@@ -27,13 +29,15 @@ class VmApi:
     def __init__(self, store: Store, directory: Path) -> None:
         (port,) = free_ports(1)
         self._url = f"http://127.0.0.1:{port}"
-        argv = [sys.executable, "-m", "plasmacloud", "vm", "serve", "--iam", "--listen", f"127.0.0.1:{port}"]
-        argv += ["--endpoints", ",".join(store.endpoints), "--timeout", "500ms"]
+        argv = [*PLASMA, "vm", "serve", "--iam", "--listen", f"127.0.0.1:{port}"]
+        argv += ["--endpoints", store.address, "--timeout", "3s"]
         self.process = ManagedProcess("vm-api", argv, log_path=directory / "vm-api.log")
 
     def start(self) -> None:
         self.process.start()
-        until(lambda: "serving" in self.process.log_path.read_text() or not self.process.running, "it does not serve")
+        wait_until(
+            lambda: "serving" in self.process.log_path.read_text() or not self.process.running, "the server is ready"
+        )
 
     def ask(self, token: str, method: str, path: str, body: object = None, more: dict | None = None) -> tuple[int, str]:
         """Status, and the body or the kind of problem."""
@@ -41,7 +45,7 @@ class VmApi:
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         request = urllib.request.Request(self._url + path, data, headers | (more or {}), method=method)
         try:
-            with urllib.request.urlopen(request, timeout=30) as answer:
+            with urllib.request.urlopen(request, timeout=DEADLINE_S) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as refused:
             with refused:
@@ -50,7 +54,7 @@ class VmApi:
     def listen(self, token: str) -> http.client.HTTPResponse:
         """The events, as they come."""
         request = urllib.request.Request(self._url + "/v1/events", headers={"Authorization": f"Bearer {token}"})
-        answer = urllib.request.urlopen(request, timeout=60)
+        answer = urllib.request.urlopen(request, timeout=DEADLINE_S)
         assert isinstance(answer, http.client.HTTPResponse)
         return answer
 
@@ -86,7 +90,7 @@ class Site:
         self.ann.does("iam", "user", "add", name, "--machine")
         self.ann.does("iam", "bind", name, role, "default")
         token = self.ann.does("token", "create", "--user", name).strip()
-        until(lambda: self.vms.ask(token, "GET", "/v1/vms")[0] == 200, "the service does not know the token")
+        wait_until(lambda: self.vms.ask(token, "GET", "/v1/vms")[0] == 200, "the service accepts the token")
         return token
 
 
@@ -120,18 +124,18 @@ def test_what_each_role_may_do(site: Site) -> None:
     assert site.vms.ask(ann, *calls["drain"]) == (404, "not-found"), "she may, but there is no such host"
 
 
-def test_a_policy_is_about_single_vms(site: Site) -> None:
+def test_a_policy_applies_to_individual_vms(site: Site) -> None:
     token = site.token_for("careful", "operator")
     text = 'forbid(principal, action == Action::"vm.stop", resource) when { resource.name like "prod-*" };'
     site.ann.does("iam", "policy", "put", "keep-prod", "-", input=text)
-    until(lambda: site.vms.ask(token, "POST", "/v1/vms/prod-1/stop")[0] == 403, "the policy does not arrive")
+    wait_until(lambda: site.vms.ask(token, "POST", "/v1/vms/prod-1/stop")[0] == 403, "the policy applies")
     assert site.vms.ask(token, "POST", "/v1/vms/test-1/stop") == (404, "not-found")
     assert site.ann.plasma("iam", "can", "careful", "vm.stop", "default/prod-1").stdout == (
         "no: a policy forbids it: keep-prod\n"
     )
     assert "keep-prod" in site.ann.does("iam", "policy", "list")
     site.ann.does("iam", "policy", "delete", "keep-prod")
-    until(lambda: site.vms.ask(token, "POST", "/v1/vms/prod-1/stop")[0] == 404, "the policy still counts")
+    wait_until(lambda: site.vms.ask(token, "POST", "/v1/vms/prod-1/stop")[0] == 404, "the policy no longer applies")
 
 
 def test_a_forbidden_effect_is_refused_on_every_route(site: Site) -> None:
@@ -142,7 +146,7 @@ def test_a_forbidden_effect_is_refused_on_every_route(site: Site) -> None:
     text = f'forbid(principal, action in {actions}, resource) when {{ resource.name like "keep-*" }};'
     site.ann.does("iam", "policy", "put", "keep", "-", input=text)
     try:
-        until(lambda: site.vms.ask(token, "POST", "/v1/vms/keep-2/stop")[0] == 403, "the policy does not arrive")
+        wait_until(lambda: site.vms.ask(token, "POST", "/v1/vms/keep-2/stop")[0] == 403, "the policy applies")
         for call in (
             ("PUT", "/v1/vms/keep-1", {"image": "ticker", "running": False}),
             ("DELETE", "/v1/vms/keep-1?force=true"),
@@ -162,7 +166,7 @@ def test_a_token_made_with_an_expiring_token_ends_with_it(site: Site) -> None:
     def make(token, **body):
         headers = {"Authorization": f"Bearer {token}"}
         request = urllib.request.Request(site.iam.url + "/v1/api-tokens", json.dumps(body).encode(), headers)
-        with urllib.request.urlopen(request, timeout=30) as answer:
+        with urllib.request.urlopen(request, timeout=DEADLINE_S) as answer:
             return json.load(answer)
 
     site.token_for("brief", "viewer")
@@ -172,12 +176,12 @@ def test_a_token_made_with_an_expiring_token_ends_with_it(site: Site) -> None:
     with pytest.raises(urllib.error.HTTPError, match="409") as refused:
         make(parent["token"], lifetime_s=601)
     refused.value.close()
-    until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 200, "the token does not arrive")
+    wait_until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 200, "the token is accepted")
     site.ann.does("token", "revoke", parent["id"])
-    until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 401, "it outlives its parent")
+    wait_until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 401, "the derived token is revoked")
 
 
-def test_whoever_has_no_token_reads_nothing_but_how_the_process_is(site: Site) -> None:
+def test_without_a_token_only_health_checks_and_the_schema_are_readable(site: Site) -> None:
     for token in ("", "wrong", "a.b.c", NOT_UTF_8):
         for path in ("/v1/vms", "/v1/hosts", "/v1/pools", "/v1/events", "/metrics"):
             assert site.vms.ask(token, "GET", path) == (401, "unauthenticated")
@@ -190,12 +194,12 @@ def test_a_stream_of_events_ends_with_the_right_to_read_it(site: Site) -> None:
     with site.vms.listen(token) as events:
         assert events.readline() == b"event: live\r\n"
         site.ann.does("iam", "unbind", "listener", "default")
-        until(lambda: site.vms.ask(token, "GET", "/v1/vms")[0] == 403, "the service does not hear of it")
+        wait_until(lambda: site.vms.ask(token, "GET", "/v1/vms")[0] == 403, "the role is withdrawn")
         site.write("/plasmacloud/vmc/v1/drains/h1", b'{"reason": "nobody else is to hear of this"}')
         assert b"nobody" not in events.read()
 
 
-def test_it_goes_on_without_an_identity_server(site: Site) -> None:
+def test_authorization_works_without_an_identity_server(site: Site) -> None:
     token = site.token_for("watcher", "viewer")
     login = site.ann.does("token", "show").strip()
     site.iam.process.kill()
@@ -210,12 +214,12 @@ def test_it_goes_on_without_an_identity_server(site: Site) -> None:
 
     site.iam.start()
     site.ann.does("iam", "user", "disable", "watcher")
-    until(lambda: site.vms.ask(token, "GET", "/v1/vms")[0] == 401, "the revocation does not arrive")
+    wait_until(lambda: site.vms.ask(token, "GET", "/v1/vms")[0] == 401, "the revocation applies")
     metrics = site.vms.ask(login, "GET", "/metrics")[1]
     assert "plasma_iam_stale_seconds" in metrics
 
 
-def test_it_knows_its_callers_without_the_store(site: Site) -> None:
+def test_authorization_works_without_the_store(site: Site) -> None:
     token = site.token_for("auditor", "viewer")
     site.store.stop()
     try:
@@ -226,10 +230,10 @@ def test_it_knows_its_callers_without_the_store(site: Site) -> None:
         assert (waits.exit_code, "cannot be reached" in waits.stderr) == (ExitCode.NOT_EXECUTED, True)
     finally:
         site.store.start()
-    until(lambda: site.vms.ask(token, "GET", "/v1/vms")[0] == 200, "it does not find the store again")
+    wait_until(lambda: site.vms.ask(token, "GET", "/v1/vms")[0] == 200, "the service reconnects to the store")
     assert "admin of everything" in site.ann.does("whoami")
 
 
-def test_no_way_around_the_roles(site: Site) -> None:
+def test_a_static_token_cannot_be_combined_with_iam(site: Site) -> None:
     refused = site.ann.plasma("vm", "serve", "--iam", "--token-file", "/dev/null")
     assert (refused.exit_code, "cannot be used together" in refused.stderr) == (ExitCode.CONFIG, True)

@@ -1,4 +1,4 @@
-"""`plasma chainfire serve --iam`: who is logged in is a user of the store, by records that lie in the store itself."""
+"""`plasma chainfire serve --iam` maps IAM logins to the users of the store."""
 
 import asyncio
 import json
@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from iam_server import DEADLINE_S, ChainFire, IamServer, User, until
+from iam_server import IamServer, User
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.chainfire.services.iam_tokens import store_user
 from plasmacloud.client import Access, Client, RequestRefused, SyncClient
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 PASSWORD = "correct horse"
 ROOT = ("root", "root's own")
@@ -21,9 +23,7 @@ class Site:
     """A store with users, where the group ops may write jobs; ann administers identities, and has no right here."""
 
     def __init__(self, directory: Path) -> None:
-        self.store = ChainFire(directory / "store", 3)
-        for member in self.store.members:
-            member.argv += ["--iam", "--bcrypt-cost", "4"]
+        self.store = ChainFire(directory / "store", 3, ["--iam", "--bcrypt-cost", "4"])
         (directory / "root").write_text(ROOT[1])
         self._as_root = ("--user", "root", "--password-file", str(directory / "root"))
         self.iam = IamServer(self.store, directory, *self._as_root)
@@ -31,7 +31,7 @@ class Site:
         self._directory = directory
 
     def start(self) -> None:
-        """First the store: nothing else has ever run when it starts, and when it gets its users."""
+        """Set up the store and its users first, which must work before IAM has ever run."""
         self.store.start()
         with SyncClient(self.store.endpoints) as client:
             client.auth.user_add(*ROOT)
@@ -51,7 +51,7 @@ class Site:
         self.store.stop()
 
     def user(self, name: str, *groups: str) -> User:
-        """Logged in on a machine of his own."""
+        """Create a user and log them in, with credentials of their own."""
         self.ann.does("iam", "user", "add", name, "--new-password-file", "-", input=PASSWORD)
         for group in groups:
             self.ann.does("iam", "group", "put", group, name)
@@ -73,14 +73,14 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site.stop()
 
 
-def test_who_somebody_is_in_the_store() -> None:
+def test_an_iam_user_maps_to_a_store_user_by_name_or_group() -> None:
     assert store_user("bob", ["ops"], {"bob", "group:ops"}) == "bob"
     assert store_user("bob", ["web", "ops"], {"group:ops", "group:web"}) == "group:ops"
     assert store_user("bob", ["ops"], {"ops", "ann"}) == "iam:bob"
     assert store_user("root", ["ops"], {"root", "group:ops"}) == "group:ops", "a name alone makes nobody root"
 
 
-def test_a_login_will_do_for_every_command(site: Site) -> None:
+def test_kv_commands_use_the_iam_login(site: Site) -> None:
     bob = site.user("bob", "ops")
     assert "OK" in bob.does("kv", "put", f"{JOBS}1", "begun")
     assert "begun" in bob.does("kv", "get", f"{JOBS}1")
@@ -90,13 +90,13 @@ def test_a_login_will_do_for_every_command(site: Site) -> None:
     with site.root() as root:
         root.auth.user_add("bob", None)
     refused = bob.plasma("kv", "get", f"{JOBS}1")
-    assert "permission denied" in refused.stderr, "he has a user of his own now, who may do nothing yet"
+    assert "permission denied" in refused.stderr, "the store user bob takes precedence, and has no role"
     with site.root() as root:
         root.auth.user_delete("bob")
     assert "begun" in bob.does("kv", "get", f"{JOBS}1")
 
 
-def test_who_is_nobody_in_the_store_is_told_so(site: Site) -> None:
+def test_a_login_without_a_store_user_is_denied(site: Site) -> None:
     refused = site.ann.plasma("kv", "get", "a")
     assert (refused.exit_code, "permission denied" in refused.stderr) == (ExitCode.NOT_EXECUTED, True), refused.stderr
     stranger = User(site.ann.directory / "stranger", site.store)
@@ -111,11 +111,9 @@ def test_members_follow_new_keys_and_need_no_identity_server(site: Site) -> None
     assert carol.does("token", "show") != before
 
     site.iam.process.kill()
-    for member in site.store.members:
-        member.kill()
-    for member in site.store.members:
-        member.start()
-    until(lambda: carol.plasma("kv", "get", f"{JOBS}2").exit_code == 0, "members do not serve without it")
+    site.store.stop()
+    site.store.start()
+    wait_until(lambda: carol.plasma("kv", "get", f"{JOBS}2").exit_code == 0, "the store serves without IAM")
     site.iam.start()
 
 

@@ -1,55 +1,43 @@
 """A store whose clients need certificates takes a workload's token only with the workload's own."""
 
 import asyncio
-import sys
 from base64 import b64encode
 from pathlib import Path
 
 import msgspec
-from iam_server import IamServer, Store, User, until
+from iam_server import IamServer, User
 
 from plasmacloud.base.pki import init_authority, issue
-from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 PASSWORD = "correct horse"
-
-
-class CertifiedStore(Store):
-    """One member, whose clients show certificates, and tokens of the identity service."""
-
-    def __init__(self, directory: Path, pki: Path) -> None:
-        client, peer = free_ports(2)
-        self.endpoints = [f"127.0.0.1:{client}"]
-        argv = [sys.executable, "-m", "plasmacloud", "chainfire", "serve", "--name", "m1", "--tls", str(pki)]
-        argv += ["--data-dir", f"{directory}/m1", "--listen-client", self.endpoints[0]]
-        argv += ["--listen-peer", f"127.0.0.1:{peer}", "--client-auth", "--iam"]
-        self.members = [ManagedProcess("m1", argv, log_path=directory / "m1.log")]
 
 
 def test_a_bound_token_needs_the_certificate_of_its_name(tmp_path: Path) -> None:
     pki = tmp_path / "pki"
     init_authority(pki)
-    issue(pki, "m1", ["127.0.0.1"])
+    issue(pki, "n1", ["127.0.0.1"])
     for name in ("root", "agent", "other"):
         issue(pki, name, client_only=True)
-    store = CertifiedStore(tmp_path, pki)
+    store = ChainFire(tmp_path, flags=["--tls", pki, "--client-auth", "--iam"])
     as_root = ("--cacert", f"{pki}/ca.crt", "--cert", f"{pki}/root.crt", "--key", f"{pki}/root.key")
-    own = ("--tls-cert", f"{pki}/m1.crt", "--tls-key", f"{pki}/m1.key", "--client-ca", f"{pki}/ca.crt")
+    own = ("--tls-cert", f"{pki}/n1.crt", "--tls-key", f"{pki}/n1.key", "--client-ca", f"{pki}/ca.crt")
     iam = IamServer(store, tmp_path, *as_root, *own, scheme="https")
     root, ann = User(tmp_path / "root", store), User(tmp_path / "ann", store)
 
     def read(token: str, certificate: str) -> int:
-        """The status of a read with both."""
+        """Return the status of a read with this token and certificate."""
         tls = client_tls(ca=pki / "ca.crt", cert=pki / f"{certificate}.crt", key=pki / f"{certificate}.key")
         url = parse_url(f"https://{store.endpoints[0]}/v3/kv/range")
         body = msgspec.json.encode({"key": b64encode(b"/jobs/1").decode()})
         headers = {"authorization": token} if token else {}
-        return asyncio.run(fetch("POST", url, body=body, headers=headers, timeout_s=30, tls=tls)).status
+        return asyncio.run(fetch("POST", url, body=body, headers=headers, timeout_s=DEADLINE_S, tls=tls)).status
 
     try:
-        store.members[0].start()
-        until(lambda: root.plasma("kv", "put", "/jobs/1", "begun", *as_root).exit_code == 0, "it does not serve")
+        store.start()
+        wait_until(lambda: root.plasma("kv", "put", "/jobs/1", "begun", *as_root).exit_code == 0, "the server is ready")
         for user in ("root", "agent"):
             root.does("chainfire", "user", "add", user, "--new-password-file", "-", *as_root, input=PASSWORD)
         root.does("chainfire", "role", "add", "jobs", *as_root)

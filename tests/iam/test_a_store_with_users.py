@@ -1,30 +1,27 @@
-"""A service that may read the public identities, and nothing of the secrets, lets callers in."""
+"""IAM on ChainFire and etcd: the store permissions that a service needs, and the failover of identity servers."""
 
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from iam_server import ChainFire, Etcd, Store, User
+from iam_server import IamServer, User
 
 from plasmacloud.client import Client, RequestRefused
 from plasmacloud.common.authorization import records
 from plasmacloud.common.authorization.verifier import open_verifier
+from support.store import ChainFire, Etcd, Store
 
 PASSWORD = "correct horse"
 
 
 @pytest.fixture(params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    store: Store = request.param(tmp_path)
-    try:
-        store.start()
+    with request.param(tmp_path) as store:
         yield store
-    finally:
-        store.stop()
 
 
-def test_the_public_records_are_enough(store: Store, tmp_path: Path) -> None:
+def test_a_verifier_needs_only_the_public_records(store: Store, tmp_path: Path) -> None:
     operator = User(tmp_path / "operator", store)
     operator.does("iam", "init", "ann", "--new-password-file", "-", input=PASSWORD)
     for name in ("root", "service"):
@@ -43,3 +40,20 @@ def test_the_public_records_are_enough(store: Store, tmp_path: Path) -> None:
                 await client.get(records.PRIVATE, prefix=True)
 
     asyncio.run(as_service())
+
+
+def test_a_session_continues_on_another_identity_server_after_a_crash(store: Store, tmp_path: Path) -> None:
+    ann = User(tmp_path / "ann", store)
+    ann.does("iam", "init", "ann", "--new-password-file", "-", input=PASSWORD)
+    first, second = IamServer(store, tmp_path / "first"), IamServer(store, tmp_path / "second")
+    try:
+        first.start()
+        ann.log_in("ann", PASSWORD, first.url, second.url)
+        ann.does("iam", "user", "add", "before", "--machine")
+        second.start()
+        first.process.kill()
+        ann.does("iam", "user", "add", "after", "--machine")
+        assert {user["name"] for user in ann.plasma.json("iam", "user", "list")} == {"ann", "before", "after"}
+    finally:
+        first.process.kill()
+        second.process.kill()

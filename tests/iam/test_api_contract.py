@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from iam_server import until
 from route_tables import route_tables
 from running_plane import RunningPlane
 from team_site import TeamSite
@@ -22,6 +21,7 @@ from team_site import TeamSite
 from plasmacloud.client import SyncClient
 from plasmacloud.common.authorization.guard import requirement_of
 from plasmacloud.vmc.model.devices import BASE_FEATURE
+from support.wait import wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -154,8 +154,9 @@ def test_a_policy_against_stopping_holds_on_every_route(site: Site) -> None:
     text = 'forbid(principal, action == Action::"vm.stop", resource);'
     site.ok("PUT", f"{site.iam}/v1/policies/keep", {"text": text})
     vm, own = f"{site.urls['api']}/v1/vms/{VM}", site.tokens["hushadmin"]
-    until(
-        lambda: site.call("POST", f"{site.urls['api']}/v1/vms/no@shop/stop", None, own).status_code == 403, "no policy"
+    wait_until(
+        lambda: site.call("POST", f"{site.urls['api']}/v1/vms/no@shop/stop", None, own).status_code == 403,
+        "the policy applies",
     )
     calls = [("PUT", vm, {"image": "ticker", "running": False}), ("DELETE", f"{vm}?force=true", None)]
     assert [site.call(*each, own).status_code for each in calls] == [403, 403]
@@ -171,7 +172,9 @@ def test_other_routes_do_not_get_around_a_policy(site: Site) -> None:
     actions = ", ".join(f'Action::"{each}"' for each in ("vm.resume", "vm.read-cloud-init"))
     text = f'forbid(principal, action in [{actions}], resource) when {{ resource.name like "prod-*" }};'
     site.ok("PUT", f"{site.iam}/v1/policies/prod", {"text": text})
-    until(lambda: site.call("GET", f"{vms}/prod-1@blog/cloud-init", None, own).status_code == 403, "no policy")
+    wait_until(
+        lambda: site.call("GET", f"{vms}/prod-1@blog/cloud-init", None, own).status_code == 403, "the policy applies"
+    )
     assert site.call("POST", f"{vms}/prod-1@blog/start", None, own).status_code == 403
     assert site.call("POST", f"{vms}/prod-1@blog/rename?to=test-1", None, own).status_code == 403
     site.ok("DELETE", f"{vms}/prod-1@blog?force=true&wait=30s", None, own)

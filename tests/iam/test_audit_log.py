@@ -1,7 +1,6 @@
-"""`plasma audit`: what services with identities did and refused is in one log, and a change of that log is found."""
+"""`plasma audit`: one log records the changes and refusals of all services, and tampering is detected."""
 
 import json
-import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -9,12 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from iam_server import ChainFire, IamServer, User, until
+from iam_server import IamServer, User
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
 from plasmacloud.common.audit import entries
+from support.cli import PLASMA
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 PASSWORD = "correct horse"
 
@@ -27,7 +29,7 @@ class Site:
         self._vms, self._elections = f"http://127.0.0.1:{vms}", f"http://127.0.0.1:{elections}"
         self.store = ChainFire(directory / "store")
         self.iam = IamServer(self.store, directory)
-        plasma, store = [sys.executable, "-m", "plasmacloud", "--timeout", "500ms"], ",".join(self.store.endpoints)
+        plasma, store = [*PLASMA, "--timeout", "3s"], self.store.address
         argv = [*plasma, "vm", "serve", "--iam", "--listen", f"127.0.0.1:{vms}", "--endpoints", store]
         self.vms = ManagedProcess("vm-api", argv, log_path=directory / "vm-api.log")
         argv = [*plasma, "election", "serve", "--id", "n1", "--backend", f"etcd://{store}", "--iam"]
@@ -43,7 +45,9 @@ class Site:
         for process in (self.vms, self.election):
             process.start()
             log, runs = process.log_path, process
-            until(lambda log=log, runs=runs: "serving" in log.read_text() or not runs.running, "it does not serve")
+            wait_until(
+                lambda log=log, runs=runs: "serving" in log.read_text() or not runs.running, "the server is ready"
+            )
 
     def stop(self) -> None:
         for process in (self.election, self.vms, self.iam.process):
@@ -57,7 +61,7 @@ class Site:
         url = self._elections if path.startswith("/v1/probe") else self._vms
         request = urllib.request.Request(url + path, data, headers, method=method)
         try:
-            with urllib.request.urlopen(request, timeout=30) as answer:
+            with urllib.request.urlopen(request, timeout=DEADLINE_S) as answer:
                 return int(answer.status)
         except urllib.error.HTTPError as refused:
             with refused:
@@ -83,16 +87,16 @@ def test_changes_and_refusals_say_who_what_and_from_where(site: Site) -> None:
     site.ann.does("iam", "user", "add", "bob", "--machine")
     site.ann.does("iam", "bind", "bob", "operator", "default")
     bob = site.ann.does("token", "create", "--user", "bob").strip()
-    until(lambda: site.ask(bob, "GET", "/v1/vms") == 200, "the service does not know bob")
+    wait_until(lambda: site.ask(bob, "GET", "/v1/vms") == 200, "the service accepts bob")
     ann = site.ann.does("token", "show").strip()
-    until(lambda: site.ask(ann, "PUT", "/v1/probe/a", {"value": "x"}) == 200, "it does not lead")
+    wait_until(lambda: site.ask(ann, "PUT", "/v1/probe/a", {"value": "x"}) == 200, "the election server leads")
     done = site.log()[0]
     assert (done["who"], done["what"], done["outcome"]) == ("ann", "election.probe *", "done"), "before the answer"
     assert (done["service"], done["address"], done["request"]) == ("election", "127.0.0.1", "PUT /v1/probe/a")
 
     for _ in range(3):
         assert site.ask(bob, "DELETE", "/v1/vms/web1") == 403
-    until(lambda: site.log()[0]["outcome"] == "refused", "the refusals do not come")
+    wait_until(lambda: site.log()[0]["outcome"] == "refused", "the refusals are audited")
     refused = site.log()[0]
     assert (refused["who"], refused["what"], refused["times"]) == ("bob", "vm.delete default/web1", 3)
     assert "vm.delete needs admin" in refused["why"]
@@ -104,19 +108,19 @@ def test_changes_and_refusals_say_who_what_and_from_where(site: Site) -> None:
     assert "make bob operator of default" in site.ann.does("iam", "log"), "that command goes on as ever"
 
 
-def test_nothing_in_it_lets_anybody_in(site: Site) -> None:
+def test_the_audit_log_contains_no_secrets(site: Site) -> None:
     token = site.ann.does("token", "create").strip()
     site.ann.plasma("token", "revoke", token)
     site.ann.plasma("login", PASSWORD, "--server", site.iam.url, "--password-file", "-", input="a slip of the hand")
     site.ask("eyJhbGciOi.eyJpc3MiOi.c2lnbmF0dXJl", "POST", f"/v1/vms/{token}/start")
-    until(lambda: any("vm.start" in entry["what"] for entry in site.log()), "the refusal does not come")
+    wait_until(lambda: any("vm.start" in entry["what"] for entry in site.log()), "the refusal is audited")
     said = site.ann.does("audit", "export") + site.vms.log_path.read_text() + site.iam.log
     assert "plasma-api_" in said
     for secret in (token, token.rpartition("_")[2], PASSWORD, "a slip of the hand", "eyJ"):
         assert secret not in said
 
 
-def test_an_export_verifies_anywhere_and_goes_on_where_it_ended(site: Site, tmp_path: Path) -> None:
+def test_an_export_verifies_offline_and_can_be_continued(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "audit.jsonl"
     file.write_text(site.ann.does("audit", "export"))
     last = json.loads(file.read_text().splitlines()[-1])["number"]
@@ -130,7 +134,7 @@ def test_an_export_verifies_anywhere_and_goes_on_where_it_ended(site: Site, tmp_
     assert (broken.exit_code, "does not match the digest" in broken.stderr) == (ExitCode.FAILED, True)
 
 
-def test_changes_wait_while_the_store_is_away(site: Site) -> None:
+def test_entries_are_queued_while_the_store_is_down(site: Site) -> None:
     ann = site.ann.does("token", "show").strip()
     before = len(site.log())
     site.store.stop()
@@ -139,11 +143,11 @@ def test_changes_wait_while_the_store_is_away(site: Site) -> None:
         assert site.ask(ann, "POST", "/v1/vms/web1/stop") == 503
     finally:
         site.store.start()
-    until(lambda: len(site.log()) >= before + 2, "they do not come later")
+    wait_until(lambda: len(site.log()) >= before + 2, "the queued entries are written")
     assert "are intact" in site.ann.does("audit", "verify")
 
 
-def test_whoever_changes_the_log_is_found_out(site: Site) -> None:
+def test_tampering_with_the_log_is_detected(site: Site) -> None:
     """Last of all, since nothing brings the log back."""
     printed = site.ann.does("audit", "verify", "-o", "json")
     head = json.loads(printed)["head"]

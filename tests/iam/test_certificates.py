@@ -12,12 +12,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from iam_server import IamServer, Store, User, until
+from iam_server import IamServer, User
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.iam.certificates import read_holder
 from plasmacloud.iam.plans import LoginRefused
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 
@@ -62,7 +64,9 @@ def test_the_common_name_is_the_user(secure: IamServer, ann: User, pki: Path) ->
     assert (unknown.exit_code, "user 'bob' does not exist" in unknown.stderr) == (ExitCode.NOT_EXECUTED, True)
 
 
-def test_certificates_that_prove_nothing(secure: IamServer, server: IamServer, ann: User, pki: Path) -> None:
+def test_foreign_and_unrequested_certificates_are_refused(
+    secure: IamServer, server: IamServer, ann: User, pki: Path
+) -> None:
     foreign = ann.plasma("login", *with_certificate(secure, pki, "other/ann"))
     assert (foreign.exit_code, "may have rejected --cert" in foreign.stderr) == (ExitCode.UNAVAILABLE, True)
     unasked = ann.plasma("login", *with_certificate(server, pki, "ann"))
@@ -87,19 +91,19 @@ def test_a_workloads_token_needs_its_certificate(
             context.load_cert_chain(f"{pki}/{certificate}.crt", f"{pki}/{certificate}.key")
         request = urllib.request.Request(f"{url}/v1/whoami", headers={"Authorization": f"Bearer {token}"})
         try:
-            with urllib.request.urlopen(request, timeout=30, context=context) as answer:
+            with urllib.request.urlopen(request, timeout=DEADLINE_S, context=context) as answer:
                 return int(answer.status)
         except urllib.error.HTTPError as refused:
             with refused:
                 return refused.code
 
-    until(lambda: ask(secure.url, "n1") == 200, "its own certificate is not enough")
+    wait_until(lambda: ask(secure.url, "n1") == 200, "the token is accepted with its certificate")
     assert [ask(secure.url, other) for other in ("n2", "ann", "")] == [401, 401, 401]
     assert ask(server.url, "") == 200, "a server that sees no certificates cannot tell"
     assert token not in secure.log + server.log
     assert "a server certificate and cannot log in" in ann.plasma("login", *get_token[2:]).stderr
     ann.does("iam", "user", "disable", "n1")
-    until(lambda: ask(secure.url, "n1") == 401, "it is still good")
+    wait_until(lambda: ask(secure.url, "n1") == 401, "the token is refused")
     assert "n1 is disabled" in ann.plasma(*get_token).stderr
     ann.does("iam", "user", "delete", "n1")
 
@@ -114,7 +118,7 @@ def shown(*common_names: str) -> bytes:
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
 
 
-def test_which_name_counts() -> None:
+def test_a_certificate_needs_exactly_one_common_name() -> None:
     assert read_holder(shown("ann"), NOW.timestamp()) == ("ann", 3600, True), (
         "without a purpose it does for servers, too"
     )

@@ -10,12 +10,13 @@ from urllib.parse import parse_qs, quote, urlsplit
 import httpx
 import pyotp
 import pytest
-from iam_server import User, until
+from iam_server import User
 from openid_provider import CLIENT, SECRET, OpenIdProvider
 from team_site import PASSWORD, TeamSite
 
 from plasmacloud.client import SyncClient
 from plasmacloud.common.authorization import records
+from support.wait import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -40,7 +41,7 @@ class Browser(httpx.Client):
                 )
 
         headers = {"Origin": "https://cloud.example", "Accept": "text/html"}
-        super().__init__(base_url=PUBLIC, headers=headers, transport=Proxy(), timeout=30, trust_env=False)
+        super().__init__(base_url=PUBLIC, headers=headers, transport=Proxy(), timeout=DEADLINE_S, trust_env=False)
 
     def sign_in(self, name: str, **more: str) -> httpx.Response:
         return self.post("/session", data={"name": name, "password": PASSWORD, **more})
@@ -84,7 +85,7 @@ def test_a_second_factor_from_the_command_line(site: Site, tmp_path: Path) -> No
     bob.does(*login, "--code", code, input=PASSWORD)
     assert "already been used" in bob.plasma(*login, "--code", code, input=PASSWORD).stderr
     assert kind_of(site.log_in("bob", "wrong password", code=recovery[0])) == "unauthenticated"
-    with SyncClient(site.store.endpoints) as client:
+    with SyncClient(site.store.endpoints, timeout=DEADLINE_S) as client:
         hashed = json.loads(client.get(records.PASSWORDS + "bob").kvs[0].value)["hashed"]
     assert not hashed.startswith("$argon2"), "an identity server of 0.2.0 would accept the password alone"
 
@@ -103,7 +104,7 @@ def test_a_second_factor_in_the_console(site: Site, browser: Browser) -> None:
     name = "Eve+x_example.org#EXT#@tenant.example"
     add_person(site, name)
     assert browser.sign_in(name).status_code == 303
-    until(lambda: browser.get("/account").status_code == 200, "the console does not learn of the user")
+    wait_until(lambda: browser.get("/account").status_code == 200, "the console knows the user")
     page = browser.post("/account/totp", data={"password": PASSWORD}).text
     codes = pyotp.TOTP(re.findall(r'name="secret" value="(\w+)"', page)[0])
     page = browser.post("/account/totp/confirm", data={"code": codes.now()}).text
@@ -140,7 +141,7 @@ def test_everything_stays_below_the_sub_path(site: Site, browser: Browser) -> No
 def test_every_error_page_offers_to_sign_out(site: Site, browser: Browser) -> None:
     add_person(site, "nora")
     browser.sign_in("nora")
-    until(lambda: browser.get("/account").status_code == 200, "the console does not learn of the user")
+    wait_until(lambda: browser.get("/account").status_code == 200, "the console knows the user")
     for path, status in (("/", 403), ("/no-such-page", 404), ("/session", 405)):
         answer = browser.get(path)
         assert (answer.status_code, 'action="/plasma/session/end"' in answer.text) == (status, True)
@@ -163,14 +164,14 @@ def test_sign_in_through_a_provider(site: Site, browser: Browser) -> None:
         provider.person["preferred_username"] = "Carol_example.org#EXT#@tenant.example"
         settings = {"issuer": provider.url, "client_id": CLIENT, "client_secret": SECRET, "make_users": True}
         site.ok("PUT", f"{site.iam}/v1/providers/corp", settings)
-        until(lambda: "Sign in with corp" in browser.get("/login").text, "the provider is not offered")
+        wait_until(lambda: "Sign in with corp" in browser.get("/login").text, "the provider is offered")
         there = browser.get("/session/provider/corp?to=/account").headers["location"]
         assert parse_qs(urlsplit(there).query)["redirect_uri"] == [f"{PUBLIC}/session/callback"]
         back = site.http.get(there).headers["location"]
         other.get("/session/provider/corp")
         assert other.get(back).status_code == 401, "a redirect must not sign another browser in"
         assert browser.get(back).headers["location"] == "/plasma/account"
-    until(lambda: "carol_example.org#ext#@tenant.example" in browser.get("/account").text, "she is not signed in")
+    wait_until(lambda: "carol_example.org#ext#@tenant.example" in browser.get("/account").text, "the user is signed in")
 
 
 def test_a_token_that_expires_sets_no_password(site: Site) -> None:

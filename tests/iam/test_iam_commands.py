@@ -1,4 +1,4 @@
-"""From the first administrator to the last API token, as an operator types it."""
+"""The commands for users, roles, sessions and API tokens, against a real identity server."""
 
 import json
 import os
@@ -6,7 +6,6 @@ import signal
 import socket
 import stat
 import subprocess
-import sys
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +13,15 @@ from pathlib import Path
 
 import jwt
 import pytest
-from iam_server import IamServer, Store, User, until
+from iam_server import IamServer, User
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import free_ports
 from plasmacloud.iam.sessions import SESSION_S
+from support.cli import PLASMA
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until
 
 SECRET = "battery staple"
 
@@ -34,7 +36,7 @@ def bob(ann: User, server: IamServer, iam_store: Store, tmp_path: Path) -> User:
     return bob
 
 
-def test_the_first_ten_minutes(ann: User, bob: User) -> None:
+def test_users_groups_projects_and_bindings_are_managed_and_logged(ann: User, bob: User) -> None:
     assert ann.does("whoami") == "ann\n  admin of everything\n"
     assert bob.does("whoami") == "bob\n"
     refused = bob.plasma("iam", "user", "list")
@@ -73,14 +75,14 @@ def test_a_projects_administrator_gives_roles_in_it_and_nowhere_else(ann: User, 
     assert bob.plasma("iam", "user", "add", "eve", "--machine").exit_code == ExitCode.NOT_EXECUTED
 
 
-def test_a_name_leads_nowhere_else(ann: User, bob: User) -> None:
+def test_invalid_user_names_are_refused(ann: User, bob: User) -> None:
     for name in ("bob/disable", "..", "", "a b", "Bob", "a%2Fb", "ä?x"):
         refused = ann.plasma("iam", "user", "add", name, "--machine")
         assert "is not a valid" in refused.stderr, name
     assert bob.does("whoami") == "bob\n"
 
 
-def test_credentials_are_the_users_alone(ann: User) -> None:
+def test_the_credentials_file_is_private_and_removed_at_logout(ann: User) -> None:
     path = ann.directory / "plasma" / "credentials.json"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     ann.does("logout")
@@ -89,7 +91,7 @@ def test_credentials_are_the_users_alone(ann: User) -> None:
     assert (gone.exit_code, "not logged in" in gone.stderr) == (ExitCode.NOT_EXECUTED, True)
 
 
-def test_a_machine_forgets_a_login_though_nobody_can_be_told(ann: User, server: IamServer) -> None:
+def test_logout_removes_credentials_even_if_no_server_is_reachable(ann: User, server: IamServer) -> None:
     path = ann.directory / "plasma" / "credentials.json"
     (nobody,) = free_ports(1)
     own = json.loads(path.read_text())
@@ -108,19 +110,19 @@ def test_a_machine_forgets_a_login_though_nobody_can_be_told(ann: User, server: 
     assert not path.exists()
 
 
-def test_it_is_forgotten_before_a_server_that_hangs_has_answered(ann: User) -> None:
+def test_logout_removes_credentials_before_contacting_the_server(ann: User) -> None:
     path = ann.directory / "plasma" / "credentials.json"
     with socket.create_server(("127.0.0.1", 0)) as silent:
         server = f"http://127.0.0.1:{silent.getsockname()[1]}"
         path.write_text(json.dumps(json.loads(path.read_text()) | {"servers": [server]}))
-        argv = [sys.executable, "-m", "plasmacloud", "--timeout", "1h", "logout"]
+        argv = [*PLASMA, "--timeout", "1h", "logout"]
         logout = subprocess.Popen(argv, env=os.environ | {"XDG_CONFIG_HOME": str(ann.directory)})
         try:
             connection, _ = silent.accept()
             with connection:
                 assert not path.exists()
                 logout.send_signal(signal.SIGINT)
-                assert logout.wait(60) == ExitCode.INTERRUPTED
+                assert logout.wait(DEADLINE_S) == ExitCode.INTERRUPTED
         finally:
             logout.kill()
             logout.wait()
@@ -130,12 +132,12 @@ def test_all_logins_of_a_user_end_at_once(ann: User, bob: User, server: IamServe
     phone = User(bob.directory / "phone", iam_store)
     phone.log_in("bob", SECRET, server.url)
     assert phone.does("logout", "--everywhere")
-    until(lambda: bob.call("GET", "/v1/whoami") == 401, "his other login goes on")
+    wait_until(lambda: bob.call("GET", "/v1/whoami") == 401, "the other session has ended")
     assert "the session has ended" in bob.plasma("whoami").stderr
     assert ann.does("whoami")
 
 
-def test_a_login_says_when_it_is_over(ann: User) -> None:
+def test_renewing_a_token_does_not_extend_the_session(ann: User) -> None:
     path = ann.directory / "plasma" / "credentials.json"
     before = json.loads(path.read_text())
     assert before["ends_s"] - time.time() == pytest.approx(SESSION_S, abs=600)
@@ -146,13 +148,13 @@ def test_a_login_says_when_it_is_over(ann: User) -> None:
     )
 
 
-def test_one_server_of_several_will_do(ann: User, server: IamServer) -> None:
+def test_login_skips_an_unreachable_server(ann: User, server: IamServer) -> None:
     (nobody,) = free_ports(1)
     ann.log_in("ann", "correct horse", f"http://127.0.0.1:{nobody}", server.url)
     assert ann.does("iam", "project", "put", "default")
 
 
-def test_over_tls(ann: User, iam_store: Store, tmp_path: Path) -> None:
+def test_login_over_tls_needs_the_ca(ann: User, iam_store: Store, tmp_path: Path) -> None:
     pki = tmp_path / "pki"
     init_authority(pki)
     issue(pki, "n1", hosts=["127.0.0.1"])
@@ -212,7 +214,7 @@ def test_a_new_password_ends_all_logins(ann: User, bob: User, server: IamServer)
     assert bob.does("whoami") == "bob\n"
 
 
-def test_the_log_has_nothing_to_log_in_with(ann: User, bob: User, server: IamServer) -> None:
+def test_the_server_log_contains_no_secrets(ann: User, bob: User, server: IamServer) -> None:
     token = ann.does("token", "create").strip()
     said = server.log
     assert "path=/v1/users/bob" in said
@@ -222,16 +224,16 @@ def test_the_log_has_nothing_to_log_in_with(ann: User, bob: User, server: IamSer
         assert secret not in said
 
 
-def test_keys_that_were_stolen_are_replaced(ann: User, bob: User) -> None:
+def test_replacing_the_signing_keys_revokes_tokens_but_keeps_sessions(ann: User, bob: User) -> None:
     before = bob.does("token", "show")
     assert bob.plasma("token", "replace-keys").exit_code == ExitCode.NOT_EXECUTED
     ann.does("token", "replace-keys")
-    until(lambda: bob.call("GET", "/v1/whoami") == 401, "the old token is still good")
+    wait_until(lambda: bob.call("GET", "/v1/whoami") == 401, "the old token is refused")
     assert bob.does("whoami") == "bob\n", "his login goes on, with a new token"
     assert bob.does("token", "show") != before
 
 
-def test_a_refresh_token_that_comes_again_ends_the_login(ann: User, bob: User, server: IamServer) -> None:
+def test_a_reused_refresh_token_ends_the_session(ann: User, bob: User, server: IamServer) -> None:
     path = bob.directory / "plasma" / "credentials.json"
     stolen = json.loads(path.read_text()) | {"expires_s": 0}
     for _ in range(2):  # he goes on: what was stolen is two tokens old
@@ -244,9 +246,9 @@ def test_a_refresh_token_that_comes_again_ends_the_login(ann: User, bob: User, s
     assert "the session has ended" in bob.plasma("whoami").stderr, "nobody knows which of the two was bob"
 
 
-def test_another_implementation_takes_the_tokens(ann: User, server: IamServer) -> None:
+def test_pyjwt_verifies_the_tokens(ann: User, server: IamServer) -> None:
     token = ann.does("token", "show").strip()
-    with urllib.request.urlopen(f"{server.url}/.well-known/jwks.json", timeout=30) as answer:
+    with urllib.request.urlopen(f"{server.url}/.well-known/jwks.json", timeout=DEADLINE_S) as answer:
         keys = jwt.PyJWKSet.from_json(answer.read().decode())
     issuer = jwt.decode(token, options={"verify_signature": False})["iss"]
     key = keys[jwt.get_unverified_header(token)["kid"]]
@@ -255,7 +257,7 @@ def test_another_implementation_takes_the_tokens(ann: User, server: IamServer) -
 
 def test_two_administrators_cannot_lock_each_other_out_at_once(ann: User, bob: User) -> None:
     ann.does("iam", "bind", "bob", "admin", "*")
-    until(lambda: "admin of everything" in bob.does("whoami"), "the role does not arrive")
+    wait_until(lambda: "admin of everything" in bob.does("whoami"), "the role applies")
     with ThreadPoolExecutor() as threads:
         against_bob = threads.submit(ann.call, "DELETE", "/v1/bindings/*/bob")
         against_ann = threads.submit(bob.call, "DELETE", "/v1/bindings/*/ann")

@@ -9,6 +9,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from served_cluster import ServedCluster
+from support.wait import DEADLINE_S
 
 ROOT = "root-key", "a secret of the tests"
 MIB = 1 << 20
@@ -16,8 +17,13 @@ MIB = 1 << 20
 
 class S3Cluster(ServedCluster):
     def __init__(self, directory, *flags, store_flags=()):
-        super().__init__("s3", directory, *flags, env={"MINIO_ROOT_USER": ROOT[0], "MINIO_ROOT_PASSWORD": ROOT[1]})
-        self.store.argv = [*self.store.argv, *store_flags]
+        super().__init__(
+            "s3",
+            directory,
+            *flags,
+            env={"MINIO_ROOT_USER": ROOT[0], "MINIO_ROOT_PASSWORD": ROOT[1]},
+            store_flags=store_flags,
+        )
         self._clients = []
 
     def __exit__(self, *failure):
@@ -40,7 +46,7 @@ class S3Cluster(ServedCluster):
         return {"AWS_ENDPOINT_URL": self.url(), "AWS_ACCESS_KEY_ID": ROOT[0], "AWS_SECRET_ACCESS_KEY": ROOT[1]}
 
     def sql(self, name, statement):
-        with contextlib.closing(sqlite3.connect(self.directory / name / "pieces.db", timeout=30)) as disk, disk:
+        with contextlib.closing(sqlite3.connect(self.directory / name / "pieces.db", timeout=DEADLINE_S)) as disk, disk:
             return disk.execute(statement).fetchall()
 
     def pieces(self, name):

@@ -24,13 +24,14 @@ from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import ObjectDisk, ObjectServer
 from plasmacloud.rpc import bulk
 from plasmacloud.rpc.bulk import serve_bulk
+from support.wait import DEADLINE_S
 
 
 @contextlib.asynccontextmanager
 async def machines(path, count, last_call=DiskCall.PUT_MANY):
     """The blobs of one more that has no disk, the disks, and the calls that these have got."""
     mirror, disks, calls = SimpleNamespace(view={}), [], []
-    async with asyncio.timeout(60), contextlib.AsyncExitStack() as stack:
+    async with asyncio.timeout(DEADLINE_S), contextlib.AsyncExitStack() as stack:
         for name in map(str, range(count)):
             disks.append(disk := LocalDisk(PieceFiles(path / name, "ours"), 0))
             stack.callback(disk.close)

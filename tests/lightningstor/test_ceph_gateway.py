@@ -8,11 +8,11 @@ import uuid
 import boto3
 import pytest
 from botocore.exceptions import ClientError
-from click.testing import CliRunner
 
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.cli.main import cli
-from served_cluster import eventually, http
+from served_cluster import http
+from support.cli import invoke
+from support.wait import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -57,7 +57,7 @@ def ceph(tmp_path):
     (tmp_path / "osd").mkdir()
 
     def run(line):
-        subprocess.run([*line.split(), "-c", config], check=True, timeout=120)
+        subprocess.run([*line.split(), "-c", config], check=True, timeout=DEADLINE_S)
 
     def start(line):
         daemons.append(ManagedProcess(line, [*line.split(), "-d", "-c", str(config)], log_path=tmp_path / "ceph.log"))
@@ -72,7 +72,7 @@ def ceph(tmp_path):
         key = "--access-key boss --secret secret --caps users=*;buckets=*;metadata=read"
         run(f"radosgw-admin user create --uid boss --display-name boss {key}")
         start("radosgw")
-        eventually("the gateway answers", lambda: http(f"http://127.0.0.1:{gateway}/")[0] == 200)
+        wait_until(lambda: http(f"http://127.0.0.1:{gateway}/")[0] == 200, "the gateway answers")
         file = tmp_path / "ceph.ini"
         file.write_text(f"endpoint_url = http://127.0.0.1:{gateway}\naccess_key_id = boss\nsecret_access_key = secret")
         yield file
@@ -85,7 +85,7 @@ def ceph(tmp_path):
 @pytest.mark.timeout(400)
 def test_users_buckets_and_quotas(ceph):
     def enter(line, *, fails=False, **more):
-        done = CliRunner().invoke(cli, ["s3", "--ceph", str(ceph), *line.split()], **more)
+        done = invoke("s3", "--ceph", str(ceph), *line.split(), **more)
         assert bool(done.exit_code) == fails, done.output
         return done.output
 

@@ -13,6 +13,7 @@ import uvloop
 from plasmacloud.lightningstor.http import body, exchange, server
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.http.message_head import HeadError, encode_head, parse_head
+from support.wait import DEADLINE_S
 
 GET = b"GET /last HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 MIB = 1 << 20
@@ -58,7 +59,7 @@ async def connected():
     def refuse(error):
         return Response(400, {}, type(error).__name__.encode())
 
-    async with asyncio.timeout(60), server.serve_http(sock, site.handle, refuse, None):
+    async with asyncio.timeout(DEADLINE_S), server.serve_http(sock, site.handle, refuse, None):
         reader, writer = await asyncio.open_connection(*sock.getsockname())
         with contextlib.closing(writer):
             yield site, reader, writer

@@ -8,13 +8,14 @@ from s3_cluster import keys, read, refused
 
 from plasmacloud.client import SyncClient
 from plasmacloud.lightningstor import records
+from support.wait import DEADLINE_S
 
 EVERYTHING = {"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::*"}
 
 
 @pytest.fixture(scope="module")
 def store(objects):
-    with SyncClient([objects.endpoint]) as client:
+    with SyncClient([objects.endpoint], timeout=DEADLINE_S) as client:
         yield client
 
 
@@ -99,7 +100,7 @@ def test_an_object_that_was_presumed_missing_is_replaced_and_counted_once(object
         elsewhere.put_object(Bucket=bucket, Key=f"old-{number}", Body=b"theirs")
         s3.put_object(Bucket=bucket, Key=f"old-{number}", Body=b"ours")
         assert read(elsewhere, bucket, f"old-{number}") == b"ours"
-    with SyncClient([objects.endpoint]) as store:
+    with SyncClient([objects.endpoint], timeout=DEADLINE_S) as store:
         usages = [records.decode_usage(kv.value) for kv in store.get(records.usage_key(bucket), prefix=True)]
     assert (sum(each.size for each in usages), sum(each.versions for each in usages)) == (20, 10)
 

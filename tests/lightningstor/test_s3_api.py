@@ -17,7 +17,8 @@ from plasmacloud.client import Client
 from plasmacloud.lightningstor.expiry import expire
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import now_ms
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import DEADLINE_S, wait_until
 
 DATA = random.Random(1).randbytes(6 * MIB)
 
@@ -172,7 +173,7 @@ def test_object_lock_holds_against_root(s3):
 
 def test_a_lifecycle_takes_what_is_due_and_nothing_else(objects, s3, bucket):
     async def after(days):
-        async with Client([objects.endpoint]) as client:
+        async with Client([objects.endpoint], timeout=DEADLINE_S) as client:
             await expire(Catalog(client, "test"), now_ms() + days * 86_400_000)
         listed = s3.list_object_versions(Bucket=bucket) | s3.list_multipart_uploads(Bucket=bucket)
         return [len(listed.get(kind, [])) for kind in ("Versions", "DeleteMarkers", "Uploads")]
@@ -222,11 +223,11 @@ def test_who_may_do_what(objects, s3, bucket, tmp_path):
 def test_a_key_of_iam_has_the_roles_of_its_user(objects, bucket):
     objects.run("iam", "init", "eve", "--new-password-file", "-", input="correct horse battery")
     eve = objects.user("eve", "--iam")
-    eventually("she may", lambda: outcome(eve.put_object, Bucket=bucket, Key="k") == "ok")
+    wait_until(lambda: outcome(eve.put_object, Bucket=bucket, Key="k") == "ok", "she may")
     viewer = json.dumps({"project": "*", "subject": "eve", "role": "viewer"})
     objects.run("kv", "put", "/plasmacloud/iam/v1/public/bindings/*/eve", viewer)
     objects.run("kv", "put", "/plasmacloud/iam/v1/public/changes", "{}")
-    eventually("she may not", lambda: outcome(eve.put_object, Bucket=bucket, Key="k") == "AccessDenied")
+    wait_until(lambda: outcome(eve.put_object, Bucket=bucket, Key="k") == "AccessDenied", "she may not")
     assert keys(eve, bucket) == ["k"]
 
 
@@ -242,16 +243,16 @@ def test_the_admin_of_a_project_creates_its_buckets_and_sees_no_others(objects, 
     write("users/ann", name="ann", epoch="1")
     administers("shop")
     ann = objects.user("ann", "--iam")
-    eventually("the role is known", lambda: outcome(ann.create_bucket, Bucket="invoices") == "ok")
+    wait_until(lambda: outcome(ann.create_bucket, Bucket="invoices") == "ok", "the role is known")
     assert outcome(ann.put_object, Bucket="invoices", Key="k") == "ok"
     assert outcome(ann.put_object, Bucket=bucket, Key="k") == "AccessDenied"
     assert [each["Name"] for each in ann.list_buckets()["Buckets"]] == ["invoices"]
     administers("blog")
-    eventually("the name must tell the project", lambda: outcome(ann.create_bucket, Bucket="x") == "AccessDenied")
+    wait_until(lambda: outcome(ann.create_bucket, Bucket="x") == "AccessDenied", "the name must tell the project")
     ann.create_bucket(Bucket="blog-media")
     write("bindings/shop/ann", project="shop", subject="ann", role="viewer")
     write("changes")
-    eventually("the role is gone", lambda: outcome(ann.put_object, Bucket="invoices", Key="k") == "AccessDenied")
+    wait_until(lambda: outcome(ann.put_object, Bucket="invoices", Key="k") == "AccessDenied", "the role is gone")
     assert outcome(ann.put_object, Bucket="blog-media", Key="k") == "ok"
 
 
@@ -288,7 +289,9 @@ def test_presigned_urls_and_forms_allow_one_thing(objects, bucket, version):
 def test_curl_which_signs_a_hash_that_it_does_not_send(objects, s3, bucket):
     def curl(*words):
         signed = "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", ":".join(ROOT)
-        return subprocess.check_output(["curl", "-sSf", *signed, *words, f"{objects.url()}/{bucket}/k"], timeout=60)
+        return subprocess.check_output(
+            ["curl", "-sSf", *signed, *words, f"{objects.url()}/{bucket}/k"], timeout=DEADLINE_S
+        )
 
     for body in ("", "hello"):
         curl("-X", "PUT", "-d", body)

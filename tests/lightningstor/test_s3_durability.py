@@ -8,9 +8,10 @@ import pytest
 from s3_cluster import MIB, S3Cluster, keys, read, refused
 
 from plasmacloud.base.files.identity import accept_replacement
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow]
 
 
 def fill(s3, mark, sizes=(0, 100, 100, 100, 5000, 300_000, 3 * MIB)):
@@ -26,7 +27,7 @@ def everything(s3):
 
 def begin(cluster, *names):
     cluster.start(*names)
-    eventually("all are there", lambda: len(cluster.status()["servers"]) == len(names))
+    wait_until(lambda: len(cluster.status()["servers"]) == len(names), "all are there")
     cluster.run("s3", "bucket", "create", "data")
     return cluster.client()
 
@@ -48,11 +49,11 @@ def test_three_machines_through_bad_days(tmp_path):
         shutil.rmtree(tmp_path / "n2")
         accept_replacement(tmp_path / "n2")
         cluster.start("n2", "n3")
-        eventually(
-            "it says that all is there", lambda: b"\nplasma_s3_safe 1" in http(f"{cluster.url('n2')}/metrics")[1]
+        wait_until(
+            lambda: b"\nplasma_s3_safe 1" in http(f"{cluster.url('n2')}/metrics")[1], "it says that all is there"
         )
         assert len(cluster.pieces("n2")) == 14
-        eventually("the old disk is forgotten", lambda: len(cluster.status()["disks"]) == 3)
+        wait_until(lambda: len(cluster.status()["disks"]) == 3, "the old disk is forgotten")
         cluster.wait_safe()
         for pack, start in cluster.sql("n2", "SELECT pack, start FROM pieces WHERE pack LIMIT 2"):
             with (tmp_path / f"n2/packs/{pack:016x}").open("r+b") as file:
@@ -62,19 +63,19 @@ def test_three_machines_through_bad_days(tmp_path):
         cluster.run("s3", "heal", "--scrub", "--within", "2m", code=None)
         cluster.wait_safe()
         assert cluster.log("n2").count("a piece is damaged") == 8
-        assert [cluster.servers[name].stop(30) for name in ("n1", "n3")] == [0, 0]
+        assert [cluster.servers[name].stop(DEADLINE_S) for name in ("n1", "n3")] == [0, 0]
         s3 = cluster.client("n2")
         assert everything(s3) == written
 
         cluster.sql("n2", "UPDATE pieces SET data = zeroblob(100) WHERE length(data) = 100")
         with refused("ServiceUnavailable"):
             read(s3, "data", "a1")
-        eventually("it is named", lambda: "a1" in {each["key"] for each in cluster.ask("lost")})
+        wait_until(lambda: "a1" in {each["key"] for each in cluster.ask("lost")}, "it is named")
         s3.delete_objects(Bucket="data", Delete={"Objects": [{"Key": key} for key in written]})
-        eventually("the space is back", lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/packs/*")))
+        wait_until(lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/packs/*")), "the space is back")
 
         cluster.start("n1")  # it has missed the deletions
-        eventually("it is told", lambda: not cluster.pieces("n1"))
+        wait_until(lambda: not cluster.pieces("n1"), "it is told")
         assert fill(cluster.client(), "c", [100]) == everything(s3)
 
 
@@ -87,7 +88,7 @@ def test_seven_machines_keep_shards_and_one_leaves(tmp_path):
         written = fill(s3, "a", [100] * 20 + [MIB, 2 * MIB + 1, 5 * MIB])
         cluster.run("s3", "remove", "n7")
         written |= fill(s3, "b")
-        eventually("it has left", lambda: len(cluster.status()["disks"]) == 6)
+        wait_until(lambda: len(cluster.status()["disks"]) == 6, "it has left")
         cluster.wait_safe()
         assert not cluster.pieces("n7")
         stored = sum(512 * file.stat().st_blocks for file in tmp_path.glob("n*/packs/*"))
@@ -107,15 +108,15 @@ def test_a_second_site_catches_up_and_disks_are_not_mixed_up(tmp_path):
         replicate = "s3", "bucket", "replicate", "data", "s3://data", "--deletes"
         assert "is the source bucket itself" in here.run(*replicate, env=here.variables(), code=6).output
         here.run(*replicate, env=there.variables())
-        eventually("all is sent", lambda: here.ask("bucket", "list")[0]["behind"] == 0)
+        wait_until(lambda: here.ask("bucket", "list")[0]["behind"] == 0, "all is sent")
         there.servers["n1"].kill()
         written |= fill(s3, "während+", [5, 5])
         s3.delete_object(Bucket="data", Key="before 1")
         del written["before 1"]
         assert here.ask("bucket", "list")[0]["behind"] == 3
 
-        assert here.launch("n2", "--data-dir", str(tmp_path / "b/n1")).wait(60) == 6
+        assert here.launch("n2", "--data-dir", str(tmp_path / "b/n1")).wait(DEADLINE_S) == 6
         assert "a different LightningStor installation" in here.log("n2")
         there.start("n1")
-        eventually("all is sent", lambda: here.ask("bucket", "list")[0]["behind"] == 0)
+        wait_until(lambda: here.ask("bucket", "list")[0]["behind"] == 0, "all is sent")
         assert everything(there.client()) == written

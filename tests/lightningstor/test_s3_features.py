@@ -26,7 +26,8 @@ from plasmacloud.lightningstor.expiry import expire
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import now_ms
 from plasmacloud.lightningstor.rules.policies import check_policy, evaluate
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import DEADLINE_S, wait_until
 
 SECRET = b"a recognizable secret. " * 250_000
 CUSTOMER = {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32}
@@ -203,7 +204,7 @@ def test_events_wait_for_a_failing_webhook_and_arrive_in_order(objects, s3, buck
                 with refused("PreconditionFailed"):
                     s3.put_object(Bucket=bucket, Key=key, IfNoneMatch="*")
                 s3.delete_object(Bucket=bucket, Key=key)
-            eventually("all are delivered", lambda: objects.ask("webhook", "list")[0]["waiting"] == 0)
+            wait_until(lambda: objects.ask("webhook", "list")[0]["waiting"] == 0, "all are delivered")
         finally:
             server.shutdown()
     assert received == [("Bearer token", f"s3:Object{name}", "a+b.png") for name in ("Created:Put", "Removed:Delete")]
@@ -253,7 +254,7 @@ def test_an_iam_token_is_exchanged_for_temporary_credentials(objects, bucket):
     token = secret_tokens.make_token(secret_tokens.API)
     objects.run("kv", "put", API_TOKENS + token.id, json.dumps({"id": token.id, "user": "eve", "digest": token.digest}))
     objects.run("kv", "put", CHANGES, "{}")
-    session = session_of(objects, eventually("the token is known", lambda: succeeds(lambda: exchange(str(token)))))
+    session = session_of(objects, wait_until(lambda: succeeds(lambda: exchange(str(token))), "the token is known"))
     session.put_object(Bucket=bucket, Key="k")
     assert keys(session, bucket) == ["k"]
 
@@ -261,13 +262,13 @@ def test_an_iam_token_is_exchanged_for_temporary_credentials(objects, bucket):
     record = {"id": short.id, "user": "eve", "digest": short.digest, "expires_s": ends_s}
     objects.run("kv", "put", API_TOKENS + short.id, json.dumps(record))
     objects.run("kv", "put", CHANGES, "{}")
-    answer = eventually("the token is known", lambda: succeeds(lambda: exchange(str(short))))
+    answer = wait_until(lambda: succeeds(lambda: exchange(str(short))), "the token is known")
     assert answer["Credentials"]["Expiration"].timestamp() == ends_s, "the session must not outlive the token"
     derived = session_of(objects, answer)
     assert keys(derived, bucket) == ["k"]
     objects.run("kv", "del", API_TOKENS + short.id)
     objects.run("kv", "put", CHANGES, "{}")
-    eventually("the session ends with the token", lambda: succeeds(lambda: keys(derived, bucket)) is None)
+    wait_until(lambda: succeeds(lambda: keys(derived, bucket)) is None, "the session ends with the token")
 
 
 def test_storage_classes_are_reported_back(s3, bucket):
@@ -284,7 +285,7 @@ def test_a_lifecycle_rule_is_carried_out_or_refused(objects, s3, bucket):
         s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
 
     async def run():
-        async with Client([objects.endpoint]) as client:
+        async with Client([objects.endpoint], timeout=DEADLINE_S) as client:
             await expire(Catalog(client, "test"), now_ms())
 
     for action in ({}, {"NoncurrentVersionExpiration": {"NewerNoncurrentVersions": 0}}):

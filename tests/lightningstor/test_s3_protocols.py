@@ -27,7 +27,8 @@ from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Blob, ObjectDisk, Version
 from plasmacloud.rpc.bulk import BulkChannel, BulkFailed
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.mark.parametrize("shards", [[0, 0, 0], [0, 1, 2, 3, 4, 5]])
@@ -104,7 +105,7 @@ def test_a_write_whose_client_has_long_gone_is_not_committed(objects, s3, bucket
     url, before = s3.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "k"}), refusals()
     head = f"PUT {url.removeprefix(objects.url())} HTTP/1.1\r\nHost: {objects.url().partition('//')[2]}\r\n"
     with contextlib.ExitStack() as frozen:
-        with socket.create_connection(("127.0.0.1", objects.ports["n1"][0]), timeout=30) as client:
+        with socket.create_connection(("127.0.0.1", objects.ports["n1"][0]), timeout=DEADLINE_S) as client:
             client.sendall(f"{head}Content-Length: 4\r\nExpect: 100-continue\r\n\r\n".encode())
             assert b" 100 " in client.recv(100)
             for name in ("n2", "n3"):
@@ -113,7 +114,7 @@ def test_a_write_whose_client_has_long_gone_is_not_committed(objects, s3, bucket
             client.sendall(b"late")
         refusals()  # by its answer the server has seen the end
         time.sleep(1.2)
-    eventually("it is refused", lambda: refusals() != before)
+    wait_until(lambda: refusals() != before, "it is refused")
     assert keys(s3, bucket) == []
     objects.wait_safe()
 
@@ -125,7 +126,7 @@ def test_a_chunk_beyond_the_announced_length_is_refused_before_its_bytes(objects
         f"PUT /{bucket}/k HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\nx-amz-decoded-content-length: 4\r\n"
         "x-amz-content-sha256: STREAMING-UNSIGNED-PAYLOAD-TRAILER\r\nx-amz-trailer: x-amz-checksum-crc32\r\n\r\n"
     )
-    with socket.create_connection(("127.0.0.1", objects.ports["n1"][0]), timeout=20) as client:
+    with socket.create_connection(("127.0.0.1", objects.ports["n1"][0]), timeout=DEADLINE_S) as client:
         client.sendall(f"{head}3\r\nabc\r\nffff\r\n".encode())
         with contextlib.closing(HTTPResponse(client)) as answer:
             answer.begin()
@@ -192,7 +193,7 @@ def test_over_tls_boto3_sends_chunks_with_a_trailer(tmp_path):
         tmp_path, "--copies", "1", "--tls-cert", f"{tmp_path}/s3.crt", "--tls-key", f"{tmp_path}/s3.key"
     ) as cluster:
         cluster.launch("n1")
-        eventually("it serves", lambda: "serving S3" in cluster.log("n1") and cluster.status()["serving"])
+        wait_until(lambda: "serving S3" in cluster.log("n1") and cluster.status()["serving"], "it serves")
         s3, body = cluster.client(ca=f"{tmp_path}/ca.crt"), random.randbytes(3 * MIB)
         s3.create_bucket(Bucket="data")
         s3.put_object(Bucket="data", Key="k", Body=body)

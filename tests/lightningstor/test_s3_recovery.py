@@ -21,9 +21,10 @@ from plasmacloud.client import ClientError as StoreError
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow]
 NAMES = "n1", "n2", "n3"
 
 
@@ -84,7 +85,7 @@ def churn(s3, rng, steps):
 
 def replace_store(cluster, backup=None):
     """Kill the store, and start it empty or from a copy of its directory."""
-    cluster.store.kill()
+    cluster.store.stop()
     shutil.rmtree(cluster.directory / "store")
     if backup:
         shutil.copytree(backup, cluster.directory / "store")
@@ -96,21 +97,21 @@ def says(cluster, words):
         done = cluster.run("s3", "status", "-o", "json", code=None)
         return json.loads(done.stdout or "{}").get("sentence", "")
 
-    eventually(f"status says: {words}", lambda: words in sentence())
+    wait_until(lambda: words in sentence(), f"status says: {words}")
 
 
 def rebuilt(cluster, s3):
     report = cluster.ask("rebuild")
-    eventually(
-        "all servers are ready",
+    wait_until(
         lambda: all(cluster.is_ready(name) for name, each in cluster.servers.items() if each.running),
+        "all servers are ready",
     )
     return report, contents(s3)
 
 
 def on_store(cluster, work):
     async def main():
-        async with Client([cluster.endpoint], timeout=30) as client:
+        async with Client([cluster.endpoint], timeout=DEADLINE_S) as client:
             return await work(client)
 
     return asyncio.run(main())
@@ -129,10 +130,10 @@ def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
         s3.put_object(Bucket="plain", Key="deleted later", Body=b"1")
         complete = upload(s3, "plain", "parts", rng.randbytes(5 * MIB), b"end")
         cluster.wait_safe()
-        cluster.store.kill()
+        cluster.store.stop()
         shutil.copytree(tmp_path / "store", tmp_path / "backup")
         cluster.store.start()
-        eventually("it serves again", lambda: all(map(cluster.is_ready, NAMES)))
+        wait_until(lambda: all(map(cluster.is_ready, NAMES)), "it serves again")
 
         cluster.run("s3", "user", "remove", "bob")
         ann = cluster.user("ann", "--policy", "readonly")
@@ -149,7 +150,7 @@ def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
 
         replace_store(cluster, tmp_path / "backup")  # while the servers keep running
         says(cluster, "older than the disks")
-        eventually("it serves reads", lambda: cluster.is_ready("n1"))
+        wait_until(lambda: cluster.is_ready("n1"), "it serves reads")
         with refused("ServiceUnavailable"):
             s3.put_object(Bucket="plain", Key="too early")
         assert rebuilt(cluster, s3)[1] == expected
@@ -203,8 +204,8 @@ def test_records_that_vanish_are_not_taken_for_deletions(alone):
     for prefix, alert in (("b/", "Garbage collection has stopped"), ("o/", "lacks 12 records")):
         alone.run("kv", "del", "--prefix", records.PREFIX.decode() + prefix)
         began_ms = records.now_ms()
-        eventually(
-            "the quarantine is over", lambda began_ms=began_ms: heal(alone) and records.now_ms() > began_ms + 1500
+        wait_until(
+            lambda began_ms=began_ms: heal(alone) and records.now_ms() > began_ms + 1500, "the quarantine is over"
         )
         assert alert in heal(alone)["sentence"]
         assert alone.pieces("n1") == pieces
@@ -220,24 +221,24 @@ def test_orphans_go_after_their_quarantine_and_many_only_on_the_operators_word(a
     alone.run("kv", "put", records.EPOCH, json.dumps({"number": 9, "since_ms": records.now_ms()}))
     pieces = alone.pieces("n1")
     plant(2)
-    eventually("they are removed", lambda: heal(alone) and alone.pieces("n1") == pieces)
+    wait_until(lambda: heal(alone) and alone.pieces("n1") == pieces, "they are removed")
     plant(30)
     assert "--accept-orphans" in heal(alone)["sentence"]
-    eventually("they are removed", lambda: heal(alone, "--accept-orphans") and alone.pieces("n1") == pieces)
+    wait_until(lambda: heal(alone, "--accept-orphans") and alone.pieces("n1") == pieces, "they are removed")
 
 
 def test_objects_from_before_the_catalog_are_converted(alone):
     s3 = alone.client()
     s3.put_object(Bucket="data", Key="old", Body=b"old")
     expected = contents(s3)
-    alone.servers["n1"].stop(30)
+    alone.servers["n1"].stop(DEADLINE_S)
     for file in (alone.directory / "n1").glob("catalog.db*"):
         file.unlink()
     alone.run("kv", "del", records.CATALOG)
     alone.run("kv", "del", "--prefix", records.MARKS.decode())
     alone.start("n1")
-    eventually("it is converted", lambda: heal(alone)["healing"]["last"]["cataloged"])
-    with contextlib.closing(sqlite3.connect(alone.directory / "n1/catalog.db", timeout=30)) as disk, disk:
+    wait_until(lambda: heal(alone)["healing"]["last"]["cataloged"], "it is converted")
+    with contextlib.closing(sqlite3.connect(alone.directory / "n1/catalog.db", timeout=DEADLINE_S)) as disk, disk:
         disk.execute("UPDATE entries SET value = x'00' WHERE key = ?", (b"o/data/old\0null",))
     heal(alone)
     alone.run("kv", "del", "--prefix", "/lightningstor/")
@@ -260,17 +261,17 @@ def test_a_leased_access_key_never_reaches_the_disks(alone):
 
 def test_an_empty_mount_point_is_not_formatted(alone):
     path = alone.directory / "n1"
-    alone.servers["n1"].stop(30)
+    alone.servers["n1"].stop(DEADLINE_S)
     path.rename(disk := path.with_name("unmounted"))
     path.mkdir()
-    assert alone.launch("n1").wait(60) == 6
+    assert alone.launch("n1").wait(DEADLINE_S) == 6
     assert f"plasma disk replaced {path}" in alone.log("n1")
     assert not list(path.iterdir())
     disk.rename(path)
     alone.start("n1")
     alone.client().put_object(Bucket="data", Key="after", Body=b"1")
 
-    alone.servers["n1"].stop(30)
+    alone.servers["n1"].stop(DEADLINE_S)
     shutil.rmtree(path)
     accept_replacement(path)
     alone.start("n1")
@@ -318,8 +319,8 @@ def test_the_metadata_moves_to_a_separate_store(tmp_path):
         s3.create_bucket(Bucket="data")
         s3.put_object(Bucket="data", Key="before", Body=b"1")
         heal(cluster)
-        cluster.servers["n1"].stop(30)
-        assert cluster.launch("n1", "--metadata-endpoints", cluster.endpoint).wait(60) == 6
+        cluster.servers["n1"].stop(DEADLINE_S)
+        assert cluster.launch("n1", "--metadata-endpoints", cluster.endpoint).wait(DEADLINE_S) == 6
         cluster.launch("n1", "--metadata-endpoints", other.endpoint)
         says(cluster, "plasma s3 rebuild")
         rebuilt(cluster, s3)
@@ -332,7 +333,7 @@ def test_the_metadata_moves_to_a_separate_store(tmp_path):
         assert [len(each.kvs) for each in stored] == [0, 1]
         says(cluster, "Objects are served")
         assert cluster.status()["metadata_endpoints"] == [other.endpoint]
-        other.store.kill()
+        other.store.stop()
         says(cluster, "does not answer")
         assert http(f"{cluster.url()}/readyz")[0] == 503
 
@@ -344,8 +345,6 @@ def test_a_pass_copies_nothing_from_a_store_that_is_older_than_its_rebuild(tmp_p
         await client.put(records.BUCKETS + b"deleted", b"{}")
         await CatalogSync(client, copies, rebuilt_state).push_all(["disk"])
 
-    with S3Cluster(tmp_path) as cluster:
-        eventually("the store is healthy", lambda: http(f"http://{cluster.endpoint}/health")[0] == 200)
-        with pytest.raises(StorageError, match="was restored"):
-            on_store(cluster, push)
+    with S3Cluster(tmp_path) as cluster, pytest.raises(StorageError, match="was restored"):
+        on_store(cluster, push)
     assert copies.mock_calls == []

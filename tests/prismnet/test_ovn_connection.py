@@ -16,6 +16,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.prismnet.connection import Connection
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError
+from support.wait import DEADLINE_S
 
 pytestmark = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 
@@ -31,15 +32,15 @@ class Server:
 
     def answer(self):
         plain = self.listener.accept()[0]
-        plain.settimeout(30)
-        assert self.released.wait(30)
+        plain.settimeout(DEADLINE_S)
+        assert self.released.wait(DEADLINE_S)
         with self.context.wrap_socket(plain, server_side=True) as connection:
             method = json.loads(connection.recv(4096))["method"]
             connection.sendall(json.dumps({"id": 0, "result": method, "error": None}).encode())
 
     def reset(self):
         with self.listener.accept()[0] as plain:
-            plain.settimeout(30)
+            plain.settimeout(DEADLINE_S)
             plain.recv(1)
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
@@ -53,7 +54,7 @@ def certificate(directory):
 @pytest.fixture
 def server(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        listener.settimeout(30)
+        listener.settimeout(DEADLINE_S)
         yield Server(listener, certificate(tmp_path / "pki"))
 
 
@@ -66,7 +67,7 @@ def test_a_handshake_that_is_slower_than_one_call_serves_a_later_call(run, serve
             await rpc.call("first", timeout=0.5)
         server.released.set()
         try:
-            return await rpc.call("second", timeout=20)
+            return await rpc.call("second", timeout=DEADLINE_S)
         finally:
             rpc.close()
 
@@ -82,11 +83,11 @@ def test_a_failed_handshake_names_its_cause_and_the_next_call_reconnects(run, se
     async def calls():
         rpc, stranger = JsonRpc(server.address, server.files), JsonRpc(server.address, certificate(tmp_path / "other"))
         with pytest.raises(OvnError, match="certificate verify failed"):
-            await stranger.call("refused", timeout=20)
+            await stranger.call("refused", timeout=DEADLINE_S)
         with pytest.raises(OvnError, match=r"reset|closed"):
-            await rpc.call("reset", timeout=20)
+            await rpc.call("reset", timeout=DEADLINE_S)
         try:
-            return await rpc.call("answered", timeout=20)
+            return await rpc.call("answered", timeout=DEADLINE_S)
         finally:
             rpc.close()
 

@@ -8,6 +8,7 @@ import pytest
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+from support.wait import DEADLINE_S
 
 WRITER = """
 import os, sys, time
@@ -61,4 +62,4 @@ def test_each_fault_hits_only_its_directory_and_can_be_undone(tmp_path):
             writer.kill()
             syncs.close()
 
-    asyncio.run(asyncio.wait_for(main(), 60))
+    asyncio.run(asyncio.wait_for(main(), DEADLINE_S))

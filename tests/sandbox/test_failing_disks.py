@@ -14,8 +14,8 @@ from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
 from plasmacloud.sandbox.disks.small_disk import SmallDisk, small_disks_problem
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 from plasmacloud.sandbox.disks.unsynced import PAGE_BYTES, SECTOR_BYTES, changed, lost_pages, torn
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 20.0
 WRITER = """
 import os, sys, time
 file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)

@@ -19,8 +19,8 @@ from plasmacloud.base.process import ManagedProcess, ProcessError, free_ports
 from plasmacloud.sandbox.network import both
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.sandbox.network.processes import pid_namespace, processes_of, thread_states
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 20.0
 ECHO_PORT = 7
 ECHO = """
 import socket, threading

@@ -31,8 +31,8 @@ from plasmacloud.sandbox.network import namespaces as namespaces_module
 from plasmacloud.sandbox.network.impairment import ImpairedLink, Impairment
 from plasmacloud.sandbox.network.namespaces import namespaces_problem, read_counters
 from plasmacloud.sandbox.network.proxies import ProxyNetwork
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 20.0
 ECHO = """
 import socket, sys, threading
 def echo(link):

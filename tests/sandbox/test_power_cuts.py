@@ -18,8 +18,8 @@ from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.disks.undo_log import Ranges, UndoLog
 from plasmacloud.verify.events import FaultInjected, UnsyncedDropped
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 60.0
 OLD = b"0123456789"
 PRELUDE = """
 import ctypes, mmap, os, socket, sys, threading

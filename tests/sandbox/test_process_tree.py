@@ -5,10 +5,11 @@ import signal
 import subprocess
 
 from plasmacloud.sandbox.process_tree import Orphans, relations
+from support.wait import DEADLINE_S
 
 
 def start_orphan():
-    return int(subprocess.check_output(["sh", "-c", "sleep 60 >&- & echo $!"], timeout=30))
+    return int(subprocess.check_output(["sh", "-c", "sleep 60 >&- & echo $!"], timeout=DEADLINE_S))
 
 
 def test_orphans_are_adopted_only_until_the_end():

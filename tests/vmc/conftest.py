@@ -5,32 +5,23 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
-from running_plane import ChainFire, Etcd, Plasma, RunningPlane, Store
+from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.logging import kept_events
-from plasmacloud.cli.main import cli
-
-
-@contextlib.contextmanager
-def _running(store: Store) -> Iterator[Store]:
-    try:
-        store.start()
-        yield store
-    finally:
-        store.stop()
+from support.cli import Cli
+from support.store import ChainFire, Etcd, Store
 
 
 @pytest.fixture(scope="module")
 def vm_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with _running(ChainFire(tmp_path_factory.mktemp("store"))) as store:
+    with ChainFire(tmp_path_factory.mktemp("store")) as store:
         yield store
 
 
 @pytest.fixture(params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
 def any_store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
     """A test runs with each of them."""
-    with _running(request.param(tmp_path, 3)) as store:
+    with request.param(tmp_path, 3) as store:
         yield store
 
 
@@ -64,9 +55,5 @@ def plasma(vm_store: Store, monkeypatch: pytest.MonkeyPatch) -> Plasma:
     """Run a command line against the store."""
     for name in ("PLASMA_CONFIG", "PLASMA_OUTPUT", "NO_COLOR"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("PLASMA_ENDPOINTS", ",".join(vm_store.endpoints))
-
-    def run(*args: str) -> Result:
-        return CliRunner().invoke(cli, args)
-
-    return run
+    monkeypatch.setenv("PLASMA_ENDPOINTS", vm_store.address)
+    return Cli(env={"PLASMA_TIMEOUT": "60s"})

@@ -18,6 +18,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # This script runs without pytest, but needs `support`.
+
 from ec2_cluster import PROJECT, Ec2Cluster
 
 ROOT = Path(__file__).resolve().parents[2]

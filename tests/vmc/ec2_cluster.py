@@ -3,9 +3,6 @@
 import contextlib
 import json
 import os
-import subprocess
-import sys
-import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
@@ -13,10 +10,11 @@ from pathlib import Path
 import psutil
 
 from plasmacloud.base.process import ManagedProcess, free_ports
+from support.cli import PLASMA, Cli
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
-PLASMA = (sys.executable, "-m", "plasmacloud")
 PROJECT = "shop"
-_DEADLINE_S = 120.0
 
 
 class Ec2Cluster:
@@ -26,8 +24,8 @@ class Ec2Cluster:
         self._directory = directory
         self._hosts = [f"h{number}" for number in range(1, hosts + 1)]
         self._processes: dict[str, ManagedProcess] = {}
-        self._addresses = iter(f"127.0.0.1:{port}" for port in free_ports(6 + hosts))
-        self._store = next(self._addresses)
+        self._addresses = iter(f"127.0.0.1:{port}" for port in free_ports(4 + hosts))
+        self._store = ChainFire(directory / "store")
 
     def __enter__(self) -> "Ec2Cluster":
         try:
@@ -40,21 +38,11 @@ class Ec2Cluster:
     def __exit__(self, *_: object) -> None:
         for name in reversed(list(self._processes)):
             self.kill(name)
+        self._store.stop()
 
     def _start(self) -> None:
-        self._launch(
-            "store",
-            "chainfire",
-            "serve",
-            "--name",
-            "n1",
-            "--listen-client",
-            self._store,
-            "--listen-peer",
-            next(self._addresses),
-        )
-        self.wait("the store answers", lambda: self._run("kv", "put", "ready", "yes").returncode == 0)
-        store, api, iam = ("--endpoints", self._store), next(self._addresses), next(self._addresses)
+        self._store.start()
+        store, api, iam = ("--endpoints", self._store.address), next(self._addresses), next(self._addresses)
         image_port = next(self._addresses).rpartition(":")[2]
         self._launch("pool", "pool", "serve", "--listen", next(self._addresses), "--image-port", image_port, *store)
         for host in self._hosts:
@@ -90,27 +78,21 @@ class Ec2Cluster:
         self._processes[name] = ManagedProcess(name, argv, log_path=self._directory / f"{name}.log")
         self._processes[name].start()
 
-    def _run(self, *words: str, text: str = "") -> subprocess.CompletedProcess[str]:
-        env = {name: value for name, value in os.environ.items() if not name.startswith(("PLASMA_", "AWS_"))}
-        env |= {"PLASMA_ENDPOINTS": self._store, "XDG_CONFIG_HOME": str(self._directory)}
-        return subprocess.run(
-            [*PLASMA, *words], input=text, env=env, capture_output=True, text=True, timeout=_DEADLINE_S
-        )
-
     def plasma(self, *words: str, text: str = "") -> str:
         """Run a command that must succeed, and return its output."""
-        done = self._run(*words, text=text)
-        assert done.returncode == 0, f"plasma {' '.join(words)}: {done.stderr}"
-        return done.stdout
+        env = dict.fromkeys(name for name in os.environ if name.startswith(("PLASMA_", "AWS_")))
+        env |= {"PLASMA_ENDPOINTS": self._store.address, "PLASMA_TIMEOUT": "60s", "XDG_CONFIG_HOME": self._directory}
+        return Cli(env=env).ok(*words, input=text)
 
     def wait(self, what: str, condition: Callable[[], object]) -> None:
         """Wait for a condition, and fail at once if a server has exited."""
-        deadline_s = time.monotonic() + _DEADLINE_S
-        while not condition():
+
+        def holds() -> object:
             for name, process in self._processes.items():
                 assert process.running, f"{name} has exited: {process.log_path.read_text()[-2000:]}"
-            assert time.monotonic() < deadline_s, f"timed out waiting until {what}"
-            time.sleep(0.3)
+            return condition()
+
+        wait_until(holds, what)
 
     def kill(self, name: str) -> None:
         """Kill a server with all its processes at once, as a power cut would."""
@@ -128,7 +110,7 @@ class Ec2Cluster:
 
 def _answers(url: str) -> bool:
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10):
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=DEADLINE_S):
             return True
     except OSError:
         return False

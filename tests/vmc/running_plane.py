@@ -6,13 +6,14 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from click.testing import Result
-from etcd_process import ChainFire, Etcd, Store
 from scripted_plane import LEASE_S, ScriptedPlane
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.controller.task import run_controller
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
-__all__ = ["ChainFire", "Etcd", "Plasma", "RunningPlane", "Store"]
+__all__ = ["ChainFire", "Plasma", "RunningPlane"]
 
 T = TypeVar("T")
 Plasma = Callable[..., Result]
@@ -45,7 +46,7 @@ class RunningPlane:
 
     def start(self) -> None:
         self._thread.start()
-        assert self._started.wait(30), "the plane has not started"
+        assert self._started.wait(DEADLINE_S), "the plane has not started"
 
     def stop(self) -> None:
         self._loop.call_soon_threadsafe(self._stop.set)
@@ -54,4 +55,4 @@ class RunningPlane:
 
     def do(self, work: Callable[[ScriptedPlane], Coroutine[Any, Any, T]]) -> T:
         """Something with the plane, on its own loop."""
-        return asyncio.run_coroutine_threadsafe(work(self.plane), self._loop).result(60)
+        return asyncio.run_coroutine_threadsafe(work(self.plane), self._loop).result(DEADLINE_S)

@@ -26,6 +26,7 @@ from plasmacloud.vmc.model.records import (
     encode_record,
 )
 from plasmacloud.vmc.service.vms import PREFIXES, read_inventory
+from support.wait import DEADLINE_S
 
 POOL_ADDRESS = "127.0.0.1:10809"
 FEATURES: tuple[str, ...] = ()
@@ -67,7 +68,7 @@ class ScriptedPlane:
         self.lives[name] = self.lives.get(name, 0) + 1
         ready = asyncio.Event()
         self._hosts[name] = asyncio.create_task(self._host(name, str(self.lives[name]), ready))
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             await ready.wait()
 
     async def power_off(self, name: str) -> None:

@@ -9,6 +9,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.qemu_programs import TOOL_USER, Qemu, find_qemu
 from plasmacloud.vmc.sandbox import can_become, landlock_version
+from support.wait import DEADLINE_S
 
 pytestmark = pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")
 
@@ -25,7 +26,7 @@ def qemu() -> Qemu:
 
 
 def run(qemu: Qemu, argv: list[str]) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(argv, env=qemu.full_environment(), capture_output=True, text=True, timeout=30)
+    return subprocess.run(argv, env=qemu.full_environment(), capture_output=True, text=True, timeout=DEADLINE_S)
 
 
 def test_qemu_img_converts_private_files_but_cannot_follow_a_backing_file(qemu: Qemu, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The chain in a store: several writers, one order; and what is old goes without leaving a gap."""
+"""The audit chain in a real store: concurrent writers, damage and retention."""
 
 import asyncio
 import time
@@ -6,25 +6,21 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from etcd_process import ChainFire, Etcd, Store
 
 from plasmacloud.client import Client
 from plasmacloud.common.audit import entries, store
 from plasmacloud.common.audit.chain import Verification, read
 from plasmacloud.common.audit.entries import AuditOutcome, Event, Link
+from support.store import ChainFire, Etcd, Store
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 60.0
 DAY_S = 24 * 3600.0
 
 
 @pytest.fixture(params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
 def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    running: Store = request.param(tmp_path)
-    try:
-        running.start()
+    with request.param(tmp_path) as running:
         yield running
-    finally:
-        running.stop()
 
 
 def event(what: str, at_s: float) -> Event:
@@ -42,9 +38,9 @@ async def read_all(client: Client) -> tuple[list[bytes], Verification]:
     return lines, verification
 
 
-def test_writers_at_once_leave_one_chain_with_everything_once(running: Store) -> None:
+def test_concurrent_writers_append_every_entry_once_to_one_chain(running: Store) -> None:
     async def main() -> None:
-        async with Client(running.endpoints) as client:
+        async with Client(running.endpoints, timeout=DEADLINE_S) as client:
             names = [[f"{writer}.{number}" for number in range(writer + 1)] for writer in range(8)]
             await asyncio.gather(*(store.append(client, [event(name, 0.0) for name in batch]) for batch in names))
             lines, _ = await read_all(client)
@@ -57,9 +53,9 @@ def test_writers_at_once_leave_one_chain_with_everything_once(running: Store) ->
     asyncio.run(asyncio.wait_for(main(), DEADLINE_S))
 
 
-def test_a_spoilt_log_takes_new_entries_and_nothing_is_written_over(running: Store) -> None:
+def test_a_damaged_log_accepts_new_entries_without_overwriting_any(running: Store) -> None:
     async def main() -> None:
-        async with Client(running.endpoints) as client:
+        async with Client(running.endpoints, timeout=DEADLINE_S) as client:
             await store.append(client, [event("a", 0.0), event("b", 0.0)])
             await client.put(entries.HEAD, b"\xff")
             await store.append(client, [event("c", 0.0)])
@@ -72,10 +68,10 @@ def test_a_spoilt_log_takes_new_entries_and_nothing_is_written_over(running: Sto
     asyncio.run(asyncio.wait_for(main(), DEADLINE_S))
 
 
-def test_old_entries_go_and_the_rest_verifies(running: Store) -> None:
+def test_the_log_still_verifies_after_old_entries_are_pruned(running: Store) -> None:
     async def main() -> None:
         now_s = time.time()
-        async with Client(running.endpoints) as client:
+        async with Client(running.endpoints, timeout=DEADLINE_S) as client:
             for days in (5, 4, 3, 2, 1):
                 await store.append(client, [event(f"{days} days ago", now_s - days * DAY_S)])
             assert not await store.forget(client, now_s, 4.5 * DAY_S), "not for each entry an entry"

@@ -9,6 +9,7 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
 from plasmacloud.common.http_api.http_download import download
 from plasmacloud.lab.engine.http_connection import HttpLink
+from support.wait import DEADLINE_S
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
@@ -41,7 +42,7 @@ def test_a_failed_request_is_not_repeated(method, reply, reason):
     async def run():
         async with server(reply) as (url, heads):
             with pytest.raises(HttpFailed, match=reason) as caught:
-                await fetch(method, parse_url(url), timeout_s=30, max_answer_bytes=10)
+                await fetch(method, parse_url(url), timeout_s=DEADLINE_S, max_answer_bytes=10)
             assert (caught.value.sent, len(heads)) == (True, 1)
 
     asyncio.run(run())
@@ -49,14 +50,14 @@ def test_a_failed_request_is_not_repeated(method, reply, reason):
 
 def test_a_refused_connection_means_that_nothing_was_sent():
     with pytest.raises(HttpFailed, match="connection refused") as caught:
-        asyncio.run(fetch("PUT", parse_url(f"127.0.0.1:{free_ports(1)[0]}"), timeout_s=30))
+        asyncio.run(fetch("PUT", parse_url(f"127.0.0.1:{free_ports(1)[0]}"), timeout_s=DEADLINE_S))
     assert not caught.value.sent
 
 
 def test_the_target_keeps_its_escapes_and_a_redirect_is_returned():
     async def run():
         async with server(b"HTTP/1.1 307 Moved\r\nLocation: /b\r\nContent-Length: 0\r\n\r\n") as (url, heads):
-            answer = await fetch("GET", parse_url(url).below("/a/../%2F%7e b?x=%20"), timeout_s=30)
+            answer = await fetch("GET", parse_url(url).below("/a/../%2F%7e b?x=%20"), timeout_s=DEADLINE_S)
             assert (answer.status, answer.headers["location"]) == (307, "/b")
             assert [head.split("\r\n")[0] for head in heads] == ["GET /a/../%2F%7e%20b?x=%20 HTTP/1.1"]
 
@@ -77,8 +78,8 @@ def test_a_persistent_connection_that_the_server_closed_is_opened_again():
         async with server(OK) as (url, heads):
             link = HttpLink("127.0.0.1", parse_url(url).port)
             for _ in range(3):
-                assert (await link.request("GET", "/", timeout=30)).body == b"ok"
-                await asyncio.sleep(0.05)  # the end of the connection arrives on the next turn of the loop
+                assert (await link.request("GET", "/", timeout=DEADLINE_S)).body == b"ok"
+                await asyncio.sleep(0.05)  # The next iteration of the loop sees that the connection was closed.
             link.drop()
             assert len(heads) == 3
 

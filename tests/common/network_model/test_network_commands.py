@@ -12,7 +12,9 @@ from plasmacloud.common.network_model import records
 from plasmacloud.vmc.model import records as of_vms
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.service import vms
-from served_cluster import PLASMA, ServedCluster, eventually, http
+from served_cluster import ServedCluster, http
+from support.cli import PLASMA
+from support.wait import DEADLINE_S, wait_until
 
 SHOP = """# für den Laden
 [network.lan]
@@ -37,13 +39,13 @@ to = "web1"
 @pytest.fixture(scope="module")
 def served(tmp_path_factory):
     with ServedCluster("network", tmp_path_factory.mktemp("store")) as store:
-        eventually("the store answers", lambda: store.run("network", "list", code=None).exit_code == 0)
+        wait_until(lambda: store.run("network", "list", code=None).exit_code == 0, "the store answers")
         yield store
 
 
 def with_client(store, work):
     async def main():
-        async with Client([store.endpoint]) as client:
+        async with Client([store.endpoint], timeout=DEADLINE_S) as client:
             return await work(client)
 
     return asyncio.run(main())
@@ -115,7 +117,7 @@ def test_a_refusal_names_its_cause_and_changes_nothing(store, line, words):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_a_file_is_read_however_it_was_saved_and_comes_back(store, tmp_path, encoding):
+def test_a_topology_file_round_trips_however_it_was_saved(store, tmp_path, encoding):
     (file := tmp_path / "saved.toml").write_bytes(SHOP.replace("\n", "\r\n").encode(encoding))
     assert enter(store, f"apply {file} --prune") == "nothing to change\n"
     assert tomllib.loads(enter(store, "export")) == tomllib.loads(SHOP)
@@ -124,12 +126,12 @@ def test_a_file_is_read_however_it_was_saved_and_comes_back(store, tmp_path, enc
 @pytest.mark.parametrize(
     ("right", "wrong", "line"), [("allow =", "alow =", 12), ("[router.", "[ruoter.", 6), ('= "web1"', "= 1", 17)]
 )
-def test_a_typo_is_told_with_its_line(store, tmp_path, right, wrong, line):
+def test_a_typo_is_reported_with_its_line_number(store, tmp_path, right, wrong, line):
     (file := tmp_path / "typo.toml").write_text(SHOP.replace(right, wrong))
     assert f"typo.toml:{line}: " in enter(store, f"apply {file}", code=3)
 
 
-def test_vms_that_are_launched_at_once_get_each_address_once(store):
+def test_concurrently_launched_vms_get_distinct_addresses(store):
     assert "is a socket network" in enter(store, "create small --subnet 10.1.0.0/28")
     launches = lambda client: (vms.launch(client, "ticker", f"v{n}", network="small") for n in range(13))  # noqa: E731
     done = with_client(store, lambda client: asyncio.gather(*launches(client), return_exceptions=True))
@@ -145,14 +147,14 @@ def test_vms_that_are_launched_at_once_get_each_address_once(store):
     assert "small is a socket network" in enter(store, "router set gw --network small", code=3)
 
 
-def test_a_network_that_nobody_described_works_as_ever(store):
+def test_an_undeclared_network_keeps_working(store):
     assert launch(store, "old", "plain").segment == "plain"
     assert "the VM old already uses an implicit network named plain" in enter(
         store, "create plain --subnet 10.1.0.0/24", code=3
     )
 
 
-def test_a_change_that_closes_ssh_is_taken_back_unless_it_is_confirmed(store):
+def test_a_change_that_blocks_ssh_is_reverted_unless_confirmed(store):
     def rules():
         return store.ask("group", "list")["group"]["web"]["allow"]
 
@@ -160,7 +162,7 @@ def test_a_change_that_closes_ssh_is_taken_back_unless_it_is_confirmed(store):
     narrow = "group set web --remove-allow tcp/22 --allow TCP/22~~from~198.51.100.0/24"
     assert "would be changed" in enter(store, f"{narrow} --dry-run")
     assert "web1 would accept SSH only from 198.51.100.0/24" in enter(store, f"{narrow} --trial 2s")
-    eventually("rolling back", lambda: rules() == ["tcp/22"])
+    wait_until(lambda: rules() == ["tcp/22"], "rolling back")
     for ending, left in (("revert", "tcp/22"), ("confirm", "tcp/22 from 198.51.100.0/24")):
         enter(store, narrow)
         assert rules() != ["tcp/22"]
@@ -177,14 +179,14 @@ def test_a_topology_of_a_newer_version_is_not_overwritten(store):
     assert "cannot be read" in enter(store, "status", code=1)
 
 
-def test_the_same_over_http(store, tmp_path):
+def test_networks_are_managed_through_the_http_api(store, tmp_path):
     listen = f"127.0.0.1:{free_ports(1)[0]}"
     (tmp_path / "token").write_text("t" * 32)
     (tmp_path / "token").chmod(0o600)
     words = ["vm", "serve", "--listen", listen, "--endpoints", store.endpoint, "--token-file", str(tmp_path / "token")]
     store.servers["api"] = ManagedProcess("api", [*PLASMA, *words], log_path=tmp_path / "api.log")
     store.servers["api"].start()
-    eventually("it serves", lambda: http(f"http://{listen}/readyz")[0] == 200)
+    wait_until(lambda: http(f"http://{listen}/readyz")[0] == 200, "it serves")
 
     def call(method, path, body=None, token="t" * 32):
         sent = None if body is None else json.dumps(body).encode()

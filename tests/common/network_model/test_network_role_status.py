@@ -15,6 +15,7 @@ from plasmacloud.common.network_model.records import HostStatus
 from plasmacloud.prismnet.config import HostConfig
 from plasmacloud.prismnet.jsonrpc import OvnError
 from plasmacloud.prismnet.supervisor import _Supervisor
+from support.wait import DEADLINE_S
 
 
 def idle_supervisor(directory: Path) -> _Supervisor:
@@ -28,7 +29,7 @@ def idle_supervisor(directory: Path) -> _Supervisor:
         uplinks={},
         tls=None,
     )
-    return _Supervisor(Client("127.0.0.1:1"), config)
+    return _Supervisor(Client("127.0.0.1:1", timeout=DEADLINE_S), config)
 
 
 def test_a_registered_network_role_is_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

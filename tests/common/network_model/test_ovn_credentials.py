@@ -5,7 +5,7 @@ import re
 import shutil
 
 import pytest
-from test_prismnet_hosts import Hosts
+from ovn_hosts import Hosts
 
 from plasmacloud.base import pki
 from plasmacloud.base.tls import TlsFiles
@@ -15,7 +15,7 @@ from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, site_problem
 from plasmacloud.prismnet import credentials
 from plasmacloud.prismnet.config import tls_flags
-from served_cluster import eventually
+from support.wait import DEADLINE_S, wait_until
 
 
 def test_the_keys_are_those_of_the_cluster():
@@ -38,7 +38,7 @@ def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
         return sum(map(answers, GUESTS))
 
     def copy_of_credentials(name):
-        (key,) = eventually("h1 has them", lambda: [*cloud.directory("h1").glob("tls/*/ovn.key")])
+        (key,) = wait_until(lambda: [*cloud.directory("h1").glob("tls/*/ovn.key")], "h1 has them")
         return TlsFiles.of(shutil.copytree(key.parent, tmp_path / name), "ovn")
 
     def carries():
@@ -53,37 +53,37 @@ def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
             cloud.enter(f"port create {port} --network lan --host {host} --no-wait")
         for name, member in cloud.settle().members.items():
             asyncio.run(cloud.site.plug(name, member, "10.0.1.1"))
-        eventually("a reaches b", carries)
+        wait_until(carries, "a reaches b")
         pki.issue(tmp_path / "pki", "ann", client_only=True)
         person = TlsFiles.of(tmp_path / "pki", "ann")
         assert admitted_by(person) == 3, "an open cluster works as before"
         switches = [cloud.processes(host, "vswitchd") for host in GUESTS]
 
-        with SyncClient(cloud.endpoints, timeout=30) as store:
+        with SyncClient(cloud.endpoints, timeout=DEADLINE_S) as store:
             for machine in (*GUESTS, "leaver"):
                 store.put(credentials.MACHINES + machine, b"{}")
             store.put(credentials.CLOSED, b"{}")
             first = copy_of_credentials("first")
-            eventually("all use the new credentials", lambda: admitted_by(first) == 3, 120)
+            wait_until(lambda: admitted_by(first) == 3, "all use the new credentials")
             assert admitted_by(TlsFiles(person.certificate, person.key, first.authority)) == 0
 
             store.delete(credentials.MACHINES + "leaver")
-            eventually("they are replaced", lambda: admitted_by(first) == 0, 120)
+            wait_until(lambda: admitted_by(first) == 0, "they are replaced")
             second = copy_of_credentials("second")
-            eventually("all use the next ones", lambda: admitted_by(second) == 3, 120)
+            wait_until(lambda: admitted_by(second) == 3, "all use the next ones")
             assert admitted_by(TlsFiles(first.certificate, first.key, second.authority)) == 0
 
         cloud.enter("group create closed --member b --allow tcp/22 --no-wait")
-        eventually("a change reaches the switches", lambda: not carries(), 120)
+        wait_until(lambda: not carries(), "a change reaches the switches")
         cloud.enter("group delete closed --no-wait")
-        eventually("a reaches b again", carries, 120)
+        wait_until(carries, "a reaches b again")
         assert [cloud.processes(host, "vswitchd") for host in GUESTS] == switches
 
         for host in GUESTS:
             cloud.kill_member(host)
         cloud.programs["h3", SUPERVISOR].stop()
         cloud.start_supervisor("h3")
-        eventually("a host starts without the store", lambda: admitted_by(second) == 3, 120)
+        wait_until(lambda: admitted_by(second) == 3, "a host starts without the store")
     finally:
         cloud.close()
     # uvloop logs a traceback of its own when a peer resets a connection during a TLS handshake.

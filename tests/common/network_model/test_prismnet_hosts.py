@@ -4,24 +4,22 @@ import asyncio
 import json
 import shlex
 import shutil
-import subprocess
 
 import pytest
-from click.testing import CliRunner
+from ovn_hosts import Hosts
 
-from plasmacloud.cli.main import cli
-from plasmacloud.client import Client, SyncClient
+from plasmacloud.client import SyncClient
 from plasmacloud.common.authorization.project_limits import LIMITS
 from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.network_model.health import gateways
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR, Cloud, settled
+from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
 from plasmacloud.prismnet.controller import EPOCH, read_northbound
 from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed
-from plasmacloud.sandbox.tools import environment
-from served_cluster import PLASMA, eventually
+from support.cli import PLASMA
+from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -36,46 +34,6 @@ group create db --member c --allow tcp/22 --allow 'tcp/80-81 from front-end' --a
 floating create www --address 192.0.2.20 --to a
 balancer create shop --address 192.0.2.30 --port 8080 --member-port 80 --member a --member b
 balancer create inner --address 10.0.2.100 --port 80 --member c"""
-
-
-class Hosts(Cloud):
-    def enter(self, line, code=0):
-        done = CliRunner().invoke(cli, ["--endpoints", ",".join(self.endpoints), "network", *shlex.split(line)])
-        assert code in (None, done.exit_code), (line, done.output, done.exception)
-        return done
-
-    def on(self, machine, *words):
-        return subprocess.run(
-            [*self.site.inside(machine), *words], capture_output=True, text=True, timeout=60, env=environment()
-        )
-
-    def nbctl(self, *words):
-        remotes = ",".join(f"tcp:{self.site.address(host)}:6641" for host in GUESTS)
-        return eventually(
-            "ovn-nbctl",
-            lambda: (done := self.on("h1", "ovn-nbctl", f"--db={remotes}", *words)).returncode == 0 and done,
-        ).stdout
-
-    def fetch(self, machine, address, port):
-        """Who answers."""
-        return self.on(machine, "curl", "-s", "--noproxy", "*", "-m", "0.7", f"http://{address}:{port}/").stdout
-
-    def settle(self, also=lambda _: True):
-        async def wait():
-            async with Client(self.endpoints) as client:
-                return await settled(client, also)
-
-        return asyncio.run(wait())
-
-    def serve(self, machine, port):
-        (pages := self.data / machine).mkdir(exist_ok=True)
-        (pages / "index.html").write_text(machine)
-        self._run(machine, str(port), ["busybox", "httpd", "-f", "-p", str(port), "-h", str(pages)])
-
-    def carries(self):
-        eventually(
-            "a reaches c and outside", lambda: self.fetch("a", "10.0.2.2", 80) and self.fetch("a", "192.0.2.1", 80)
-        )
 
 
 @pytest.fixture(scope="module")
@@ -125,7 +83,7 @@ def cloud(tmp_path_factory):
 )
 def test_packets_do_what_trace_says(cloud, source, address, port, answers):
     if answers:
-        assert eventually("an answer", lambda: cloud.fetch(source, address, port), 30) == answers
+        assert wait_until(lambda: cloud.fetch(source, address, port), "an answer") == answers
     else:
         assert cloud.fetch(source, address, port) == ""
     words = ["network", "trace", "192.0.2.1" if source == OUTSIDE else source, address, f"tcp/{port}"]
@@ -137,7 +95,7 @@ def test_packets_do_what_trace_says(cloud, source, address, port, answers):
 def test_a_route_from_outside_does_not_lead_past_nat(cloud):
     assert cloud.on(OUTSIDE, "ip", "route", "add", "10.0.1.0/24", "via", "192.0.2.10").returncode == 0
     assert not arrives(cloud, OUTSIDE, "b", "10.0.1.3")
-    eventually("it is seen from inside", lambda: arrives(cloud, "a", "b", "10.0.1.3"))
+    wait_until(lambda: arrives(cloud, "a", "b", "10.0.1.3"), "it is seen from inside")
 
 
 def arrives(cloud, source, machine, address, *flags):
@@ -164,8 +122,8 @@ def test_a_project_with_the_same_subnet_meets_others_only_at_public_addresses(cl
     assert members["c@shop"].address == members["c"].address
     try:
         asyncio.run(cloud.site.plug("c", members["c@shop"], "10.0.2.1"))
-        eventually("its floating address", lambda: cloud.fetch(OUTSIDE, "192.0.2.41", 80) == "c")
-        eventually("the other's floating address", lambda: cloud.fetch("c", "192.0.2.20", 80) == "a")
+        wait_until(lambda: cloud.fetch(OUTSIDE, "192.0.2.41", 80) == "c", "its floating address")
+        wait_until(lambda: cloud.fetch("c", "192.0.2.20", 80) == "a", "the other's floating address")
         assert cloud.fetch(OUTSIDE, "192.0.2.41", 81) == ""
         assert not arrives(cloud, "c", "b", "10.0.1.3")
         assert not arrives(cloud, "a", "c", "10.0.2.2")
@@ -197,7 +155,7 @@ def test_dhcp_and_names_work_whatever_a_group_forbids(cloud):
         assert f"Address: {address}" in cloud.on("c", "busybox", "nslookup", "-type=a", name, "10.0.2.1").stdout
 
 
-def test_names_need_no_router_and_a_card_may_be_made_anew(cloud):
+def test_dns_works_without_a_router_and_after_a_nic_is_recreated(cloud):
     def plug(port, gateway):
         asyncio.run(cloud.site.plug("c", cloud.settle().members[port], gateway))
 
@@ -207,7 +165,7 @@ def test_names_need_no_router_and_a_card_may_be_made_anew(cloud):
     try:
         for _ in range(2):
             plug("alone", "10.0.9.1")
-            eventually("its name is known", lambda: "Address: 10.0.9.2" in cloud.on("c", *ask).stdout, 30)
+            wait_until(lambda: "Address: 10.0.9.2" in cloud.on("c", *ask).stdout, "its name is known")
     finally:
         plug("c", "10.0.2.1")
     cloud.carries()
@@ -216,37 +174,37 @@ def test_names_need_no_router_and_a_card_may_be_made_anew(cloud):
 def test_an_interface_that_is_down_is_brought_up_when_it_is_attached(cloud):
     assert cloud.on("h3", "ip", "link", "add", "prism-down", "type", "veth", "peer", "name", "its-peer").returncode == 0
     try:
-        eventually("it is up", lambda: cloud.on("h3", "ip", "link", "show", "prism-down", "up").stdout, 30)
+        wait_until(lambda: cloud.on("h3", "ip", "link", "show", "prism-down", "up").stdout, "it is up")
     finally:
         cloud.on("h3", "ip", "link", "del", "prism-down")
 
 
-def test_who_sends_more_than_a_tunnel_takes_is_told_so(cloud):
+def test_the_sender_of_an_oversized_packet_learns_the_mtu(cloud):
     def told():
         cloud.on(OUTSIDE, "bash", "-c", "head -c 1470 /dev/zero >/dev/udp/192.0.2.20/9")
         return "mtu 1442" in cloud.on(OUTSIDE, "ip", "route", "get", "192.0.2.20").stdout
 
-    eventually("the sender knows the MTU", told, 30)
+    wait_until(told, "the sender knows the MTU")
 
 
-def test_a_balancer_shares_connections_among_those_that_answer(cloud):
+def test_a_load_balancer_uses_only_healthy_members(cloud):
     def answers():
         return {cloud.fetch(OUTSIDE, "192.0.2.30", 8080) for _ in range(12)}
 
-    eventually("both answer", lambda: answers() == {"a", "b"})
+    wait_until(lambda: answers() == {"a", "b"}, "both answer")
     cloud.programs["b", "80"].stop()
-    eventually("only a is asked", lambda: answers() == {"a"})
+    wait_until(lambda: answers() == {"a"}, "only a is asked")
     cloud.serve("b", 80)
-    eventually("both answer again", lambda: answers() == {"a", "b"})
+    wait_until(lambda: answers() == {"a", "b"}, "both answer again")
 
 
-def test_a_trial_holds_and_ends_by_itself(cloud):
+def test_a_trial_change_applies_and_is_reverted_automatically(cloud):
     cloud.enter("group set front-end --remove-allow tcp/22 --trial 6s")
     assert not arrives(cloud, "a", "b", "10.0.1.3")
-    eventually("SSH is open again", lambda: arrives(cloud, "a", "b", "10.0.1.3"))
+    wait_until(lambda: arrives(cloud, "a", "b", "10.0.1.3"), "SSH is open again")
 
 
-def test_drift_is_mended_and_rows_of_others_stay(cloud):
+def test_drift_is_repaired_and_foreign_rows_are_kept(cloud):
     def shown():
         lists = ("lr-nat-list", "gw", "--", "acl-list", "group_db", "--", "acl-list", "lan", "--", "lb-list", "inner")
         return sorted(cloud.nbctl(*lists).splitlines()), cloud.nbctl(
@@ -257,7 +215,7 @@ def test_drift_is_mended_and_rows_of_others_stay(cloud):
     harm = "lr-nat-del gw -- pg-del group_db -- acl-add lan to-lport 2000 ip drop -- ls-del back"
     harm += f" -- lsp-set-enabled {port} disabled"
     cloud.nbctl(*harm.split(), "--", "ls-add", "mine")
-    eventually("it is as before", lambda: shown() == before)
+    wait_until(lambda: shown() == before, "it is as before")
     assert "(mine)" in cloud.nbctl("ls-list")
     cloud.carries()
 
@@ -269,7 +227,7 @@ def test_a_controller_that_wakes_up_late_writes_nothing(cloud):
             seen = await read_northbound(database)
             await asyncio.to_thread(cloud.enter, "group create meanwhile")
             await database.transact(
-                "OVN_Northbound", *seen.transaction(NetworkState({}, Topology()), seen.epoch), timeout=30
+                "OVN_Northbound", *seen.transaction(NetworkState({}, Topology()), seen.epoch), timeout=DEADLINE_S
             )
         finally:
             database.close()
@@ -279,16 +237,16 @@ def test_a_controller_that_wakes_up_late_writes_nothing(cloud):
     assert "(lan)" in cloud.nbctl("ls-list")
 
 
-def test_an_epoch_from_before_a_restore_of_the_store_stops_nobody(cloud):
+def test_an_epoch_from_before_a_store_restore_does_not_block_changes(cloud):
     cloud.nbctl("set", "nb_global", ".", f'external_ids:"{EPOCH}"=999999999')
     cloud.enter("group create restored")
     assert "group_restored" in cloud.nbctl("list", "port_group")
 
 
-def test_a_new_supervisor_adopts_the_switch_and_mends_its_address(cloud):
+def test_a_new_supervisor_adopts_the_switch_and_restores_its_address(cloud):
     before = [cloud.processes("h1", piece) for piece in ("vswitchd", "conf")]
     cloud.programs["h1", SUPERVISOR].kill()
-    eventually("it is missed", lambda: "h1 is not reporting" in cloud.enter("status", None).stdout)
+    wait_until(lambda: "h1 is not reporting" in cloud.enter("status", None).stdout, "it is missed")
     cloud.carries()
     assert "not yet acknowledged by h1" in cloud.enter("group create unseen", 9).stderr
     cloud.on("h1", "ip", "address", "flush", "dev", "br-tunnel")
@@ -299,7 +257,7 @@ def test_a_new_supervisor_adopts_the_switch_and_mends_its_address(cloud):
     assert [cloud.processes("h1", piece) for piece in ("vswitchd", "conf")] == before
 
 
-def test_an_uplink_without_a_cable_is_left(cloud):
+def test_the_gateway_moves_when_its_uplink_goes_down(cloud):
     first = gateways(cloud.settle(gateways))["gw"]
     cloud.on(first, "ip", "link", "set", "eth2", "down")
     cloud.settle(lambda state: gateways(state).get("gw", first) != first)
@@ -309,7 +267,7 @@ def test_an_uplink_without_a_cable_is_left(cloud):
 
 def test_hosts_lose_their_disks_and_are_replaced(cloud):
     def stop(host):
-        assert cloud.programs[host, SUPERVISOR].stop(30) == 0
+        assert cloud.programs[host, SUPERVISOR].stop(DEADLINE_S) == 0
         assert cloud.running(host, "--pidfile") == ()
         assert "br-int" not in cloud.on(host, "ip", "link").stdout
 
@@ -326,14 +284,14 @@ def test_hosts_lose_their_disks_and_are_replaced(cloud):
     assert "h4" not in cloud.settle(lambda state: "h4" in state.hosts).central.voters
     assert "is still alive" in cloud.enter("remove-host h2", 3).stderr
     stop("h2")
-    eventually("it is removed", lambda: cloud.enter("remove-host h2", None).exit_code == 0)
-    eventually("h4 has taken its place", lambda: "10.77.0.8:6641" in cloud.enter("status", None).stdout)
+    wait_until(lambda: cloud.enter("remove-host h2", None).exit_code == 0, "it is removed")
+    wait_until(lambda: "10.77.0.8:6641" in cloud.enter("status", None).stdout, "h4 has taken its place")
     cloud.start_supervisor("h2")
     assert "nb" not in cloud.settle().statuses["h2"].pieces
-    eventually("no server of before is left", lambda: servers() == 3)
+    wait_until(lambda: servers() == 3, "no server of before is left")
     cloud.carries()
     stop("h4")
-    eventually("it is removed", lambda: cloud.enter("remove-host h4", None).exit_code == 0)
+    wait_until(lambda: cloud.enter("remove-host h4", None).exit_code == 0, "it is removed")
     cloud.enter("rebuild --yes")
     cloud.enter("group create rebuilt --no-wait")
     cloud.settle(lambda state: state.central.cluster not in ("", before.cluster))

@@ -13,6 +13,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.http_api.http_client import fetch, parse_url, proxy_for
 from plasmacloud.common.s3_protocol import client
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path, find_account
+from support.wait import DEADLINE_S
 
 KEYS = "aws_access_key_id = a\naws_secret_access_key = s\n"
 URL = "http://127.0.0.1:9"
@@ -114,7 +115,9 @@ def test_external_requests_use_the_proxy(config: Path, monkeypatch: pytest.Monke
             url = parse_url("http://service.invalid/")
             assert proxy_for(url), "the request must not leave this test"
             async with client.S3Client(S3Account(endpoint=url.text, access_key="a", secret_key="s")) as s3:
-                return (await fetch("GET", url, timeout_s=30, external=True)).body, await s3.ask("GET", S3Path("b"))
+                return (await fetch("GET", url, timeout_s=DEADLINE_S, external=True)).body, await s3.ask(
+                    "GET", S3Path("b")
+                )
 
     assert asyncio.run(ask()) == (b"service.invalid", b"service.invalid")
     monkeypatch.setenv("HTTPS_PROXY", URL)

@@ -1,12 +1,9 @@
-"""`plasma login --provider`, as a user does it: a browser comes back to his machine, or is on another one."""
+"""`plasma login --provider`, with the browser flow and the device flow."""
 
 import json
-import os
 import re
 import signal
 import socket
-import subprocess
-import sys
 import time
 import urllib.error
 import urllib.request
@@ -15,11 +12,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from iam_server import IamServer, Store, User, until
+from iam_server import IamServer, User
 from joserfc.jwk import ECKey
 from openid_provider import CLIENT, SECRET, OpenIdProvider
 
 from plasmacloud.base.errors import ExitCode
+from support.cli import start_process
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -51,27 +51,25 @@ class Login:
     """A `plasma login` under way."""
 
     def __init__(self, user: User, server: IamServer, *flags: str) -> None:
-        argv = [sys.executable, "-m", "plasmacloud", "login", "--provider", "corp", "--server", server.url, *flags]
-        self._said = user.directory / "said"
-        user.directory.mkdir(exist_ok=True)
-        with self._said.open("wb") as out:
-            env = os.environ | {"XDG_CONFIG_HOME": str(user.directory)}
-            self.process = subprocess.Popen(argv, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
+        arguments = ("login", "--provider", "corp", "--server", server.url, *flags)
+        log = user.directory / "login.log"
+        log.unlink(missing_ok=True)
+        self.process = start_process(*arguments, log_path=log, env=user.plasma.env)
 
     @property
-    def said(self) -> str:
-        return self._said.read_text()
+    def output(self) -> str:
+        return self.process.log_path.read_text()
 
     @property
     def page(self) -> str:
-        """Where the browser is to go."""
-        until(lambda: "\n\n" in self.said or self.process.poll() is not None, "it names no page")
-        found = re.search(r"^  (http\S+)$", self.said, re.MULTILINE)
-        assert found, self.said
+        """The URL that the command asks the user to open."""
+        wait_until(lambda: "\n\n" in self.output or not self.process.running, "the command prints a URL")
+        found = re.search(r"^  (http\S+)$", self.output, re.MULTILINE)
+        assert found, self.output
         return found[1]
 
     def end(self) -> tuple[int, str]:
-        return self.process.wait(60), self.said
+        return self.process.wait(DEADLINE_S), self.output
 
 
 @contextmanager
@@ -80,15 +78,13 @@ def logging_in(user: User, server: IamServer, *flags: str) -> Iterator[Login]:
     try:
         yield login
     finally:
-        if login.process.poll() is None:
-            login.process.kill()
-        login.process.wait()
+        login.process.kill()
 
 
 def browse(url: str) -> str:
     """What the user sees in the end; redirects are followed."""
     try:
-        with urllib.request.urlopen(url, timeout=30) as answer:
+        with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
             return str(answer.read().decode())
     except urllib.error.HTTPError as refused:
         with refused:
@@ -106,11 +102,13 @@ def carol(iam_store: Store, tmp_path: Path) -> User:
     return User(tmp_path / "carol", iam_store)
 
 
-def test_who_logs_in_there_is_a_user_here(corp: OpenIdProvider, ann: User, carol: User, server: IamServer) -> None:
+def test_the_first_provider_login_creates_a_user(
+    corp: OpenIdProvider, ann: User, carol: User, server: IamServer
+) -> None:
     with logging_in(carol, server) as login:
         assert browse(login.page) == "Go back to the terminal.\n"
-        assert login.end()[0] == ExitCode.OK, login.said
-    assert login.said.endswith("logged in as carol\n")
+        assert login.end()[0] == ExitCode.OK, login.output
+    assert login.output.endswith("logged in as carol\n")
     assert carol.does("whoami") == "carol\n"
     own = json.loads((carol.directory / "plasma" / "credentials.json").read_text())
     assert own["ends_s"] - time.time() == pytest.approx(24 * 3600, abs=600)
@@ -131,11 +129,13 @@ def test_groups_follow_the_provider(corp: OpenIdProvider, ann: User, carol: User
     ann.does("iam", "group", "delete", "ops")
 
 
-def test_a_name_alone_takes_nobody_over(corp: OpenIdProvider, ann: User, carol: User, server: IamServer) -> None:
+def test_a_matching_name_does_not_take_over_a_local_user(
+    corp: OpenIdProvider, ann: User, carol: User, server: IamServer
+) -> None:
     ann.does("iam", "user", "add", "carol", "--new-password-file", "-", input="a local user")
-    code, said = log_in(carol, server)
-    assert (code, "user carol exists but is not linked to corp" in said) == (ExitCode.NOT_EXECUTED, True)
-    until(lambda: "log in at corp" in ann.does("audit"), "the refusal is not in the audit")
+    code, output = log_in(carol, server)
+    assert (code, "user carol exists but is not linked to corp" in output) == (ExitCode.NOT_EXECUTED, True)
+    wait_until(lambda: "log in at corp" in ann.does("audit"), "the refusal is audited")
     ann.does("iam", "user", "link", "carol", "corp")
     assert log_in(carol, server)[0] == ExitCode.OK, "now the two are the same person"
     corp.person["preferred_username"] = "carol.married"
@@ -146,7 +146,9 @@ def test_a_name_alone_takes_nobody_over(corp: OpenIdProvider, ann: User, carol: 
     assert "the session has ended" in carol.plasma("whoami").stderr
 
 
-def test_only_users_that_there_are(corp: OpenIdProvider, ann: User, carol: User, server: IamServer) -> None:
+def test_without_make_users_only_existing_users_log_in(
+    corp: OpenIdProvider, ann: User, carol: User, server: IamServer
+) -> None:
     put(ann, corp)
     assert "plasma iam user add carol --provider corp" in log_in(carol, server)[1]
     ann.does("iam", "user", "add", "carol", "--provider", "corp")
@@ -155,17 +157,17 @@ def test_only_users_that_there_are(corp: OpenIdProvider, ann: User, carol: User,
     assert "disabled" in log_in(carol, server)[1]
 
 
-def test_with_the_browser_of_another_machine(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
+def test_the_device_flow_polls_until_the_user_approves(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
     corp.said_yes = False
     with logging_in(carol, server, "--device") as login:
-        until(lambda: corp.asked.count("/token") >= 2, "it does not ask again")
-        assert "WDJB-MJHT" in login.said
+        wait_until(lambda: corp.asked.count("/token") >= 2, "the command polls again")
+        assert "WDJB-MJHT" in login.output
         corp.said_yes = True
-        assert login.end() == (ExitCode.OK, login.said)
+        assert login.end() == (ExitCode.OK, login.output)
     assert carol.does("whoami") == "carol\n"
 
 
-def test_another_identity_server_finishes_what_one_has_begun(
+def test_another_identity_server_completes_a_login_after_a_crash(
     corp: OpenIdProvider, carol: User, server: IamServer, iam_store: Store, tmp_path: Path
 ) -> None:
     first = IamServer(iam_store, tmp_path)
@@ -175,12 +177,12 @@ def test_another_identity_server_finishes_what_one_has_begun(
             page = login.page
             first.process.kill()
             browse(page)
-            assert login.end()[0] == ExitCode.OK, login.said
+            assert login.end()[0] == ExitCode.OK, login.output
     finally:
         first.process.stop()
 
 
-def test_answers_that_do_not_belong_to_the_login(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
+def test_callbacks_with_a_wrong_state_are_refused(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
     with logging_in(carol, server) as login:
         callback = re.search(r"redirect_uri=([^&]+)", login.page)
         assert callback
@@ -191,7 +193,7 @@ def test_answers_that_do_not_belong_to_the_login(corp: OpenIdProvider, carol: Us
         assert login.end()[0] == ExitCode.OK, "it has waited for the right one"
 
 
-def test_a_provider_that_takes_one_address_only(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
+def test_the_callback_port_can_be_fixed(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         refused = carol.plasma("login", "--provider", "corp", "--server", server.url, "--callback-port", port)
@@ -202,13 +204,13 @@ def test_a_provider_that_takes_one_address_only(corp: OpenIdProvider, carol: Use
         assert login.end()[0] == ExitCode.OK
 
 
-def test_it_does_not_wait_for_ever(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
+def test_a_login_ends_on_timeout_or_ctrl_c(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
     with logging_in(carol, server, "--wait", "100ms") as login:
-        code, said = login.end()
-        assert (code, "not completed within 0.1 s" in said) == (ExitCode.NOT_EXECUTED, True)
+        code, output = login.end()
+        assert (code, "not completed within 0.1 s" in output) == (ExitCode.NOT_EXECUTED, True)
     with logging_in(carol, server) as login:
         assert login.page
-        login.process.send_signal(signal.SIGINT)
+        login.process.signal(signal.SIGINT)
         assert login.end()[0] == ExitCode.INTERRUPTED
 
 

@@ -1,4 +1,4 @@
-"""A provider that has a bad day: every answer ends in a refusal that says what was wrong, soon."""
+"""The OpenID client turns every failure of a provider into an error that names the cause."""
 
 import asyncio
 import ssl
@@ -16,6 +16,7 @@ from plasmacloud.iam.openid.cached import COOLDOWN_S, FAILURE_S, MAX_AGE_S, Cach
 from plasmacloud.iam.openid.metadata import ProviderFailed, check_issuer, read_metadata
 from plasmacloud.iam.openid.provider_client import DEVICE_GRANT, MAX_ANSWER_BYTES, ProviderClient
 from plasmacloud.iam.plans import IamError
+from support.wait import DEADLINE_S
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ PATHS = ["/.well-known/openid-configuration", "/device", "/token", "/keys", "/us
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_answers_that_nobody_understands(corp: OpenIdProvider, path: str) -> None:
+def test_malformed_responses_are_refused(corp: OpenIdProvider, path: str) -> None:
     corp.terse = True
     assert log_in(corp) == "Carol"
     for answer, why in (
@@ -66,11 +67,11 @@ def test_answers_that_nobody_understands(corp: OpenIdProvider, path: str) -> Non
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_one_that_hangs(corp: OpenIdProvider, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hanging_provider_times_out(corp: OpenIdProvider, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
 
     def hang(_: object) -> tuple[int, dict[str, str], bytes]:
-        over.wait(60)
+        over.wait(DEADLINE_S)
         return 200, {}, b"{}"
 
     corp.bad, corp.terse = {path: hang}, True
@@ -82,7 +83,7 @@ def test_one_that_hangs(corp: OpenIdProvider, path: str, monkeypatch: pytest.Mon
         over.set()
 
 
-def test_one_that_is_not_there(corp: OpenIdProvider) -> None:
+def test_an_unreachable_provider_is_reported(corp: OpenIdProvider) -> None:
     gone = OpenIdProvider()
     with gone.serving():
         pass
@@ -90,7 +91,7 @@ def test_one_that_is_not_there(corp: OpenIdProvider) -> None:
         log_in(gone)
 
 
-def test_what_is_said_about_somebody_else_does_not_count(corp: OpenIdProvider) -> None:
+def test_user_info_about_another_subject_is_not_trusted(corp: OpenIdProvider) -> None:
     corp.terse = True
     corp.claims = {"sub": "u-2"}
     with pytest.raises(ProviderFailed, match="a different subject"):
@@ -109,7 +110,7 @@ def test_a_provider_that_wants_the_secret_in_the_form(corp: OpenIdProvider) -> N
     assert log_in(corp) == "Carol"
 
 
-def test_a_provider_with_an_authority_of_its_own(tmp_path: Path) -> None:
+def test_a_provider_with_a_private_ca(tmp_path: Path) -> None:
     init_authority(tmp_path)
     issue(tmp_path, "login", ["127.0.0.1"])
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -124,7 +125,7 @@ def test_a_provider_with_an_authority_of_its_own(tmp_path: Path) -> None:
         log_in(corp, ca="-----BEGIN CERTIFICATE-----")
 
 
-def test_what_a_provider_may_say_about_itself() -> None:
+def test_provider_metadata_is_validated() -> None:
     issuer = "https://login.example"
     good = {"issuer": issuer, "authorization_endpoint": f"{issuer}/a", "token_endpoint": f"{issuer}/t"}
     good |= {"jwks_uri": f"{issuer}/k"}
@@ -159,7 +160,7 @@ def test_issuers() -> None:
             check_issuer(bad)
 
 
-def test_a_document_is_asked_for_seldom() -> None:
+def test_provider_documents_are_cached() -> None:
     now_s, answers = 0.0, iter(["one", "two", ProviderFailed("away"), "four"])
     asked = 0
 

@@ -17,6 +17,7 @@ from plasmacloud.lab.report.tables import SummaryTable
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.events import Stopped
 from plasmacloud.verify.files import UnreadableEvidence
+from support.wait import DEADLINE_S
 
 ONE = "etcd/leader-kill"
 
@@ -49,7 +50,9 @@ def test_judging_again_gives_the_same_report(tmp_path: Path) -> None:
 
 def test_sha256sum_accepts_the_manifest(tmp_path: Path) -> None:
     seal(tmp_path, {ONE: good_record()})
-    subprocess.run(["sha256sum", "--check", "--strict", "--quiet", MANIFEST], cwd=tmp_path, check=True, timeout=30)
+    subprocess.run(
+        ["sha256sum", "--check", "--strict", "--quiet", MANIFEST], cwd=tmp_path, check=True, timeout=DEADLINE_S
+    )
 
 
 def test_changed_missing_and_added_files_are_named(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,8 @@ from plasmacloud.lab.targets.kubernetes.observations import CacheReads, Compacte
 from plasmacloud.lab.targets.kubernetes.scenarios import KubernetesSuite
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.history import Op, Outcome
+from support.cli import PLASMA
+from support.wait import DEADLINE_S
 
 HISTORY = [Op(1, 0, seq, "apiserver", key, "", 0, 1, Outcome.OK, seq) for seq, key in enumerate("ab", 1)]
 A, B = Watched("ADDED", "a", 1), Watched("ADDED", "b", 2)
@@ -41,7 +42,7 @@ def test_an_api_server_survives_leader_kills_and_understands_every_response(tmp_
     if problem := KubernetesSuite().missing():
         pytest.skip(problem)
     limits = [f"--threshold=kubernetes.{name}=60000" for name in KubernetesSuite.thresholds]  # the machine may be busy
-    lab, out = [sys.executable, "-m", "plasmacloud", "lab"], tmp_path / "evidence"
+    lab, out = [*PLASMA, "lab"], tmp_path / "evidence"
     command = [*lab, "run", "kubernetes", "--trials", "2", "--out", str(out), *limits]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
@@ -49,5 +50,5 @@ def test_an_api_server_survives_leader_kills_and_understands_every_response(tmp_
     assert {check["verdict"] for check in result["checks"]} == {"PASS"}
     log = (out / "kubernetes/logs/apiserver.log").read_text()
     assert not [text for text in ("wireType", "Unimplemented", "RequestWatchProgress") if text in log]
-    again = subprocess.run([*lab, "report", str(out)], capture_output=True, text=True, timeout=60, check=False)
+    again = subprocess.run([*lab, "report", str(out)], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert "re-evaluating it gives the same report" in again.stdout, again.stdout

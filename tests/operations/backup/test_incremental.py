@@ -22,6 +22,7 @@ from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import Backup, Trial
 from plasmacloud.operations.backup.retention import Retention, find_expired
 from plasmacloud.operations.backup.services.vms import save_volume
+from support.wait import DEADLINE_S
 
 KEY, BLOCK, DAY_NS = bytes(32), 64 << 10, 86400 * 10**9
 
@@ -141,7 +142,7 @@ def slow_folder(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threa
     def held_write(path: Path, data: bytes) -> None:
         if path.parent.parent.name == "chunks":
             begun.set()
-            assert released.wait(60)
+            assert released.wait(DEADLINE_S)
         write(path, data)
 
     monkeypatch.setattr(blobs, "write_durably", held_write)

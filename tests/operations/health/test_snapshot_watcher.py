@@ -1,26 +1,22 @@
-"""What the console knows while the store changes, stands still, and changes very fast."""
+"""Health snapshots while the store loses its quorum or changes constantly."""
 
 import asyncio
-import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
-from etcd_process import ChainFire
 from stories import Story
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.cli.main import cli
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.console.server.audience import Audience
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.operations.health.snapshot import Snapshot
-
-WITHIN_S = 60.0
+from support.cli import PLASMA, invoke
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.fixture
@@ -44,34 +40,29 @@ def store(tmp_path: Path) -> Iterator[ChainFire]:
         running.stop()
 
 
-def told(process: ManagedProcess, text: str) -> None:
-    """Wait until it has said so."""
-    deadline_s = time.monotonic() + WITHIN_S
-    while text not in (said := process.log_path.read_text()):
-        assert time.monotonic() < deadline_s, f"no {text!r} in:\n{said}"
-        time.sleep(0.05)
+def wait_for_output(process: ManagedProcess, text: str) -> None:
+    wait_until(lambda: text in process.log_path.read_text(), text, explain=process.log_path.read_text)
 
 
 @pytest.mark.slow
-def test_without_a_majority_the_last_member_tells_and_who_watches_hears_of_it(store: ChainFire, tmp_path: Path) -> None:
-    plasma = ["--endpoints", ",".join(store.endpoints), "status"]
-    argv = [sys.executable, "-m", "plasmacloud", *plasma, "--watch"]
+def test_status_and_status_watch_report_the_loss_of_quorum(store: ChainFire, tmp_path: Path) -> None:
+    plasma = ["--endpoints", store.address, "status"]
+    argv = [*PLASMA, *plasma, "--watch"]
     watching = ManagedProcess("status", argv, log_path=tmp_path / "watched")
     watching.start()
     try:
-        told(watching, "✓ Any one host may die")
-        for member in store.members[1:]:
-            member.kill()
-        told(watching, "✕ 1 of 3 votes left")
-        alone = CliRunner().invoke(cli, plasma)
+        wait_for_output(watching, "✓ Any one host may die")
+        store.kill(*store.nodes[1:])
+        wait_for_output(watching, "✕ 1 of 3 votes left")
+        alone = invoke(*plasma)
         assert alone.exit_code == ExitCode.FAILED
         assert (
             alone.stdout.splitlines()[0]
-            == "✕ 1 of 3 votes left: no VM can start or fail over. Bring back one of m2 and m3"
+            == "✕ 1 of 3 votes left: no VM can start or fail over. Bring back one of n2 and n3"
         )
         assert "VMs up: 0 of 2" in alone.stdout
-        store.members[1].start()
-        told(watching, "! No other host may die: the store has 2 of 3 votes, and needs them all")
+        store.start(store.nodes[1])
+        wait_for_output(watching, "! No other host may die: the store has 2 of 3 votes, and needs them all")
     finally:
         watching.stop()
 
@@ -98,7 +89,7 @@ class Busy:
         return True
 
 
-def test_however_much_happens_the_newest_is_kept_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_and_cached_pages_are_bounded_under_constant_change(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plasmacloud.console.server.live._PAUSE_S", 0.0)
     monkeypatch.setattr("plasmacloud.console.server.live._REST", 0)
     audience = Audience((), reads_only=False, project="", actor=Actor(), directory=None)
@@ -110,7 +101,7 @@ def test_however_much_happens_the_newest_is_kept_and_no_more(monkeypatch: pytest
             before = live.version
             for number in range(30):
                 live.page(audience, f"/vms/nobody-{before}-{number}")
-            await live.changed(before, WITHIN_S)
+            await live.changed(before, DEADLINE_S)
             assert live.version > before
         running.cancel()
         return live

@@ -15,6 +15,7 @@ from plasmacloud.client import Client
 from plasmacloud.operations.notifications import notifier, rules
 from plasmacloud.operations.notifications.rules import Notice, StoreOutage
 from plasmacloud.operations.notifications.sinks import Mail
+from support.wait import DEADLINE_S
 
 NOTICE = Notice(kind="down", subject="h1", text="h1 is down")
 
@@ -93,7 +94,7 @@ def test_the_notifier_needs_no_store_to_report_its_loss(monkeypatch: pytest.Monk
         async with Client([f"127.0.0.1:{free_ports(1)[0]}"], timeout=0.1) as client:
             task = asyncio.create_task(notifier.run_notifier(client, None, [inbox := Inbox()], "n1"))
             try:
-                return await asyncio.wait_for(inbox.get(), 60)
+                return await asyncio.wait_for(inbox.get(), DEADLINE_S)
             finally:
                 task.cancel()
                 await asyncio.wait([task])

@@ -2,7 +2,6 @@
 
 import asyncio
 
-from running_plane import Store
 from scripted_plane import ScriptedPlane
 
 from plasmacloud.client import Client
@@ -10,6 +9,7 @@ from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import CONTROLLER_ELECTION, Phase
 from plasmacloud.vmc.service import vms
+from support.store import Store
 
 
 def run_on(inventory: Inventory, hosts: set[str], count: int) -> bool:

@@ -10,7 +10,7 @@ import boto3
 import msgspec
 import pytest
 from botocore.config import Config
-from running_plane import RunningPlane, Store
+from running_plane import RunningPlane
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import kept_events
@@ -26,6 +26,8 @@ from plasmacloud.vmc.ec2.app import Ec2Api
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import BASE_FEATURE
 from plasmacloud.vmc.model.hardware import NEWEST
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until_async
 
 SECRET = "a secret for the tests"
 
@@ -73,9 +75,7 @@ class Cloud:
             for key, record in changed.items():
                 await client.put(key, msgspec.json.encode(record))
             revision = (await client.put(iam.CHANGES, b"0")).header.revision
-            async with asyncio.timeout(60):
-                while self._verifier.revision < revision:
-                    await asyncio.sleep(0.005)
+            await wait_until_async(lambda: self._verifier.revision >= revision, "the server has the records")
 
         self.do(change)
 
@@ -110,7 +110,7 @@ class Cloud:
             aws_access_key_id=key or f"admin.{project}",
             aws_secret_access_key=secret,
             aws_session_token=token,
-            config=Config(retries={"total_max_attempts": 1}, proxies={}, read_timeout=120),
+            config=Config(retries={"total_max_attempts": 1}, proxies={}, read_timeout=DEADLINE_S),
         )
 
 

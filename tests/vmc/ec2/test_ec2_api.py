@@ -32,9 +32,9 @@ from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
-from served_cluster import eventually
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow]
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f ann"
 SMALL = {"ImageId": "ticker", "InstanceType": "c1m64mb", "MinCount": 1, "MaxCount": 1}
@@ -62,7 +62,7 @@ def instances(ec2, **more):
 
 
 def reach(ec2, state, instance):
-    eventually(state, lambda: instances(ec2, InstanceIds=[instance])[0]["State"]["Name"] == state)
+    wait_until(lambda: instances(ec2, InstanceIds=[instance])[0]["State"]["Name"] == state, state)
 
 
 def specs(cloud, project):
@@ -165,7 +165,7 @@ def test_quotas_apply_and_a_launch_below_its_minimum_leaves_nothing(cloud, proje
     cloud.set_limits(project, vms=2)
     with refused("ResourceLimitExceeded", "quota"):
         ec2.run_instances(**SMALL | {"MinCount": 3, "MaxCount": 3})
-    eventually("the VMs are gone", lambda: not specs(cloud, project))
+    wait_until(lambda: not specs(cloud, project), "the VMs are gone")
     assert len(ec2.run_instances(**SMALL | {"MaxCount": 3})["Instances"]) == 2
 
 
@@ -362,7 +362,7 @@ def test_keys_are_read_from_a_separate_metadata_store(cloud, project):
 
     def connect(endpoints):
         asked.append(endpoints)
-        return Client(cloud.plane.endpoints)
+        return Client(cloud.plane.endpoints, timeout=DEADLINE_S)
 
     cloud.put(STORE_LINK, {"endpoints": ["metadata.test:2379"], "safe": True})
     try:
@@ -384,8 +384,7 @@ def test_a_slow_job_is_pending_and_then_reports_its_failure(cloud, project, ec2,
     go_on = []
 
     async def save_image(*_):
-        while not go_on:
-            await asyncio.sleep(0.01)
+        await wait_until_async(lambda: go_on, "the test releases the job")
         raise failure
 
     def image():
@@ -396,7 +395,7 @@ def test_a_slow_job_is_pending_and_then_reports_its_failure(cloud, project, ec2,
     ec2.create_image(InstanceId=instance, Name="new", NoReboot=True)
     assert image()["State"] == "pending"
     go_on.append(True)
-    eventually("it has failed", lambda: image()["State"] == "failed")
+    wait_until(lambda: image()["State"] == "failed", "it has failed")
     assert reason in image()["StateReason"]["Message"]
     ec2.deregister_image(ImageId="new")
     assert not ec2.describe_images(Owners=["self"])["Images"]
@@ -417,7 +416,7 @@ def test_policies_apply_to_single_vms_and_changes_and_denials_are_audited(cloud,
         entries = (msgspec.json.decode(line) for line in log.splitlines() if line)
         return [(it["what"], it["outcome"]) for it in entries if it["who"] == f"admin.{project}"]
 
-    eventually("the denials are audited", lambda: len(audited()) >= 3)
+    wait_until(lambda: len(audited()) >= 3, "the denials are audited")
     outcomes = {"RunInstances": "done", "StopInstances": "refused", "TerminateInstances": "refused"}
     assert sorted(audited()) == [(f"ec2:{name} {project}/vault", result) for name, result in outcomes.items()]
 

@@ -5,25 +5,16 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from host_rig import Etcd, Store, World, qemu_or_skip
+from host_rig import LONG_LEASE, World, qemu_or_skip
 
-from plasmacloud.client import SyncClient
-
-
-@contextmanager
-def running(store: Store) -> Iterator[Store]:
-    try:
-        store.start()
-        yield store
-    finally:
-        store.stop()
+from support.store import Etcd, Store
 
 
 @contextmanager
-def started(directory: Path, store: Store) -> Iterator[World]:
+def started(directory: Path, store: Store, lease: str) -> Iterator[World]:
     qemu = qemu_or_skip()
-    with SyncClient(store.endpoints) as client:
-        world = World(directory, store, client, qemu)
+    with store.client() as client:
+        world = World(directory, store, client, qemu, lease)
         try:
             world.start()
             yield world
@@ -36,14 +27,19 @@ def started(directory: Path, store: Store) -> Iterator[World]:
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
     """One member of etcd, unless the test asks for another kind, or for more: ``(ChainFire, 3)``."""
     kind, members = getattr(request, "param", (Etcd, 1))
-    with running(kind(tmp_path, members=members)) as store:
+    with kind(tmp_path, members=members) as store:
         yield store
 
 
 @pytest.fixture
-def world(tmp_path: Path, store: Store) -> Iterator[World]:
+def lease() -> str:
+    return LONG_LEASE
+
+
+@pytest.fixture
+def world(tmp_path: Path, store: Store, lease: str) -> Iterator[World]:
     """Started; the VM is not launched yet."""
-    with started(tmp_path, store) as world:
+    with started(tmp_path, store, lease) as world:
         yield world
 
 
@@ -51,5 +47,5 @@ def world(tmp_path: Path, store: Store) -> Iterator[World]:
 def shared_world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     """For all tests of a module that leave the host alive. Each of them launches its own generation."""
     directory = tmp_path_factory.mktemp("shared")
-    with running(Etcd(directory)) as store, started(directory, store) as world:
+    with Etcd(directory) as store, started(directory, store, LONG_LEASE) as world:
         yield world

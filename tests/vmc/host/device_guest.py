@@ -18,6 +18,7 @@ from plasmacloud.guests.linux.boot_area import make_boot_area
 from plasmacloud.guests.linux.initrd import find_file, make_initrd
 from plasmacloud.guests.linux.packages import Packages
 from plasmacloud.guests.linux.recipes import BOOT_OFFSET, Recipe
+from support.wait import DEADLINE_S
 
 MEMORY_MIB = 256
 READY = "the guest is ready"
@@ -83,8 +84,10 @@ def _build(work: Path) -> Path:
     menu = f"linux /vmlinuz {_ARGUMENTS}\ninitrd /initrd\nboot\n"
     (esp / "EFI/debian/grub.cfg").write_text(menu)
     system = work / "system.img"
-    subprocess.run(["mformat", "-C", "-T", "65000", "-h", "1", "-s", "50", "-i", system], check=True, timeout=60)
-    subprocess.run(["mcopy", "-s", "-i", system, *esp.iterdir(), "::"], check=True, timeout=60)
+    subprocess.run(
+        ["mformat", "-C", "-T", "65000", "-h", "1", "-s", "50", "-i", system], check=True, timeout=DEADLINE_S
+    )
+    subprocess.run(["mcopy", "-s", "-i", system, *esp.iterdir(), "::"], check=True, timeout=DEADLINE_S)
 
     iso = pycdlib.PyCdlib()
     iso.new(interchange_level=3, rock_ridge="1.09")

@@ -1,18 +1,18 @@
-"""What the tests of a host share: a store, a pool's server, hosts, and a hand that writes what the controller would."""
+"""Real hosts and storage servers for tests, with a real controller (`HostCluster`) or a scripted one (`World`)."""
 
 import asyncio
+import contextlib
 import functools
 import json
-import sys
 import tempfile
 import uuid
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
-from etcd_process import ChainFire, Etcd, Store
 from qemu.qmp import ConnectError, QMPClient
 
 from plasmacloud.base.errors import ConfigError
@@ -24,12 +24,29 @@ from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Export, Owner, Phase, Report, VmSpec
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
-from polling import attempts
+from support.cli import PLASMA, Cli
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until
 
-__all__ = ["ChainFire", "Etcd", "Store"]
+LONG_LEASE = "30s"
+SHORT_LEASE = pytest.mark.parametrize("lease", ["3s"])
+"""The marker for tests in which the lease of the fixture `world` expires."""
 
-T = TypeVar("T")
-DEADLINE_S = 30.0
+
+@contextmanager
+def running(*processes: ManagedProcess) -> Iterator[None]:
+    """Start the processes, and kill them at the end of the block."""
+    try:
+        for process in processes:
+            process.start()
+        yield
+    finally:
+        for process in processes:
+            process.kill()
+
+
+def children(pid: int) -> list[int]:
+    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def qemu_or_skip() -> Qemu:
@@ -41,14 +58,6 @@ def qemu_or_skip() -> Qemu:
     if qemu.storage is None:
         pytest.skip(f"{qemu} has no qemu-storage-daemon")
     return qemu
-
-
-def eventually(what: str, look: Callable[[], T | None], timeout_s: float = DEADLINE_S) -> T:
-    """The first answer that is something. Fails the test when there is none in time."""
-    for _ in attempts(timeout_s, 0.02):
-        if found := look():
-            return found
-    pytest.fail(f"not within {timeout_s:g} s: {what}")
 
 
 @functools.cache
@@ -104,7 +113,7 @@ class Pool:
     def start(self) -> None:
         """With the exports that it had."""
         self.process.start()
-        eventually("the pool answers", lambda: self._say("query-block-exports") is not None)
+        wait_until(lambda: self._say("query-block-exports") is not None, "the pool answers")
         for name in tuple(self._exports):
             self.open(name)
 
@@ -117,7 +126,7 @@ class Pool:
         """Cut off whoever uses this name."""
         self._exports.remove(name)
         self._say("block-export-del", id=name, mode="hard")
-        eventually("the export is closed", lambda: name not in json.dumps(self._say("query-block-exports")))
+        wait_until(lambda: name not in json.dumps(self._say("query-block-exports")), "the export is closed")
 
     def counter(self) -> int:
         """The newest tick that is on the disk."""
@@ -136,13 +145,15 @@ class Pool:
 class Host:
     """`plasma host run`, and its VMs in the store."""
 
-    def __init__(self, directory: Path, store: Store, name: str = "h1", lease: str = "2s") -> None:
+    def __init__(self, directory: Path, store: Store, name: str = "h1", lease: str = LONG_LEASE) -> None:
         (port,) = free_ports(1)
         self.name = name
         self.data_dir = directory / name
+        self.data_dir.mkdir(mode=0o700, parents=True)
+        (self.data_dir / "accelerator.json").write_bytes(accelerator_proof(qemu_or_skip().system))
         self.log = directory / f"{name}.log"
         self.console = f"127.0.0.1:{port}"
-        argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(store.endpoints), "host", "run"]
+        argv = [*PLASMA, "--endpoints", store.address, "host", "run"]
         argv += ["--name", name, "--data-dir", str(self.data_dir), "--listen", self.console, "--lease", lease]
         self.process = ManagedProcess(name, argv, log_path=self.log)
 
@@ -151,29 +162,67 @@ class Host:
         return ManagedProcess("second", self.process.argv, log_path=self.log.with_suffix(".second"))
 
 
+class HostCluster:
+    """Hosts and storage servers on a running store. A ``with`` block starts them and waits until they are ready."""
+
+    def __init__(self, directory: Path, store: Store, hosts=("h1",), pools=("pool",), lease: str = LONG_LEASE) -> None:
+        self.directory, self.store = directory, store
+        self.hosts = {name: Host(directory, store, name, lease) for name in hosts}
+        self.pool_addresses: dict[str, str] = {}
+        self.pools = {name: self.storage_server(name) for name in pools}
+        self.cli = Cli("--endpoints", store.address, "--timeout", "60s")
+
+    def __enter__(self):
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(running(*self.pools.values(), *(host.process for host in self.hosts.values())))
+            self.wait_ready()
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_) -> None:
+        self._stack.close()
+
+    def storage_server(self, name: str) -> ManagedProcess:
+        """Return a storage server that has not been started."""
+        self.pool_addresses[name] = f"127.0.0.1:{free_ports(1)[0]}"
+        argv = [*PLASMA, "--endpoints", self.store.address, "pool", "serve"]
+        argv += ["--data-dir", str(self.directory / name), "--listen", self.pool_addresses[name]]
+        return ManagedProcess(name, argv, log_path=self.directory / f"{name}.log")
+
+    def wait_ready(self) -> None:
+        wait_until(lambda: self.plasma("host", "list").count(" ready ") == len(self.hosts), "the hosts are ready")
+        wait_until(lambda: "ticker" in self.plasma("pool", "list"), "the pool is ready")
+
+    def plasma(self, *arguments: object, exit_code: int = 0) -> str:
+        """Run a command, check its exit code, and return its stdout and stderr."""
+        result = self.cli(*arguments)
+        assert result.exit_code == exit_code, (arguments, result.output, result.exception)
+        return result.output
+
+    def show(self, vm: str) -> dict[str, Any]:
+        return self.cli.json("vm", "show", vm)
+
+
 class World:
     """One host, one pool, one VM, and the records that a controller would write."""
 
     vm = "clock"
 
-    def __init__(self, directory: Path, store: Store, client: SyncClient, qemu: Qemu) -> None:
+    def __init__(self, directory: Path, store: Store, client: SyncClient, qemu: Qemu, lease: str) -> None:
         self.store = store
         self.client = client
         self.qemu = qemu
         self.pool = Pool(directory, qemu)
-        self.host = Host(directory, store, lease="2s" if len(store.members) == 1 else "5s")
+        self.host = Host(directory, store, lease=lease)
         self.uuid = str(uuid.uuid4())
         self.generation = 0
         self._written: dict[str, bytes] = {}
 
     def start(self) -> None:
-        """Pool and host. What was found out about the accelerator by the first one holds for the others."""
-        self.host.data_dir.mkdir(mode=0o700)
-        (self.host.data_dir / "accelerator.json").write_bytes(accelerator_proof(self.qemu.system))
         self.client.put(f"{records.CONTROLLER_ELECTION}/0", "the test")  # created first, so it leads for ever
         self.pool.start()
         self.host.process.start()
-        eventually("the host has registered", lambda: self.incarnation() or not self.host.process.running)
+        wait_until(lambda: self.incarnation() or not self.host.process.running, "the host has registered")
         assert self.host.process.running, "the host does not start"
 
     def incarnation(self) -> str:
@@ -231,12 +280,12 @@ class World:
             report = self.report()
             return report if report and (report.generation, report.state) == (self.generation, state) else None
 
-        return eventually(f"the host reports {state}", look)
+        return wait_until(look, f"the host reports {state}")
 
     def wait_for_ticks(self, count: int = 3) -> None:
         """Until the guest has written so many more."""
         before = self.pool.counter()
-        eventually("the guest ticks", lambda: self.pool.counter() >= before + count)
+        wait_until(lambda: self.pool.counter() >= before + count, "the guest ticks")
 
     def status(self) -> str:
         """What QEMU itself says."""
@@ -272,11 +321,10 @@ class World:
 
     def agent_pid(self) -> int:
         """0: there is none now."""
-        children = Path(f"/proc/{self.host.process.pid}/task/{self.host.process.pid}/children").read_text().split()
-        for child in children:
+        for child in children(self.host.process.pid):
             try:
                 if b"\0agent\0" in Path(f"/proc/{child}/cmdline").read_bytes():
-                    return int(child)
+                    return child
             except OSError:
                 continue
         return 0

@@ -5,11 +5,12 @@ import pty
 import sys
 
 import pytest
-from host_rig import World, eventually
+from host_rig import World
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import ClientConnection, connect
 
 from plasmacloud.vmc.model.records import Phase, RunState
+from support.wait import DEADLINE_S, wait_until
 
 _COMMAND = "from plasmacloud.cli.main import cli; from plasmacloud.cli.vm.console import console; "
 _COMMAND += "cli.add_command(console, 'console'); cli.main(prog_name='plasma')"
@@ -27,7 +28,7 @@ def view(world: World, query: str = "") -> ClientConnection:
 def read_until(viewer: ClientConnection, wanted: bytes) -> bytes:
     seen = b""
     while wanted not in seen:
-        data = viewer.recv(timeout=20.0)
+        data = viewer.recv(timeout=DEADLINE_S)
         assert isinstance(data, bytes)
         seen += data
     return seen
@@ -79,7 +80,7 @@ def test_in_a_terminal(world: World) -> None:
         seen += os.read(terminal, 4096)
         return wanted in seen
 
-    eventually("the guest is seen", lambda: look(b"\r\nT0000"))
+    wait_until(lambda: look(b"\r\nT0000"), "the guest is seen")
     assert b"[clock on h1; press Ctrl-] to exit]" in seen
     os.write(terminal, b"\x1d")
     _, status = os.waitpid(pid, 0)
@@ -93,7 +94,7 @@ def test_in_a_pipe(world: World) -> None:
     world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
     argv = [sys.executable, "-c", _COMMAND, "--endpoints", world.store.endpoints[0], "console", world.vm]
-    log = subprocess.run([*argv, "--log"], capture_output=True, timeout=30, check=True)
+    log = subprocess.run([*argv, "--log"], capture_output=True, timeout=DEADLINE_S, check=True)
     assert log.stdout.startswith(b"boot")
     assert log.stderr == b""
 
@@ -103,7 +104,7 @@ def test_in_a_pipe(world: World) -> None:
         world.set_phase(Phase.STOPPING)
         world.wait_until(RunState.ENDED)
         world.set_phase(Phase.STOPPED, host="")
-        _, said = console.communicate(timeout=30)
+        _, said = console.communicate(timeout=DEADLINE_S)
         assert said == b"[clock on h1]\n[clock is stopped]\n"
         assert console.returncode == 0
 
@@ -134,7 +135,7 @@ def test_what_viewers_type_reaches_the_guest(world: World) -> None:
                     viewer.send(text)  # what comes before the guest listens is lost, as on any serial line
                     return text.strip() in read_some(first)
 
-                eventually("the guest echoes", types)
+                wait_until(types, "the guest echoes")
                 read_until(second, text)
     finally:
         with world.pool.disk.open("r+b") as disk:

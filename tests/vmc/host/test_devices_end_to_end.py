@@ -2,78 +2,48 @@
 
 import asyncio
 import contextlib
-import json
 import os
 import re
 import shutil
 import signal
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner
 from device_guest import MEMORY_MIB, READY, ensure_images
-from host_rig import Etcd, Host, Store, accelerator_proof, eventually, qemu_or_skip
-from test_disk_failover import children
-from test_host_drain import running
+from host_rig import HostCluster, children, qemu_or_skip
 
-from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.cli.main import cli
+from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
 from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.service.freeze import frozen
+from support.store import Etcd, Store
+from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
-BOOT_S = 240.0
+BOOT_S = 2 * DEADLINE_S
 MEMORY = f"{MEMORY_MIB}MiB"
 
 
-class Cloud:
+class Cloud(HostCluster):
     """Two hosts and two storage servers."""
 
     def __init__(self, directory: Path, store: Store) -> None:
-        self.directory = directory
-        self.store = store
-        self.hosts = {name: Host(directory, store, name, lease="5s") for name in ("h1", "h2")}
-        for host in self.hosts.values():
-            host.data_dir.mkdir(mode=0o700)
-            (host.data_dir / "accelerator.json").write_bytes(accelerator_proof(qemu_or_skip().system))
-        self.pools = {}
-        for name, port in zip("ab", free_ports(2), strict=True):
-            argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(store.endpoints), "pool", "serve"]
-            argv += ["--data-dir", str(directory / name), "--listen", f"127.0.0.1:{port}"]
-            self.pools[f"127.0.0.1:{port}"] = ManagedProcess(name, argv, log_path=directory / f"{name}.log")
+        super().__init__(directory, store, hosts=("h1", "h2"), pools=("a", "b"), lease="8s")
         self._commands = 0
 
-    def plasma(self, *arguments: str, exit_code: int = 0) -> str:
-        done = CliRunner().invoke(cli, ["--endpoints", ",".join(self.store.endpoints), *arguments])
-        assert done.exit_code == exit_code, (arguments, done.output, done.exception)
-        return done.output
-
-    def show(self, vm: str) -> dict[str, Any]:
-        shown: dict[str, Any] = json.loads(self.plasma("vm", "show", vm, "-o", "json"))
-        return shown
-
-    def until(self, vm: str, key: str, value: object, within_s: float = 60.0) -> None:
-        def has_value() -> bool:
-            time.sleep(0.3)
-            return bool(self.show(vm)[key] == value)
-
-        eventually(f"{vm} has {key} {value}", has_value, within_s)
+    def until(self, vm: str, key: str, value: object) -> None:
+        wait_until(lambda: self.show(vm)[key] == value, f"{vm} has {key} {value}", explain=lambda: self.show(vm))
 
     def console(self, vm: str) -> str:
         """Return the VM's output on all hosts."""
         return "".join(file.read_text(errors="replace") for file in self.directory.glob(f"h?/vms/{vm}-*.console"))
 
     def wait_for_boot(self, vm: str, count: int) -> None:
-        eventually(f"{vm} has booted {count} times", lambda: self.console(vm).count(READY) >= count, BOOT_S)
+        wait_until(lambda: self.console(vm).count(READY) >= count, f"{vm} has booted {count} times", timeout=BOOT_S)
 
     def connect(self, vm: str, suffix: str) -> socket.socket:
         """Connect to one of the sockets of the VM's QEMU."""
@@ -88,7 +58,7 @@ class Cloud:
 
     def type(self, vm: str, line: str) -> None:
         with self.connect(vm, "tty") as serial:
-            serial.settimeout(60)
+            serial.settimeout(DEADLINE_S)
             serial.sendall(f"echo typed; {line}\n".encode())
             received = b""
             while b"typed" not in received:  # QEMU drops the input that it has not read when the socket closes.
@@ -99,7 +69,7 @@ class Cloud:
         self._commands += 1
         self.type(vm, f"echo begin-{self._commands}; {command}; echo end-{self._commands} $?")
         pattern = re.compile(rf"begin-{self._commands}\s(.*)end-{self._commands} (\d+)\s", re.DOTALL)
-        found = eventually(f"`{command}` ends", lambda: pattern.search(self.console(vm)), 60)
+        found = wait_until(lambda: pattern.search(self.console(vm)), f"`{command}` ends")
         assert found[2] == "0", (command, found[1])
         return found[1].strip()
 
@@ -110,10 +80,9 @@ class Cloud:
 
     def kill_primary(self, vm: str) -> ManagedProcess:
         """Kill the storage server of the VM once another can take over."""
-        eventually(
-            "the replica is in sync", lambda: "in sync on" in self.plasma("vm", "show", vm) or time.sleep(0.3), 60
-        )
-        primary = self.pools[self.show(vm)["export"]["address"]]
+        wait_until(lambda: "in sync on" in self.plasma("vm", "show", vm), "the replica is in sync")
+        address = self.show(vm)["export"]["address"]
+        (primary,) = (pool for name, pool in self.pools.items() if self.pool_addresses[name] == address)
         primary.kill()
         return primary
 
@@ -123,23 +92,14 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
     qemu_or_skip()
     if not shutil.which("mformat"):
         pytest.skip("mtools is not installed")
-    try:
-        disk, iso = ensure_images()
-    except (ConfigError, subprocess.SubprocessError) as error:
-        pytest.skip(f"the guest cannot be built: {error}")
+    if not shutil.which("apt-get"):
+        pytest.skip("the guest is built from Debian packages, which needs apt-get")
+    disk, iso = ensure_images()
     directory = tmp_path_factory.mktemp("devices")
-    store = Etcd(directory)
-    store.start()
-    try:
-        cloud = Cloud(directory, store)
-        with running(*cloud.pools.values(), *(host.process for host in cloud.hosts.values())):
-            eventually("the hosts are ready", lambda: cloud.plasma("host", "list").count(" ready ") == 2, 60)
-            eventually("the pool is there", lambda: "ticker" in cloud.plasma("pool", "list"))
-            cloud.plasma("image", "import", str(disk), "--as", "shell")
-            cloud.plasma("image", "import", str(iso), "--as", "installer")
-            yield cloud
-    finally:
-        store.stop()
+    with Etcd(directory) as store, Cloud(directory, store) as cloud:
+        cloud.plasma("image", "import", disk, "--as", "shell")
+        cloud.plasma("image", "import", iso, "--as", "installer")
+        yield cloud
 
 
 @pytest.fixture(scope="module")
@@ -224,7 +184,7 @@ def test_a_hung_guest_is_reset_but_not_while_its_storage_stalls(cloud: Cloud, db
         read = "dd if=/dev/vda of=/dev/null count=1 iflag=direct"
         cloud.type(db, f"killall -STOP qemu-ga; {read}; killall -CONT qemu-ga")
         cloud.until(db, "health", "unhealthy")
-        eventually("the check has timed out, and QEMU waits for the read", lambda: cloud.pauses() > pauses, 60)
+        wait_until(lambda: cloud.pauses() > pauses, "the check has timed out, and QEMU waits for the read")
     cloud.until(db, "health", "healthy")
     assert (cloud.show(db)["resets"], cloud.console(db).count(READY)) == (0, boots)
 
@@ -291,8 +251,7 @@ def survive(cloud: Cloud, vm: str, write: Callable[[str], None], read: Callable[
 def launch(cloud: Cloud, feature: str, *arguments: str) -> None:
     if feature not in host_features():
         pytest.skip(f"this machine does not provide {feature}; install ovmf and swtpm")
-    eventually("the hosts are ready", lambda: cloud.plasma("host", "list").count(" ready ") == 2, 60)
-    eventually("the pool is there", lambda: "ticker" in cloud.plasma("pool", "list"))
+    cloud.wait_ready()
     cloud.plasma("vm", "launch", *arguments)
     cloud.wait_for_boot(arguments[1], 1)
 

@@ -2,22 +2,16 @@
 
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from host_rig import Host, Pool, Store, World, accelerator_proof, eventually, qemu_or_skip
-from test_host_drain import running
+from host_rig import HostCluster, Pool, World, children, running
 
-from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
 from plasmacloud.vmc.host.qemu.nbd_connection import stale_connections
 from plasmacloud.vmc.model.records import EXPORTS, Export, Phase, RunState, encode_record
-
-
-def children(pid: int) -> list[int]:
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+from support.store import Store
+from support.wait import wait_until
 
 
 def test_only_the_ways_to_servers_that_had_the_disk_are_broken_off() -> None:
@@ -46,7 +40,7 @@ def test_a_guest_that_is_paused_while_its_server_is_silent_goes_on_from_the_seco
         second.open(world.export_name())
         moved = Export(uuid=world.uuid, generation=1, name=world.export_name(), address=second.address)
         world.client.put(EXPORTS + world.vm, encode_record(moved))
-        eventually("it knows its new way", lambda: "reconnecting guest to its disk" in world.host.log.read_text())
+        wait_until(lambda: "reconnecting guest to its disk" in world.host.log.read_text(), "it knows its new way")
         world.change_spec(paused=False)
         world.wait_for_ticks()
         assert world.wait_until(RunState.RUNNING).pid == report.pid
@@ -58,16 +52,7 @@ def test_a_guest_that_is_paused_while_its_server_is_silent_goes_on_from_the_seco
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_a_guest_goes_on_from_the_second_copy(store: Store, tmp_path: Path) -> None:
-    qemu = qemu_or_skip()
-    plasma = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(store.endpoints)]
-
-    def say(*arguments: str) -> str:
-        done = subprocess.run([*plasma, *arguments], capture_output=True, text=True, timeout=90, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
     def counter(pool: str) -> int:
         disks = list((tmp_path / pool / "disks").glob("clock-*.raw"))
         state = read_disk(disks[0]).state if disks else None
@@ -81,38 +66,30 @@ def test_a_guest_goes_on_from_the_second_copy(store: Store, tmp_path: Path) -> N
     def log_of(pool: str) -> str:
         return (tmp_path / f"{pool}.log").read_text()
 
-    host = Host(tmp_path, store, "h1")
-    host.data_dir.mkdir(mode=0o700)
-    (host.data_dir / "accelerator.json").write_bytes(accelerator_proof(qemu.system))
-    pools = {}
-    for name, port in zip(("a", "b"), free_ports(2), strict=True):
-        argv = [*plasma, "pool", "serve", "--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}"]
-        pools[name] = ManagedProcess(name, argv, log_path=tmp_path / f"{name}.log")
-    with running(pools["a"], host.process):
-        eventually("the pool is there", lambda: "ticker" in say("pool", "list"))
+    with HostCluster(tmp_path, store, pools=["a"]) as cluster:
+        plasma, pools = cluster.plasma, {**cluster.pools, "b": cluster.storage_server("b")}
         with running(pools["b"]):
-            eventually("the host is ready", lambda: " ready " in say("host", "list"))
-            say("vm", "launch", "ticker", "clock")
-            eventually("there is a second copy", lambda: "in sync on" in say("vm", "show", "clock"))
-            eventually("the guest ticks on both", lambda: counter("b") > 5)
+            plasma("vm", "launch", "ticker", "clock")
+            wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "there is a second copy")
+            wait_until(lambda: counter("b") > 5, "the guest ticks on both")
             for dying, other in (("a", "b"), ("b", "a")):
                 before = counter(dying)
                 pools[dying].kill()
-                eventually("it goes on from the other copy", lambda: counter(other) > before + 20)  # noqa: B023
+                wait_until(lambda: counter(other) > before + 20, "it goes on from the other copy")  # noqa: B023
                 pools[dying].start()
-                eventually("there is a second copy again", lambda: "in sync on" in say("vm", "show", "clock"))
+                wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "there is a second copy again")
 
             frozen = [pools["a"].pid, *children(pools["a"].pid)]
             before = counter("b")
             for pid in frozen:
                 os.kill(pid, signal.SIGSTOP)
-            eventually("it goes on without the one that is frozen", lambda: counter("b") > before + 20)
+            wait_until(lambda: counter("b") > before + 20, "it goes on without the one that is frozen")
             for pid in frozen:
                 os.kill(pid, signal.SIGCONT)
-            eventually(
-                "that one hears that it was replaced", lambda: "taken over as the primary of this disk" in log_of("a")
+            wait_until(
+                lambda: "taken over as the primary of this disk" in log_of("a"), "that one hears that it was replaced"
             )
-            eventually("it has the second copy", lambda: "in sync on" in say("vm", "show", "clock"))
+            wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "it has the second copy")
             told = acknowledged()  # first: the guest runs on
             log = read_disk(next((tmp_path / "a" / "disks").glob("clock-*.raw")))
             assert find_flaws(log, told) == ()

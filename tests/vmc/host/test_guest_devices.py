@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pycdlib
 import pytest
-from host_rig import World, eventually
+from host_rig import World
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed, seed_image
 from plasmacloud.vmc.model.cloud_init import digest
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, Phase, RunState, VmSpec, encode_record
+from support.wait import DEADLINE_S, wait_until
 
 SEED = CloudInit(user_data="#cloud-config\n")
 
@@ -53,9 +54,9 @@ def test_a_guest_reads_the_disk_of_cloud_init_and_cannot_write_it(world: World) 
     left.write_bytes(b"of a guest that was prepared and never began")
     world.launch(cloud_init=digest(SEED))
     world.wait_until(RunState.RUNNING)
-    eventually("nobody's secrets are left behind", lambda: not left.exists())
+    wait_until(lambda: not left.exists(), "nobody's secrets are left behind")
     console = next(world.host.data_dir.glob("vms/*.console"))
-    eventually("the guest has read the label", lambda: b"cidata" in console.read_bytes())
+    wait_until(lambda: b"cidata" in console.read_bytes(), "the guest has read the label")
     nodes = {node["node-name"]: node["ro"] for node in world.ask_qemu("query-named-block-nodes")}
     assert (nodes["seed"], nodes["disk"]) == (True, False)
     (file,) = world.host.data_dir.glob("vms/*.seed")
@@ -78,7 +79,7 @@ def test_a_host_that_cannot_write_the_disk_says_so(world: World) -> None:
     world.client.put(SEEDS + world.vm, encode_record(SEED))
 
     async def prepare() -> None:
-        async with Client(world.store.endpoints) as client:
+        async with Client(world.store.endpoints, timeout=DEADLINE_S) as client:
             await prepare_seed(client, Path("/dev/null"), spec, 1)
 
     with pytest.raises(UnusableSpecError, match="clock: cannot write its cloud-init disk: Not a directory"):

@@ -5,13 +5,12 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from host_rig import World, eventually
+from host_rig import World
 from websockets.exceptions import ConnectionClosedError, InvalidStatus
 from websockets.sync.client import connect
 
@@ -24,6 +23,8 @@ from plasmacloud.vmc.model.records import HostLease, HostRecord, RunState
 from plasmacloud.vmc.network.control_protocol import PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.wire import Greeting
+from support.cli import PLASMA
+from support.wait import DEADLINE_S, wait_until
 
 ADDRESS = b"\x52\x54\0\0\0\x07"
 
@@ -60,7 +61,7 @@ class OtherHost(Switch):
 
     def start(self) -> None:
         self._thread.start()
-        assert self._ready.wait(10)
+        assert self._ready.wait(DEADLINE_S)
 
     def connect(self, address: str) -> None:
         """To the switch of the host."""
@@ -106,7 +107,7 @@ def hears(world: World, other: OtherHost, why: str) -> int:
         answered = [call.counter for call in read_calls(console.read_bytes()) if heard and call.counter >= heard[0]]
         return answered[-1] if answered else 0
 
-    return eventually(why, look)
+    return wait_until(look, why)
 
 
 def test_a_guest_speaks_with_another_host_whatever_dies(world: World, other: OtherHost) -> None:
@@ -120,7 +121,7 @@ def test_a_guest_speaks_with_another_host_whatever_dies(world: World, other: Oth
     def here() -> records.Switch | None:
         return world.read(records.SWITCHES + "h1", records.Switch)
 
-    first = eventually("the host says where its switch is", here)
+    first = wait_until(here, "the host says where its switch is")
     other.connect(first.address)
     counter = hears(world, other, "the guest and the other host speak")
     console = (world.host.data_dir / "vms" / f"{file_stem(world.vm, world.uuid)}.console").read_bytes()
@@ -128,14 +129,14 @@ def test_a_guest_speaks_with_another_host_whatever_dies(world: World, other: Oth
 
     agent, switch = world.agent_pid(), switch_pid(world)
     os.kill(agent, signal.SIGKILL)
-    eventually("another agent", lambda: world.agent_pid() not in (0, agent))
+    wait_until(lambda: world.agent_pid() not in (0, agent), "another agent")
     hears(world, other, "they speak with the next agent")
     assert switch_pid(world) == switch, "it goes on without an agent"
 
     for fault in (signal.SIGKILL, signal.SIGSTOP):  # a frozen one is killed by the agent
         before = here()
         os.kill(switch_pid(world), fault)
-        eventually("another switch", lambda before=before: here() != before)
+        wait_until(lambda before=before: here() != before, "another switch")
         after = here()
         assert after is not None
         other.connect(after.address)
@@ -144,7 +145,7 @@ def test_a_guest_speaks_with_another_host_whatever_dies(world: World, other: Oth
         counter = now
 
     world.host.process.kill()
-    eventually("the switch ends with its host", lambda: not switch_pid(world))
+    wait_until(lambda: not switch_pid(world), "the switch ends with its host")
 
 
 def test_a_host_has_a_way_to_ports_of_its_guests(world: World) -> None:
@@ -157,14 +158,16 @@ def test_a_host_has_a_way_to_ports_of_its_guests(world: World) -> None:
     world.wait_until(RunState.RUNNING)
     url = f"ws://{world.host.console}/v1/vms/{world.vm}/ports/80"
     with connect(url, proxy=None) as way, pytest.raises(ConnectionClosedError) as closed:
-        way.recv(timeout=30)
+        way.recv(timeout=DEADLINE_S)
     assert closed.value.rcvd is not None
     assert closed.value.rcvd.reason in ("No route to host", "no answer")
 
-    words = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(world.store.endpoints), "vm", "forward"]
+    words = [*PLASMA, "--endpoints", world.store.address, "vm", "forward"]
     world.launch()
     world.wait_until(RunState.RUNNING)
-    told = subprocess.run([*words, world.vm, f"{free_ports(1)[0]}:80"], capture_output=True, check=False, timeout=60)
+    told = subprocess.run(
+        [*words, world.vm, f"{free_ports(1)[0]}:80"], capture_output=True, check=False, timeout=DEADLINE_S
+    )
     assert b"clock is not on a network that supports port forwarding" in told.stderr
     with pytest.raises(InvalidStatus, match="404"):
         connect(url, proxy=None)

@@ -1,12 +1,13 @@
 """A host with a real guest: whatever dies beside it, the guest ticks on, or its successor may begin."""
 
+import functools
 import os
 import signal
 from pathlib import Path
 
 import msgspec
 import pytest
-from host_rig import ChainFire, Etcd, Host, Store, World, eventually
+from host_rig import SHORT_LEASE, Host, World
 
 from plasmacloud.client import SyncClient
 from plasmacloud.guests.ticker import find_flaws, read_disk
@@ -22,6 +23,8 @@ from plasmacloud.vmc.model.records import (
     RunState,
     encode_record,
 )
+from support.store import PRODUCTION_TIMERS, ChainFire, Etcd, Store
+from support.wait import DEADLINE_S, wait_until
 
 
 def without_devices(report):
@@ -48,7 +51,7 @@ def test_a_killed_agent_finds_the_vm_again(world: World) -> None:
     agent = world.agent_pid()
     os.kill(agent, signal.SIGKILL)
 
-    eventually("there is another agent", lambda: world.agent_pid() not in (0, agent))
+    wait_until(lambda: world.agent_pid() not in (0, agent), "there is another agent")
     world.wait_for_ticks()
     world.set_phase(Phase.STOPPING)  # obeyed by the new one
     assert world.wait_until(RunState.ENDED).pid == pid
@@ -63,7 +66,7 @@ def test_a_paused_vm_stands_still_whatever_becomes_of_the_agent_and_can_be_stopp
     world.wait_until(RunState.PAUSED)
     agent, ticks = world.agent_pid(), world.pool.counter()
     os.kill(agent, signal.SIGKILL)
-    eventually("there is another agent", lambda: world.host.log.read_text().count("managing VMs") == 2)
+    wait_until(lambda: world.host.log.read_text().count("managing VMs") == 2, "there is another agent")
     assert (world.status(), world.pool.counter()) == ("paused", ticks)
 
     world.change_spec(paused=False)
@@ -86,28 +89,30 @@ def test_a_paused_vm_that_starts_anew_is_paused_as_soon_as_it_runs(world: World)
     world.wait_for_ticks()
 
 
+@SHORT_LEASE
 def test_a_killed_keeper_takes_its_guests_along_and_the_host_comes_back(world: World) -> None:
     world.launch()
     pid = world.wait_until(RunState.RUNNING).pid
     before = world.incarnation()
     world.host.process.kill()
-    eventually("QEMU is gone", lambda: not Path(f"/proc/{pid}").exists())
+    wait_until(lambda: not Path(f"/proc/{pid}").exists(), "QEMU is gone")
 
     world.host.process.start()
-    eventually("the host has a new life", lambda: world.incarnation() not in ("", before))
+    wait_until(lambda: world.incarnation() not in ("", before), "the host has a new life")
     world.launch()  # a new generation; the old one belongs to the old life
     world.wait_until(RunState.RUNNING)
     assert find_flaws(read_disk(world.pool.disk)) == ()
 
 
 @pytest.mark.parametrize("store", [(Etcd, 1), (ChainFire, 1)], indirect=True)
+@SHORT_LEASE
 def test_without_the_store_a_vm_is_paused_and_goes_on_where_it_was(world: World) -> None:
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
-    (member,) = world.store.members
+    member = world.store.nodes[0].process
     member.signal(signal.SIGSTOP)
-    eventually("the guest stands still", lambda: world.status() == "paused")
+    wait_until(lambda: world.status() == "paused", "the guest stands still")
     ticks = world.pool.counter()
 
     member.signal(signal.SIGCONT)
@@ -120,27 +125,26 @@ def test_without_the_store_a_vm_is_paused_and_goes_on_where_it_was(world: World)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("store", [(ChainFire, 3)], indirect=True)
+@pytest.mark.parametrize(
+    "store", [(functools.partial(ChainFire, timers=PRODUCTION_TIMERS), 3)], ids=["chainfire"], indirect=True
+)
+@pytest.mark.parametrize("lease", ["5s"])
 def test_a_frozen_leader_of_the_store_pauses_nobody(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
-    leader = next(
-        member
-        for member, endpoint in zip(world.store.members, world.store.endpoints, strict=True)
-        if (status := world.client.status(endpoint)).leader == status.header.member_id
-    )
-    leader.signal(signal.SIGSTOP)
+    world.store.freeze(world.store.leader())
     world.wait_for_ticks(100)  # they take longer than the lease
     assert "lease may expire" not in world.host.log.read_text()
 
 
+@SHORT_LEASE
 def test_a_host_that_thaws_after_its_lease_cannot_write_and_ends_its_copy(world: World) -> None:
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     frozen = [world.host.process.pid, world.agent_pid(), report.pid]
     for pid in frozen:
         os.kill(pid, signal.SIGSTOP)
-    eventually("the lease has run out", lambda: not world.incarnation())
+    wait_until(lambda: not world.incarnation(), "the lease has run out")
     world.pool.close(world.export_name())
     world.generation += 1  # elsewhere
     world.set_phase(Phase.STARTING, host="h2")
@@ -148,7 +152,7 @@ def test_a_host_that_thaws_after_its_lease_cannot_write_and_ends_its_copy(world:
 
     for pid in reversed(frozen):
         os.kill(pid, signal.SIGCONT)
-    eventually("the old copy is gone", lambda: not Path(f"/proc/{report.pid}").exists())
+    wait_until(lambda: not Path(f"/proc/{report.pid}").exists(), "the old copy is gone")
     assert world.pool.disk.read_bytes() == disk
 
 
@@ -173,7 +177,7 @@ def test_a_guest_whose_disk_stays_away_does_not_fill_the_log(world: World) -> No
     assert world.host.log.read_text().count("guest: io-error") == 1
     world.pool.start()
     world.wait_for_ticks()
-    eventually("the log says that it runs", lambda: world.host.log.read_text().count("guest: running") == 2)
+    wait_until(lambda: world.host.log.read_text().count("guest: running") == 2, "the log says that it runs")
     assert without_devices(world.report()) == without_devices(report)
 
 
@@ -182,7 +186,7 @@ def test_a_stopped_host_powers_its_guests_down_and_gives_its_lease_back(world: W
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.host.process.signal(signum)
-    assert world.host.process.wait(20.0) == 0
+    assert world.host.process.wait(DEADLINE_S) == 0
     assert not Path(f"/proc/{report.pid}").exists()
     assert world.incarnation() == "", "others need not wait for the lease to run out"
     assert without_devices(world.report()) == without_devices(report), (
@@ -190,11 +194,12 @@ def test_a_stopped_host_powers_its_guests_down_and_gives_its_lease_back(world: W
     )
 
 
-def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: World) -> None:
+@SHORT_LEASE
+def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: World, lease: str) -> None:
     record = world.read(HOSTS + "h1", HostRecord)
-    other = Host(world.pool.disk.parent / "other", world.store)
+    other = Host(world.pool.disk.parent / "other", world.store, lease=lease)
     other.process.start()
-    assert other.process.wait(30.0) == 6
+    assert other.process.wait(DEADLINE_S) == 6
     assert "another live host has this name" in other.log.read_text()
     assert world.read(HOSTS + "h1", HostRecord) == record
 
@@ -202,20 +207,21 @@ def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: Wor
 def test_a_second_keeper_is_refused(world: World) -> None:
     second = world.host.again()
     second.start()
-    assert second.wait(20.0) == 6
+    assert second.wait(DEADLINE_S) == 6
     assert "is in use by a running host" in second.log_path.read_text()
 
 
+@SHORT_LEASE
 def test_a_vm_whose_disk_hangs_with_the_store_is_paused_and_not_killed(world: World) -> None:
     """As on a host that is cut off from everything. QEMU answers only when the disk does; its event comes at once."""
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
-    (member,) = world.store.members
+    member = world.store.nodes[0].process
     for process in (world.pool.process, member):
         process.signal(signal.SIGSTOP)
-    eventually("the guest stands still", lambda: "guest: paused" in world.host.log.read_text())
-    eventually("the lease is over", lambda: "lost its lease" in world.host.log.read_text())
+    wait_until(lambda: "guest: paused" in world.host.log.read_text(), "the guest stands still")
+    wait_until(lambda: "lost its lease" in world.host.log.read_text(), "the lease is over")
 
     for process in (world.pool.process, member):
         process.signal(signal.SIGCONT)
@@ -226,11 +232,12 @@ def test_a_vm_whose_disk_hangs_with_the_store_is_paused_and_not_killed(world: Wo
     assert {tick.boot for tick in log.ring} == {1}, "nobody was rebooted"
 
 
+@SHORT_LEASE
 def test_the_agent_pauses_the_guests_of_a_keeper_that_hangs(world: World) -> None:
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.host.process.signal(signal.SIGSTOP)
-    eventually("the guest stands still", lambda: world.status() == "paused")
+    wait_until(lambda: world.status() == "paused", "the guest stands still")
     world.host.process.signal(signal.SIGCONT)
     world.wait_for_ticks()
     assert world.wait_until(RunState.RUNNING).pid == report.pid
@@ -240,12 +247,12 @@ def test_a_keeper_whose_loop_stands_still_gives_the_lease_up(store: Store) -> No
     holder = LeaseHolder("h1", "life", "", StoreConfig(endpoints=tuple(store.endpoints)), 2)
     holder.start()
     with SyncClient(store.endpoints) as client:
-        eventually("the lease is held", lambda: holder.held)  # asked for again and again
+        wait_until(lambda: holder.held, "the lease is held")  # asked for again and again
         assert client.get(ALIVE + "h1").count == 1
-        eventually("nobody asks, and it is gone", lambda: client.get(ALIVE + "h1").count == 0)
-        eventually("the loop turns again, and it is back", lambda: holder.held and client.get(ALIVE + "h1").count)
+        wait_until(lambda: client.get(ALIVE + "h1").count == 0, "nobody asks, and it is gone")
+        wait_until(lambda: holder.held and client.get(ALIVE + "h1").count, "the loop turns again, and it is back")
     holder.give_back()
-    eventually("the thread has ended", lambda: holder.gone)
+    wait_until(lambda: holder.gone, "the thread has ended")
 
 
 def test_a_host_that_takes_a_lease_is_not_dead_whatever_was_said(store: Store) -> None:
@@ -254,7 +261,7 @@ def test_a_host_that_takes_a_lease_is_not_dead_whatever_was_said(store: Store) -
         client.put(DEATHS + "h1", encode_record(said))
         holder = LeaseHolder("h1", "life", "", StoreConfig(endpoints=tuple(store.endpoints)), 2)
         holder.start()
-        eventually("the lease is held", lambda: holder.held)
+        wait_until(lambda: holder.held, "the lease is held")
         assert (client.get(ALIVE + "h1").count, client.get(DEATHS + "h1").count) == (1, 0)
         holder.give_back()
-        eventually("the thread has ended", lambda: holder.gone)
+        wait_until(lambda: holder.gone, "the thread has ended")

@@ -3,13 +3,13 @@
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
-from plasmacloud.cli.main import cli
+from support.cli import invoke
 
 
 def run(directory: Path, *more: str) -> Result:
-    return CliRunner().invoke(cli, ["host", "run", "--name", "h1", "--data-dir", str(directory / "h1"), *more])
+    return invoke("host", "run", "--name", "h1", "--data-dir", str(directory / "h1"), *more)
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_flags_that_are_refused(tmp_path: Path, more: tuple[str, ...], status: i
 
 
 def test_the_help_teaches() -> None:
-    text = CliRunner().invoke(cli, ["host", "run", "--help"]).output
+    text = invoke("host", "run", "--help").output
     for word in ("keeper", "SIGTERM", "SIGKILL", "plasma host run --name h2"):
         assert word in text
-    assert "agent" not in CliRunner().invoke(cli, ["host", "--help"]).output
+    assert "agent" not in invoke("host", "--help").output

@@ -7,8 +7,7 @@ from typing import Any, cast
 
 import msgspec
 import pytest
-from host_rig import eventually, qemu_or_skip
-from test_host_drain import running
+from host_rig import qemu_or_skip, running
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -20,6 +19,7 @@ from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, decode_record
+from support.wait import wait_until
 
 GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
 ARRIVAL = MigrationTarget(uuid="u", generation=2, host="h2", address="127.0.0.1:1")
@@ -213,5 +213,5 @@ def test_a_guest_that_writes_faster_than_the_network_is_throttled(
             assert (await monitor.execute("query-status"))["running"]
 
     with running(machine("source"), machine("target", "-incoming", "defer")):
-        eventually("the guest has booted", lambda: Path("source.out").read_bytes() and Path("target").exists())
+        wait_until(lambda: Path("source.out").read_bytes() and Path("target").exists(), "the guest has booted")
         asyncio.run(main())

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from host_rig import World, ask_monitor, eventually
+from host_rig import World, ask_monitor
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests.ticker import find_flaws, read_disk
@@ -11,6 +11,7 @@ from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.qemu.command_line import Program, qemu_command
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Export, MigrationTarget, Owner, Phase, RunState, VmSpec
+from support.wait import wait_until
 
 
 def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -> None:
@@ -38,7 +39,7 @@ def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -
     )
     source.start()
     try:
-        eventually("its monitor is there", lambda: Path(monitor).exists())
+        wait_until(lambda: Path(monitor).exists(), "its monitor is there")
         ask_monitor(monitor, "cont")
         world.wait_for_ticks()
         moving = Owner(
@@ -56,11 +57,11 @@ def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -
         report = records.Report(uuid=world.uuid, generation=1, host="h0", state=records.RunState.RUNNING)
         world.client.put(records.REPORTS + world.vm, records.encode_record(report))
         world.client.put(records.OWNERS + world.vm, records.encode_record(moving))
-        arrival = eventually("the host waits for it", lambda: world.read(records.ARRIVALS + world.vm, MigrationTarget))
+        arrival = wait_until(lambda: world.read(records.ARRIVALS + world.vm, MigrationTarget), "the host waits for it")
         assert not arrival.problem
         ask_monitor(monitor, "stop")
         ask_monitor(monitor, "migrate", uri=f"tcp:{arrival.address}")
-        eventually("it is copied", lambda: ask_monitor(monitor, "query-migrate")["status"] == "completed")
+        wait_until(lambda: ask_monitor(monitor, "query-migrate")["status"] == "completed", "it is copied")
     finally:
         source.kill()
 
@@ -69,7 +70,7 @@ def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -
     world.pool.process.kill()
     world.client.put(records.EXPORTS + world.vm, records.encode_record(export))
     world.set_phase(Phase.STARTING)
-    eventually("the host has tried", lambda: "guest step take_over failed" in world.host.log.read_text())
+    wait_until(lambda: "guest step take_over failed" in world.host.log.read_text(), "the host has tried")
     world.pool.start()
     world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()

@@ -11,13 +11,11 @@ It says nothing about speed, or about Intel processors.
 import json
 import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from host_rig import Store, eventually, qemu_or_skip
-from test_host_drain import running
+from host_rig import qemu_or_skip, running
 
 import plasmacloud
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -25,6 +23,9 @@ from plasmacloud.client import SyncClient
 from plasmacloud.guests.linux.initrd import _libraries, cpio_archive, find_file, load_order
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
 from plasmacloud.vmc.model import records
+from support.cli import PLASMA, Cli
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until
 
 KERNEL = os.environ.get("PLASMA_TEST_KERNEL", "")
 SLOW_S = 600.0
@@ -81,16 +82,13 @@ def emulated_machine(directory: Path, endpoint: str, pool_port: int) -> ManagedP
     return ManagedProcess("machine", argv, log_path=directory / "machine.log", env=qemu.full_environment())
 
 
-@pytest.mark.extended
+@pytest.mark.release("nested-kvm")
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(not KERNEL, reason="PLASMA_TEST_KERNEL does not name an unpacked Debian kernel")
 def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "plasmacloud", "--endpoints", store.endpoints[0]]
+    command = [*PLASMA, "--endpoints", store.endpoints[0]]
 
-    def plasma(*arguments: str) -> str:
-        done = subprocess.run([*command, *arguments], capture_output=True, text=True, timeout=SLOW_S, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+    plasma = Cli("--endpoints", store.address, "--timeout", "60s").ok
 
     def newest() -> Tick:
         disks = list((tmp_path / "pool" / "disks").glob("clock-*.raw"))
@@ -98,7 +96,9 @@ def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path:
 
     def ticks_on(host: str, boot: int) -> None:
         before = newest().counter
-        eventually(f"it ticks on {host}", lambda: newest().counter > before + 5 and newest().boot == boot, SLOW_S)
+        wait_until(
+            lambda: newest().counter > before + 5 and newest().boot == boot, f"it ticks on {host}", timeout=SLOW_S
+        )
         assert json.loads(plasma("vm", "show", "clock", "-o", "json"))["host"] == host
 
     (port,) = free_ports(1)
@@ -108,12 +108,12 @@ def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path:
     machine = emulated_machine(shared, store.endpoints[0], port)
     with (
         running(ManagedProcess("pool", serve, log_path=tmp_path / "pool.log"), machine),
-        SyncClient(store.endpoints) as client,
+        SyncClient(store.endpoints, timeout=DEADLINE_S) as client,
     ):
-        eventually(
-            "the hosts are there",
+        wait_until(
             lambda: len(client.get(records.HOSTS, prefix=True).kvs) == 2 or not machine.running,
-            SLOW_S,
+            "the hosts are there",
+            timeout=SLOW_S,
         )
         hosts = [records.decode_record(kv.value, records.HostRecord) for kv in client.get(records.HOSTS, prefix=True)]
         assert [host.accelerator for host in hosts] == ["kvm", "kvm"], machine.log_path.read_text()

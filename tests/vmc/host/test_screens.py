@@ -3,16 +3,17 @@
 import re
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from host_rig import World, eventually
+from host_rig import World
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.model.records import RunState
+from support.cli import PLASMA
+from support.wait import DEADLINE_S, wait_until
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -23,7 +24,7 @@ def world(shared_world: World) -> World:
 
 
 def plasma(world: World, *words: str) -> list[str]:
-    return [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(world.store.endpoints), "vm", *words]
+    return [*PLASMA, "--endpoints", world.store.address, "vm", *words]
 
 
 def test_viewers_and_pictures(world: World, tmp_path: Path) -> None:
@@ -33,10 +34,10 @@ def test_viewers_and_pictures(world: World, tmp_path: Path) -> None:
     viewing = ManagedProcess("screen", plasma(world, "screen", world.vm), log_path=tmp_path / "screen.log")
     viewing.start()
     try:
-        told = eventually("it names a port", lambda: re.search(r"at 127\.0\.0\.1:(\d+);", viewing.log_path.read_text()))
+        told = wait_until(lambda: re.search(r"at 127\.0\.0\.1:(\d+);", viewing.log_path.read_text()), "it names a port")
         for _ in range(2):
             with (
-                socket.create_connection(("127.0.0.1", int(told[1])), timeout=20) as viewer,
+                socket.create_connection(("127.0.0.1", int(told[1])), timeout=DEADLINE_S) as viewer,
                 viewer.makefile("rb") as said,
             ):
                 assert said.read(12) == b"RFB 003.008\n"
@@ -61,6 +62,6 @@ def test_a_vm_without_a_screen_has_no_video_card(world: World) -> None:
     with pytest.raises(InvalidStatus) as refused:
         connect(f"ws://{world.host.console}/v1/vms/{world.vm}/screen", proxy=None)
     assert refused.value.response.status_code == 404
-    told = subprocess.run(plasma(world, "screen", world.vm), capture_output=True, check=False, timeout=60)
+    told = subprocess.run(plasma(world, "screen", world.vm), capture_output=True, check=False, timeout=DEADLINE_S)
     assert b"clock has no screen" in told.stderr
     assert b"plasma vm set clock --screen" in told.stderr

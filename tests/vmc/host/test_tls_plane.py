@@ -3,14 +3,10 @@
 import asyncio
 import json
 import os
-import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from host_rig import accelerator_proof, eventually, qemu_or_skip
-from test_host_drain import running
+from host_rig import accelerator_proof, qemu_or_skip, running
 
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -20,6 +16,9 @@ from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.service.requests.rename import rename
 from plasmacloud.vmc.storage.nbd import PULSE, describe
 from plasmacloud.vmc.storage.tls import PoolTls
+from support.cli import PLASMA, invoke
+from support.store import ChainFire
+from support.wait import wait_until
 
 MACHINES = ("n1", "h1", "h2", "a", "b")
 
@@ -43,14 +42,13 @@ def environment(pki: Path, name: str, store: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
     qemu = qemu_or_skip()
-    client, peer, *ports = free_ports(7)
-    store = f"127.0.0.1:{client}"
+    ports, chainfire = free_ports(5), ChainFire(tmp_path, flags=["--tls", pki])
+    store = chainfire.address
 
     def program(name: str, *arguments: str) -> ManagedProcess:
-        argv = [sys.executable, "-m", "plasmacloud", *arguments]
+        argv = [*PLASMA, *arguments]
         return ManagedProcess(name, argv, log_path=tmp_path / f"{name}.log", env=environment(pki, name, store))
 
     def host(name: str, port: int) -> ManagedProcess:
@@ -64,11 +62,9 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         return program(name, "pool", "serve", "--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}")
 
     def plasma(*arguments: str, exit_code: int | None = 0) -> str:
-        argv = [sys.executable, "-m", "plasmacloud", *arguments]
-        operator = environment(pki, "operator", store)
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False, env=operator)
-        assert exit_code in (None, done.returncode), done.stderr
-        return done.stdout + done.stderr
+        result = invoke("--timeout", "60s", *arguments, env=environment(pki, "operator", store))
+        assert exit_code in (None, result.exit_code), (result.output, result.exception)
+        return result.output
 
     async def rename_clock() -> None:
         async with Client([store], tls=ClientTls(TlsFiles.of(pki, "operator"))) as client:
@@ -79,17 +75,13 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         state = read_disk(disks[0]).state if disks else None
         return 0 if state is None else state.counter
 
-    member = ["chainfire", "serve", "--name", "n1", "--data-dir", str(tmp_path / "n1"), "--tls", str(pki)]
-    member += ["--listen-client", store, "--listen-peer", f"127.0.0.1:{peer}"]
-    member += ["--initial-cluster", f"n1=127.0.0.1:{peer}"]
     first, second = pool("a", ports[0]), pool("b", ports[1])
     hosts = {name: host(name, port) for name, port in zip(("h1", "h2", "h3"), ports[2:], strict=True)}
-    store_member = program("n1", *member)
-    with running(store_member, first, *hosts.values()):
-        eventually("the pool is there", lambda: "ticker" in plasma("pool", "list", exit_code=None))
-        eventually("the hosts are there", lambda: plasma("host", "list").count(" ready ") == 3)
+    with chainfire, running(first, *hosts.values()):
+        wait_until(lambda: "ticker" in plasma("pool", "list", exit_code=None), "the pool is there")
+        wait_until(lambda: plasma("host", "list").count(" ready ") == 3, "the hosts are there")
         plasma("vm", "launch", "ticker", "clock")
-        eventually("it ticks", lambda: counter("a") > 5)
+        wait_until(lambda: counter("a") > 5, "it ticks")
         assert "h3 has no certificate, and the disk requires TLS" in plasma("vm", "show", "clock")
         assert asyncio.run(describe(f"127.0.0.1:{ports[0]}", PULSE, PoolTls())) is None, "plain text is refused"
         assert "T0000" in plasma("vm", "console", "clock", "--log")
@@ -99,25 +91,25 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         assert (credentials / "client-key.pem").read_bytes() != (pki / f"{here}.key").read_bytes()
         authority = (pki / "ca.crt").read_bytes()
         (pki / "ca.crt").write_bytes(authority + b"\n")
-        eventually("it follows the CA file", lambda: "reconnecting guest" in (tmp_path / f"{here}.log").read_text())
+        wait_until(lambda: "reconnecting guest" in (tmp_path / f"{here}.log").read_text(), "it follows the CA file")
         before = counter("a")
-        eventually("it ticks on", lambda: counter("a") > before + 5)
+        wait_until(lambda: counter("a") > before + 5, "it ticks on")
 
-        store_member.signal(signal.SIGSTOP)
-        eventually("the lease is lost", lambda: "has lost its lease" in (tmp_path / f"{here}.log").read_text())
+        chainfire.freeze(*chainfire.nodes)
+        wait_until(lambda: "has lost its lease" in (tmp_path / f"{here}.log").read_text(), "the lease is lost")
         before = counter("a")
-        eventually("it runs on grants", lambda: counter("a") > before + 5)
-        store_member.signal(signal.SIGCONT)
-        eventually(
-            "the hosts are back",
+        wait_until(lambda: counter("a") > before + 5, "it runs on grants")
+        chainfire.thaw(*chainfire.nodes)
+        wait_until(
             lambda: all((tmp_path / f"{name}.log").read_text().count("the host has its lease") > 1 for name in hosts),
+            "the hosts are back",
         )
-        eventually("the pool is back", lambda: "ticker" in plasma("pool", "list", exit_code=None))
+        wait_until(lambda: "ticker" in plasma("pool", "list", exit_code=None), "the pool is back")
 
         plasma("vm", "migrate", "clock", "--to", "h3", exit_code=1)
         plasma("vm", "migrate", "clock")
         before = counter("a")
-        eventually("it ticks elsewhere", lambda: counter("a") > before + 5)
+        wait_until(lambda: counter("a") > before + 5, "it ticks elsewhere")
 
         host_keys = {(pki / f"{name}.key").read_bytes() for name in ("h1", "h2")}
         guest_keys = {key.read_bytes() for key in tmp_path.glob("h?/guest-tls/*/*-key.pem")}
@@ -128,21 +120,21 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
         plasma("image", "create", "base", "--from-vm", "clock", "--snapshot", "early")
         plasma("vm", "launch", "ticker", "other")  # so that two resyncs begin together
         with running(second):
-            eventually("both disks are in sync", lambda: "2, 2 in sync" in plasma("pool", "list"))
+            wait_until(lambda: "2, 2 in sync" in plasma("pool", "list"), "both disks are in sync")
             assert "resync failed" not in (tmp_path / "a.log").read_text()
-            eventually("the image follows", (tmp_path / "b" / "images" / "base.volume").exists)
-            eventually("the snapshot follows", lambda: any((tmp_path / "b" / "snapshots").glob("*[!w]/root.raw")))
+            wait_until((tmp_path / "b" / "images" / "base.volume").exists, "the image follows")
+            wait_until(lambda: any((tmp_path / "b" / "snapshots").glob("*[!w]/root.raw")), "the snapshot follows")
             plasma("vm", "stop", "clock", "--force")
             asyncio.run(rename_clock())
             plasma("vm", "launch", "ticker", "clock", "--stopped")  # The old name is free again.
             before = counter("a")
             plasma("vm", "start", "watch")
-            eventually("it ticks under its new name", lambda: counter("a") > before + 5)
+            wait_until(lambda: counter("a") > before + 5, "it ticks under its new name")
             assert "early" in plasma("vm", "snapshot", "list", "watch")
-            eventually("it is protected again", lambda: "in sync on" in plasma("vm", "show", "watch"))
+            wait_until(lambda: "in sync on" in plasma("vm", "show", "watch"), "it is protected again")
             before = counter("a")
             first.kill()
-            eventually("it goes on from the second copy", lambda: counter("b") > before + 20)
+            wait_until(lambda: counter("b") > before + 20, "it goes on from the second copy")
             log = read_disk(next((tmp_path / "b" / "disks").glob("clock-*.raw")))
             assert find_flaws(log) == ()
             assert max(tick.boot for tick in log.ring) == 2, "only the rename has restarted it"

@@ -6,11 +6,12 @@ import struct
 from ipaddress import ip_address
 
 import pytest
-from host_rig import eventually, qemu_or_skip
+from host_rig import qemu_or_skip
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.qemu.user_net import DEFAULT_SUBNET, filter_user_networks, frame_filter
 from plasmacloud.vmc.sandbox import open_filtered_pair, sandbox_command
+from support.wait import DEADLINE_S, wait_until
 
 ICMP, TCP, UDP, ICMPV6 = 1, 6, 17, 58
 MAC = bytes.fromhex("525400123456")
@@ -90,12 +91,12 @@ def test_qemu_reaches_a_loopback_server_only_without_the_filter(tmp_path, filter
     process = ManagedProcess("qemu", command, log_path=tmp_path / "qemu.log", env=qemu.full_environment())
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as nic, socket.socket(type=socket.SOCK_DGRAM) as server:
         nic.bind(f"{tmp_path}/t")
-        nic.settimeout(60)
+        nic.settimeout(DEADLINE_S)
         server.bind(("127.0.0.1", 0))
         server.setblocking(False)
         process.start()
         try:
-            eventually("QEMU listens", (tmp_path / "q").exists, 60)
+            wait_until((tmp_path / "q").exists, "QEMU listens")
             for data in (*(frame(each, server.getsockname()[1]) for each in LOOPBACK), WHO_HAS_GATEWAY):
                 nic.sendto(data, f"{tmp_path}/q")
             while nic.recv(2000)[12:22] != struct.pack(">HHHBBH", 0x806, 1, 0x800, 6, 4, 2):

@@ -15,6 +15,7 @@ from plasmacloud.vmc.network import dhcp
 from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
 from plasmacloud.vmc.network.dhcp import answer, is_from_server
 from plasmacloud.vmc.network.switch import Switch
+from support.wait import DEADLINE_S
 
 CARD = bytes.fromhex("525400aabbcc")
 ADDRESS = bytes((10, 0xAA, 0xBB, 0xCC))
@@ -98,7 +99,7 @@ def test_a_client_that_is_not_ours_understands_it(kernel_guest: Callable[..., tu
         switch.apply(SwitchSpec(guests=(NicLink("g1", "lan"),)))
         words = kernel_guest("g1", CARD.hex(":"), "-", *client)
         asking = await asyncio.create_subprocess_exec(*words, stdout=subprocess.PIPE)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             said, _ = await asking.communicate()
         switch.apply(SwitchSpec())
         return said

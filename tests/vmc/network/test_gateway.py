@@ -13,9 +13,10 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
 from plasmacloud.vmc.network.gateway import GatewayConfig
 from plasmacloud.vmc.network.switch import Switch
+from support.cli import PLASMA
+from support.wait import DEADLINE_S
 
 ADDRESS = "10.0.0.7"
-DEADLINE_S = 60.0
 
 
 async def ask(port: int) -> tuple[str, bytes]:
@@ -44,9 +45,7 @@ def test_a_port_of_a_guest_is_reached_from_its_host(
         "--net",
         "--mount",
         *("sh", "-c", f'{prepare} && exec "$@"', "sh"),
-        sys.executable,
-        "-m",
-        "plasmacloud",
+        *PLASMA,
         "host",
         "gateway",
     ]

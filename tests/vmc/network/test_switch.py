@@ -14,9 +14,9 @@ from plasmacloud.vmc.network import guest_port
 from plasmacloud.vmc.network.control_protocol import NicLink, PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.tunnel import WAITING_BYTES as TUNNEL_BYTES
+from support.wait import DEADLINE_S
 
 EVERYBODY = b"\xff" * 6
-DEADLINE_S = 20.0
 _ROOM = guest_port.WAITING_BYTES // 1500  # frames
 
 

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from running_plane import Store
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosed, InvalidStatus
@@ -23,6 +22,8 @@ from plasmacloud.vmc.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import HostRecord, Owner, Phase, VmSpec, encode_record
+from support.store import Store
+from support.wait import DEADLINE_S
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 
@@ -71,8 +72,8 @@ async def _relay(store: Store, directory: Path) -> AsyncIterator[Relay]:
     pki.issue(directory, "n1", ["127.0.0.1"])
     files = TlsFiles.of(directory, "n1")
     async with contextlib.AsyncExitStack() as stack:
-        await stack.enter_async_context(asyncio.timeout(120))
-        client = await stack.enter_async_context(Client(store.endpoints))
+        await stack.enter_async_context(asyncio.timeout(DEADLINE_S))
+        client = await stack.enter_async_context(Client(store.endpoints, timeout=DEADLINE_S))
         listener = stack.enter_context(bind(Address("127.0.0.1", 0)))
         address = Address(*listener.getsockname())
         relay = Relay(

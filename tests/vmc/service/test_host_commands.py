@@ -3,7 +3,6 @@
 import json
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +12,8 @@ import pytest
 from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
+from support.cli import PLASMA
+from support.wait import DEADLINE_S
 
 
 def hosts(plasma: Plasma) -> dict[str, tuple[str, list[str]]]:
@@ -155,7 +156,7 @@ def test_a_host_that_does_not_exist(plane: RunningPlane, plasma: Plasma, command
 
 def while_draining(said: Path, act: Callable[[subprocess.Popen[bytes]], object]) -> tuple[int, list[str]]:
     """Do something while the command waits for the VM a; its exit code, and what it said."""
-    argv = [sys.executable, "-m", "plasmacloud", "host", "drain", "h1"]
+    argv = [*PLASMA, "host", "drain", "h1"]
     with said.open("wb") as file, subprocess.Popen(argv, stderr=file, start_new_session=True) as draining:
         try:
             deadline_s = time.monotonic() + 30
@@ -163,7 +164,7 @@ def while_draining(said: Path, act: Callable[[subprocess.Popen[bytes]], object])
                 assert time.monotonic() < deadline_s
                 time.sleep(0.02)
             act(draining)
-            return draining.wait(30), said.read_text().strip().splitlines()
+            return draining.wait(DEADLINE_S), said.read_text().strip().splitlines()
         finally:
             draining.kill()
 

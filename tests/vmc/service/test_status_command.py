@@ -6,32 +6,28 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
-from running_plane import ChainFire, Plasma, RunningPlane
+from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.logging import kept_events
-from plasmacloud.cli.main import cli
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Phase
+from support.cli import invoke
+from support.store import ChainFire
 
 
 @pytest.fixture
 def three_members(tmp_path: Path) -> Iterator[tuple[RunningPlane, Plasma]]:
     """A store that can lose a member, hosts of 1000 MiB, and the command line."""
-    store = ChainFire(tmp_path, 3)
-    try:
-        store.start()
+    with ChainFire(tmp_path, 3) as store:
         running = RunningPlane(store.endpoints)
         with kept_events():
             running.start()
             try:
-                endpoints = ",".join(store.endpoints)
-                yield running, lambda *argv: CliRunner().invoke(cli, ["--endpoints", endpoints, *argv])
+                endpoints = store.address
+                yield running, lambda *argv: invoke("--endpoints", endpoints, *argv)
             finally:
                 running.stop()
-    finally:
-        store.stop()
 
 
 @pytest.mark.slow

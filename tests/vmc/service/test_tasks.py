@@ -2,14 +2,13 @@
 
 import json
 
-from click.testing import CliRunner
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.cli.main import cli
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.tasks import find_tasks
+from support.cli import invoke
 
 
 def tasks(cluster):
@@ -33,7 +32,7 @@ def test_a_migration_is_one_task_to_its_end_and_cannot_be_cancelled_once_it_is_c
 
 def test_a_start_that_finds_no_room_is_listed_watched_and_cancelled(plane, vm_store) -> None:
     def plasma(*words):
-        return CliRunner().invoke(cli, ["--endpoints", ",".join(vm_store.endpoints), *words])
+        return invoke("--endpoints", vm_store.address, *words)
 
     plasma("vm", "launch", "ticker", "huge", "--memory", "100GiB", "--no-wait")
     assert [task["id"] for task in json.loads(plasma("task", "list", "-o", "json").stdout)] == ["start/huge"]

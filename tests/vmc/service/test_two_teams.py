@@ -14,7 +14,7 @@ from typing import Any, get_args
 import httpx
 import msgspec
 import pytest
-from running_plane import Plasma, Store
+from running_plane import Plasma
 from scripted_plane import ScriptedPlane
 
 from plasmacloud.base.address import Address
@@ -38,6 +38,8 @@ from plasmacloud.vmc.model.devices import BASE_FEATURE
 from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
+from support.store import Store
+from support.wait import DEADLINE_S
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 
@@ -57,7 +59,7 @@ class Cloud:
 
     async def send(self, user: str, method: str, path: str, body: object = None, **headers: str) -> httpx.Response:
         headers["authorization"] = f"Bearer {self._tokens[user]}"
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             return await self._http.request(method, path, json=body, headers=headers)
 
     async def ok(self, user: str, method: str, path: str, body: object = None) -> Any:
@@ -105,7 +107,7 @@ async def _add_people(client: Client) -> dict[str, str]:
 
 @contextlib.asynccontextmanager
 async def _cloud(store: Store) -> AsyncIterator[Cloud]:
-    async with Client(store.endpoints) as client:
+    async with Client(store.endpoints, timeout=DEADLINE_S) as client:
         await client.delete("/", prefix=True)
         tokens = await _add_people(client)
         async with ScriptedPlane(client, lease_s=30) as plane, open_verifier(client) as verifier:
@@ -190,7 +192,7 @@ async def test_events_are_those_of_the_own_project(cloud: Cloud) -> None:
         assert (await anext(events)).event == "live"
         await vms.launch(cloud.client, "ticker", "first@zebra")
         await vms.launch(cloud.client, "ticker", "second@shop")
-        async with asyncio.timeout(50):
+        async with asyncio.timeout(DEADLINE_S):
             async for event in events:
                 assert b"zebra" not in (event.data or b"")
                 if b"runs on" in (event.data or b""):
@@ -305,7 +307,9 @@ async def test_quotas_refuse_growth_and_allow_shrinking(cloud: Cloud) -> None:
 @pytest.mark.parametrize("limit", ["quota", "overcommit"])
 def test_concurrent_requests_cannot_exceed_a_limit(vm_store: Store, limit: str) -> None:
     async def launch(number: int) -> None:
-        async with Client(vm_store.endpoints) as client:  # Requests that share a client would take turns.
+        async with Client(
+            vm_store.endpoints, timeout=DEADLINE_S
+        ) as client:  # Requests that share a client would take turns.
             await client.get(records.VMS)
             await ready.wait()
             await vms.launch(client, "debian@default", f"vm{number}@shop", running=False)

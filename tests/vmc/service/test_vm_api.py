@@ -4,7 +4,6 @@ import json
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,11 +12,14 @@ from typing import Any, NamedTuple
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from running_plane import Etcd, Plasma, RunningPlane, Store
+from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import ManagedProcess, free_ports
+from support.cli import PLASMA
+from support.store import Etcd, Store
+from support.wait import DEADLINE_S
 
 PROBES = ("/livez", "/readyz")
 LARGE = {"image": "ticker", "cloud_init": {"user_data": "#" * 70_000}}
@@ -36,8 +38,8 @@ class Api:
     def __init__(self, store: Store, directory: Path, *flags: str, scheme: str = "http") -> None:
         (port,) = free_ports(1)
         self.url = f"{scheme}://127.0.0.1:{port}"
-        argv = [sys.executable, "-m", "plasmacloud", "vm", "serve", "--listen", f"127.0.0.1:{port}"]
-        argv += ["--endpoints", ",".join(store.endpoints), *flags]
+        argv = [*PLASMA, "vm", "serve", "--listen", f"127.0.0.1:{port}"]
+        argv += ["--endpoints", store.address, *flags]
         self.process = ManagedProcess("api", argv, log_path=directory / "api.log")
 
     def start(self) -> None:
@@ -141,8 +143,8 @@ def test_what_happens_is_told_as_it_does(plane: RunningPlane, vm_store: Store, t
             assert {(each["kind"], each["name"]) for each in told} == {("vm", "web1")}
             assert told[0]["what"] == "is launched from ticker"
             api.process.signal(signal.SIGTERM)
-            assert listening.wait(20) == 0, "the stream has come to its end"
-            assert api.process.wait(20.0) == 0
+            assert listening.wait(DEADLINE_S) == 0, "the stream has come to its end"
+            assert api.process.wait(DEADLINE_S) == 0
         finally:
             listening.kill()
             api.process.stop()
@@ -206,8 +208,8 @@ def test_who_waits_when_the_server_ends_is_answered_first(plane: RunningPlane, v
             waiting = thread.submit(api.curl, "PUT", "/v1/vms/big?wait=1h", {"image": "ticker", "memory_mib": 5000})
             plane.do(lambda plane: plane.until(lambda now: "big" in now.vms and now.vms["big"].owner is not None))
             api.process.signal(signal.SIGTERM)
-            assert waiting.result(60).status == 202
-        assert api.process.wait(20.0) == 0
+            assert waiting.result(DEADLINE_S).status == 202
+        assert api.process.wait(DEADLINE_S) == 0
     finally:
         api.process.stop()
 

@@ -3,7 +3,6 @@
 import json
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,8 @@ from running_plane import Plasma, RunningPlane
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.service.vm_state import state_of
+from support.cli import PLASMA
+from support.wait import DEADLINE_S
 
 
 def vm(plasma: Plasma, name: str) -> dict[str, Any]:
@@ -163,13 +164,13 @@ def test_who_interrupts_a_command_hears_that_the_order_stands(
     plane: RunningPlane, plasma: Plasma, tmp_path: Path
 ) -> None:
     said = tmp_path / "said"
-    argv = [sys.executable, "-m", "plasmacloud", "vm", "launch", "ticker", "big", "--memory", "5GiB"]
+    argv = [*PLASMA, "vm", "launch", "ticker", "big", "--memory", "5GiB"]
     with said.open("wb") as file, subprocess.Popen(argv, stderr=file, start_new_session=True) as launching:
         try:
             _until(said, "is waiting: no host has capacity")
         finally:
             launching.send_signal(signal.SIGINT)
-            launching.wait(10)
+            launching.wait(DEADLINE_S)
     assert launching.returncode == ExitCode.INTERRUPTED
     assert "the request for big continues in the background; see `plasma vm show big`" in said.read_text()
 
@@ -254,7 +255,7 @@ def test_words_of_others_do_not_reach_the_terminal_as_they_are(plane: RunningPla
 def test_watching_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     plasma("vm", "launch", "ticker", "web1")
     said = tmp_path / "said"
-    argv = [sys.executable, "-m", "plasmacloud", "vm", "list", "--watch"]
+    argv = [*PLASMA, "vm", "list", "--watch"]
     with said.open("wb") as file, subprocess.Popen(argv, stdout=file, start_new_session=True) as watching:
         try:
             _until(said, "web1  running")
@@ -262,7 +263,7 @@ def test_watching_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path
             _until(said, "runs on h2")
         finally:
             watching.send_signal(signal.SIGINT)
-            watching.wait(10)
+            watching.wait(DEADLINE_S)
     lines = [line.split(maxsplit=1)[1] for line in said.read_text().splitlines()[2:]]
     assert lines[0] == "host  h1            has lost its lease"
     assert lines[1] == "vm    web1          host lost: generation 2 goes to h2"

@@ -6,12 +6,13 @@ from typing import Any, cast
 
 import msgspec
 import pytest
-from running_plane import Store
 
 from plasmacloud.client import Client, OutcomeUnknown, Txn, TxnResult, Unavailable
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, Phase, PoolRecord, VmSpec, encode_record
 from plasmacloud.vmc.service import vms
+from support.store import Store
+from support.wait import DEADLINE_S
 
 
 class Unlucky:
@@ -45,7 +46,7 @@ class Unlucky:
 
 def on(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with Client(store.endpoints) as client:
+        async with Client(store.endpoints, timeout=DEADLINE_S) as client:
             await client.put(records.POOLS + "default", encode_record(PoolRecord(name="default", address="a:1")))
             await work(client)
 

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 import pytest
-from etcd_process import Etcd
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.qemu_programs import find_qemu
+from support.store import Etcd
 
 
 @pytest.fixture(scope="module")
@@ -15,9 +15,5 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         find_qemu()
     except ConfigError as error:
         pytest.skip(str(error))
-    server = Etcd(tmp_path_factory.mktemp("store"))
-    try:
-        server.start()
+    with Etcd(tmp_path_factory.mktemp("store")) as server:
         yield server.endpoints[0]
-    finally:
-        server.stop()

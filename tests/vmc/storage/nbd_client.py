@@ -6,6 +6,8 @@ import struct
 from types import TracebackType
 from typing import Self
 
+from support.wait import DEADLINE_S
+
 SECTOR = 512
 _READ, _WRITE, _FLUSH, _TRIM, _WRITE_ZEROES = 0, 1, 3, 4, 6
 
@@ -80,7 +82,7 @@ class NbdClient:
 
     async def _read(self, count: int) -> bytes:
         try:
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 return await self._reader.readexactly(count)
         except (asyncio.IncompleteReadError, ConnectionError) as gone:
             raise Gone(f"{self._export.decode()} is not there") from gone
@@ -101,7 +103,7 @@ class Guest:
         await self.leave()
 
     async def write(self, sector: int, data: bytes) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             while True:
                 try:
                     if self._client is None:

@@ -1,18 +1,19 @@
 """Servers of a pool, and their store as the controller and the hosts use it."""
 
 import asyncio
-import sys
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
+
+from nbd_client import NbdClient
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
+    IMAGE_SERVERS,
     OWNERS,
     VMS,
     Copies,
@@ -20,12 +21,15 @@ from plasmacloud.vmc.model.records import (
     Owner,
     Phase,
     VmSpec,
+    Volume,
     decode_record,
     disk_name,
     encode_record,
 )
+from support.cli import PLASMA, Cli
+from support.wait import DEADLINE_S, wait_until_async
 
-WITHIN_S = 30.0
+VOLUME_BYTES = 16 << 20
 UUID = "0123456789abcdef"
 
 
@@ -60,10 +64,10 @@ class Pool:
             seen[:] = [] if found is None else [decode_record(found.value, Copies)]
             return seen[0] if seen and suits(seen[0]) else None
 
-        return await wait_for(look, lambda: f"{self.log()}\nlast seen: {seen}")
+        return await wait_until_async(look, explain=lambda: f"{self.log()}\nlast seen: {seen}")
 
     def server(self, *more: str) -> ManagedProcess:
-        argv = [sys.executable, "-m", "plasmacloud", "pool", "serve", "--endpoints", self.client.endpoints[0]]
+        argv = [*PLASMA, "pool", "serve", "--endpoints", self.client.endpoints[0]]
         argv += ["--data-dir", str(self.directory / "pool"), "--listen", self.address, *more]
         return ManagedProcess("pool", argv, log_path=self.directory / "pool.log")
 
@@ -86,7 +90,7 @@ class Pool:
             export = None if found is None else decode_record(found.value, Export)
             return export if export is not None and suits(export) else None
 
-        return await wait_for(look, lambda: f"{self.log()}\nno such record")
+        return await wait_until_async(look, explain=lambda: f"{self.log()}\nno such record")
 
     async def proof(self, name: str, generation: int) -> Export:
         return await self.export(name, lambda export: export.generation == generation)
@@ -95,21 +99,10 @@ class Pool:
         return self.directory / "pool" / "disks" / f"{name}-{UUID[:8]}.raw"
 
 
-T = TypeVar("T")
-
-
-async def wait_for(look: Callable[[], Awaitable[T | None]], why: Callable[[], str]) -> T:
-    deadline = time.monotonic() + WITHIN_S
-    while not (found := await look()):
-        assert time.monotonic() < deadline, why()
-        await asyncio.sleep(0.01)
-    return found
-
-
 @asynccontextmanager
 async def serving(store: str, directory: Path) -> AsyncIterator[Pool]:
     """A pool that serves, on an empty store."""
-    async with Client([store]) as client:
+    async with Client([store], timeout=DEADLINE_S) as client:
         await client.delete("/", prefix=True)
         pool = Pool(client, directory)
         pool.process.start()
@@ -162,3 +155,50 @@ class Wire:
         finally:
             await self.whole.wait()  # nor is it heard that the other end hangs up
             writer.close()
+
+
+@asynccontextmanager
+async def two_servers(
+    store: str, directory: Path, wire: Wire | None = None, **spec: object
+) -> AsyncIterator[tuple[Pool, Pool]]:
+    """Yield the primary and the secondary of the VM ``web``, in sync. They replicate through ``wire``, if given."""
+    async with serving(store, directory) as first:
+        await first.spec("web", **spec)
+        await first.owner("web", 1)
+        await first.proof("web", 1)
+        second = first.second("" if wire is None else wire.address)
+        if wire is not None:
+            wire.target = second.address
+        second.process.start()
+        try:
+            await first.copies("web", lambda copies: copies.in_sync)
+            yield first, second
+        finally:
+            second.process.stop()
+            print(first.log(), second.log(), sep="\n---\n")  # shown when the test fails
+
+
+@asynccontextmanager
+async def replicated(store, directory, size_bytes=VOLUME_BYTES):
+    """Like `two_servers`, but the VM has a second volume, and both servers are ready to serve snapshots."""
+    volumes = (Volume(name="data", size_bytes=size_bytes),)
+    async with two_servers(store, directory, disk_bytes=size_bytes, volumes=volumes) as (first, second):
+
+        async def both_registered():
+            return (await first.client.get(IMAGE_SERVERS, prefix=True)).count == 2
+
+        await wait_until_async(both_registered, explain=second.log)
+        yield first, second
+
+
+@asynccontextmanager
+async def guest(pool, vm="web", generation=1):
+    """Yield connections to the root and the data volume of a VM."""
+    export = await pool.export(vm, lambda export: export.generation == generation and export.name)
+    async with NbdClient(export.address, export.name) as root, NbdClient(export.address, f"{export.name}.data") as data:
+        yield root, data
+
+
+def plasma(pool: Pool, *arguments: str) -> str:
+    """Run a command that must succeed against the pool's store, and return its output."""
+    return Cli("--endpoints", pool.client.endpoints[0], "--timeout", "60s").ok(*arguments)

@@ -4,7 +4,7 @@ import asyncio
 import random
 
 import pytest
-from test_snapshot_pool import guest, replicated
+from pool_rig import guest, replicated
 
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination

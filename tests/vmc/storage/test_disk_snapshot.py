@@ -4,8 +4,7 @@ import asyncio
 import itertools
 
 from nbd_client import NbdClient
-from pool_rig import serving
-from test_replicated_pool import two_servers
+from pool_rig import serving, two_servers
 
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service.images import image_servers, receive_disk

@@ -10,13 +10,12 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
-from pool_rig import Pool, serving, wait_for
+from pool_rig import Pool, serving
 from test_image_unpacking import ova
 
 from plasmacloud.base.address import Address
@@ -26,18 +25,20 @@ from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, deco
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.images.provisioning import write_image
 from plasmacloud.vmc.storage.images.server import receiving_images
+from support.cli import PLASMA
+from support.wait import DEADLINE_S, wait_until_async
 
 DISK = ticker.IMAGE.ljust(5 << 20, b"\7")
 
 
 async def plasma(pool: Pool, *arguments: str | Path, data: bytes | None = None) -> subprocess.CompletedProcess[str]:
     """A command line, while the pool serves."""
-    argv = [sys.executable, "-m", "plasmacloud", "image", *map(str, arguments)]
+    argv = [*PLASMA, "image", *map(str, arguments)]
     env = {**os.environ, "PLASMA_ENDPOINTS": pool.client.endpoints[0]}
     process = await asyncio.create_subprocess_exec(
         *argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         out, said = await process.communicate(data)
     assert process.returncode is not None
     return subprocess.CompletedProcess(argv, process.returncode, out.decode(), said.decode())
@@ -58,7 +59,7 @@ async def servers(pool: Pool, number: int) -> None:
     async def look() -> bool:
         return (await pool.client.get(IMAGE_SERVERS, prefix=True)).count == number
 
-    await wait_for(look, pool.log)
+    await wait_until_async(look, explain=pool.log)
 
 
 def images(directory: Path) -> dict[str, int]:
@@ -130,7 +131,7 @@ def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
 
 def test_after_an_interrupt_nothing_is_left(store, tmp_path):
     async def work(pool: Pool) -> None:
-        argv = [sys.executable, "-m", "plasmacloud", "image", "import", "-", "--as", "x"]
+        argv = [*PLASMA, "image", "import", "-", "--as", "x"]
         env = {**os.environ, "PLASMA_ENDPOINTS": pool.client.endpoints[0]}
         process = await asyncio.create_subprocess_exec(*argv, env=env, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
         assert process.stdin is not None
@@ -139,16 +140,16 @@ def test_after_an_interrupt_nothing_is_left(store, tmp_path):
         async def look() -> bool:
             return any(size >= 4 << 20 for size in images(tmp_path).values())
 
-        await wait_for(look, pool.log)
+        await wait_until_async(look, explain=pool.log)
         process.send_signal(signal.SIGINT)
         process.stdin.close()
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             assert await process.wait() == ExitCode.INTERRUPTED
 
         async def look_again() -> bool:
             return not images(tmp_path)
 
-        await wait_for(look_again, pool.log)
+        await wait_until_async(look_again, explain=pool.log)
 
     with_pool(store, tmp_path, work)
 
@@ -161,7 +162,7 @@ def test_images_follow_new_and_returning_servers(store, tmp_path):
                     return images(tmp_path) == images(second.directory) == wanted
                 return False
 
-            await wait_for(look, lambda: pool.log() + second.log())
+            await wait_until_async(look, explain=lambda: pool.log() + second.log())
 
         (tmp_path / "pool" / "images" / "by-hand.img").write_bytes(DISK[:2048])
         assert (await plasma(pool, "import", "-", "--as", "early", data=DISK)).returncode == 0

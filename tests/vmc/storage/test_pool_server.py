@@ -3,17 +3,18 @@
 import asyncio
 import json
 import os
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 from nbd_client import Gone, NbdClient, is_open
-from pool_rig import UUID, WITHIN_S, serving, wait_for
+from pool_rig import UUID, serving
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.guests import ticker
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, POOLS, Phase, PoolRecord, decode_record
+from support.cli import PLASMA
+from support.wait import DEADLINE_S, wait_until_async
 
 
 def test_from_the_first_start_to_the_deletion(store, tmp_path):
@@ -77,11 +78,11 @@ def test_a_restart_opens_the_same_generation_also_without_the_store(store, tmp_p
             pool.process.kill()
             alone = pool.server("--endpoints", f"127.0.0.1:{free_ports(1)[0]}")
             alone.start()
-            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
+            await wait_until_async(lambda: is_open(pool.address, export.name), explain=pool.log)
             alone.kill()
 
             pool.process.start()
-            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
+            await wait_until_async(lambda: is_open(pool.address, export.name), explain=pool.log)
             await pool.owner("web", 4, "h2")
             assert (await pool.proof("web", 4)).closed == (export.name,)
             assert not await is_open(pool.address, export.name)
@@ -103,7 +104,7 @@ def test_a_directory_of_an_older_release_is_served_as_it_was(store, tmp_path):
             notes = {"vm": "web", "uuid": UUID, "generation": 3}
             pool.disk("web").with_suffix(".json").write_text(json.dumps(notes).ljust(512))
             pool.process.start()
-            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
+            await wait_until_async(lambda: is_open(pool.address, export.name), explain=pool.log)
             await pool.owner("web", 4, "h2")
             newer = await pool.proof("web", 4)
             assert newer.closed == (export.name,)
@@ -143,7 +144,7 @@ def test_one_server_of_a_pool_advertises_it(store, tmp_path):
                 found = (await pool.client.get(POOLS + "default")).first
                 return None if found is None else decode_record(found.value, PoolRecord)
 
-            record = await wait_for(registered, pool.log)
+            record = await wait_until_async(registered, explain=pool.log)
             assert (record.address, record.images) == (pool.address, ("ticker", "caller", "linux", "blank"))
             second = pool.server("--data-dir", str(tmp_path / "other"), "--listen", f"127.0.0.1:{free_ports(1)[0]}")
             second.start()
@@ -151,9 +152,9 @@ def test_one_server_of_a_pool_advertises_it(store, tmp_path):
             async def told() -> bool:
                 return "another server advertises the pool" in pool.log()
 
-            await wait_for(told, pool.log)
+            await wait_until_async(told, explain=pool.log)
             pool.process.stop()
-            await wait_for(lambda: after(registered, pool.address), pool.log)
+            await wait_until_async(lambda: after(registered, pool.address), explain=pool.log)
             second.stop()
 
     async def after(registered: Callable[[], Awaitable[PoolRecord | None]], address: str) -> bool:
@@ -172,10 +173,10 @@ def test_one_server_of_a_pool_advertises_it(store, tmp_path):
     ],
 )
 def test_flags_that_cannot_be_meant_are_refused(tmp_path, flags, said):
-    argv = [sys.executable, "-m", "plasmacloud", "pool", "serve", "--data-dir", str(tmp_path / "pool"), *flags]
+    argv = [*PLASMA, "pool", "serve", "--data-dir", str(tmp_path / "pool"), *flags]
     server = ManagedProcess("pool", argv, log_path=tmp_path / "log")
     server.start()
-    assert server.wait(WITHIN_S) == 6
+    assert server.wait(DEADLINE_S) == 6
     assert said in (tmp_path / "log").read_text()
     assert not (tmp_path / "pool").exists()
 

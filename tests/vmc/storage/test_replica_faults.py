@@ -8,13 +8,14 @@ import sys
 
 import pytest
 from nbd_client import SECTOR, Failed, Gone, Guest, NbdClient
-from pool_rig import Pool, serving, wait_for
+from pool_rig import Pool, serving
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.small_disk import SmallDisk, small_disks_problem
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+from support.wait import wait_until_async
 
 EXPORT = "web-01234567.g1"
 
@@ -171,7 +172,7 @@ def test_losing_the_secondary_at_any_step_of_a_full_resync_leaves_the_guest_writ
                     secondary.process.kill()
                     secondary.disk("web").unlink()
                     secondary.process.start()
-                    await wait_for(functools.partial(resyncs_exceed, resyncs), primary.log)
+                    await wait_until_async(functools.partial(resyncs_exceed, resyncs), explain=primary.log)
                     await asyncio.sleep(delay_s)
                 await primary.copies("web", lambda copies: copies.in_sync)
                 assert not any(writer.done() for writer in writers)

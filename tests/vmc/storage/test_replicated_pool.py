@@ -6,45 +6,16 @@ import filecmp
 import functools
 import os
 import signal
-import subprocess
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 from nbd_client import Failed, Gone, Guest, NbdClient
-from pool_rig import WITHIN_S, Pool, Wire, serving, wait_for
+from pool_rig import Pool, Wire, plasma, two_servers
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
 from plasmacloud.vmc.model.replica_status import read_replica_status
-
-
-@asynccontextmanager
-async def two_servers(
-    store: str, directory: Path, wire: Wire | None = None, **wishes: object
-) -> AsyncIterator[tuple[Pool, Pool]]:
-    """With the disk of the VM ``web`` in sync on both, served by the first. ``wire``: between them."""
-    async with serving(store, directory) as first:
-        await first.spec("web", **wishes)
-        await first.owner("web", 1)
-        await first.proof("web", 1)
-        second = first.second("" if wire is None else wire.address)
-        if wire is not None:
-            wire.target = second.address
-        second.process.start()
-        try:
-            await first.copies("web", lambda copies: copies.in_sync)
-            yield first, second
-        finally:
-            second.process.stop()
-            print(first.log(), second.log(), sep="\n---\n")  # shown when the test fails
-
-
-def plasma(pool: Pool, *arguments: str) -> str:
-    argv = [sys.executable, "-m", "plasmacloud", *arguments, "--endpoints", pool.client.endpoints[0]]
-    return subprocess.run(argv, capture_output=True, text=True, timeout=WITHIN_S, check=True).stdout
+from support.wait import DEADLINE_S, wait_until_async
 
 
 def test_it_is_said_whether_there_is_a_second_copy(store, tmp_path):
@@ -236,8 +207,9 @@ def test_a_replica_that_dies_while_it_catches_up_does_so_the_next_time(store, tm
                 for block in range(800):  # as many times 64 KiB are to be copied
                     await guest.write(4000 + 500 * block + life, b"alone %d" % life)
                 second.process.start()
-                await wait_for(
-                    functools.partial(copies_again, first, first.log().count("starting a replica resync")), first.log
+                await wait_until_async(
+                    functools.partial(copies_again, first, first.log().count("starting a replica resync")),
+                    explain=first.log,
                 )
                 writing = asyncio.create_task(write_on(guest, 1000))
                 await asyncio.sleep(delay_s)
@@ -280,7 +252,7 @@ def test_a_disk_is_deleted_on_both_also_when_one_comes_later(store, tmp_path):
             async def gone() -> bool:
                 return not (await first.client.get(COPIES, prefix=True)).kvs
 
-            await wait_for(gone, second.log)
+            await wait_until_async(gone, explain=second.log)
             assert not list((tmp_path / "pool" / "disks").iterdir())
             assert not list((tmp_path / "second" / "pool" / "disks").iterdir())
 
@@ -330,7 +302,7 @@ def test_a_disk_leaves_drained_hosts_under_a_guest_that_does_not_pause(store, tm
             for drained, other, to in (("a", "b", second), ("b", "a", first)) * 2:
                 await first.client.delete(DRAINS + other)
                 await first.client.put(DRAINS + drained, '{"disks": true}')
-                async with asyncio.timeout(WITHIN_S):
+                async with asyncio.timeout(DEADLINE_S):
                     while (export := await first.proof("web", 1)).address != to.address:
                         with contextlib.suppress(Gone, Failed, ConnectionError):
                             async with NbdClient(export.address, export.name) as guest:
@@ -364,7 +336,7 @@ def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp
                 for drained, other in (("a", "b"), ("b", "a")) * 3:
                     await first.client.delete(DRAINS + other)
                     await first.client.put(DRAINS + drained, '{"disks": true}')
-                    await wait_for(functools.partial(has_copy, first, other), first.log)
+                    await wait_until_async(functools.partial(has_copy, first, other), explain=first.log)
                 assert "internal error" not in first.log()
                 assert [each for each in writers if each.done()] == []
             finally:

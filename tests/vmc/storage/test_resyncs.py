@@ -14,8 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from nbd_client import Guest, NbdClient
-from pool_rig import serving, wait_for
-from test_replicated_pool import plasma, two_servers
+from pool_rig import plasma, serving, two_servers
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
@@ -25,6 +24,7 @@ from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from plasmacloud.vmc.service.images import image_servers, receive_disk
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.replication.membership import handed_to
+from support.wait import DEADLINE_S, wait_until_async
 
 EXPORT = "web-01234567.g1"
 MIB = 1 << 20
@@ -108,7 +108,7 @@ def test_an_interrupted_resync_leaves_the_old_replica_whole_and_an_operator_can_
                 resyncs = (await read_replica_status(first.client)).servers[first.server_name()].resyncs
                 return next((each for each in resyncs.values() if each.done_bytes >= 2 * MIB), None)
 
-            report = await wait_for(progress, first.log)
+            report = await wait_until_async(progress, explain=first.log)
             assert (report.to, report.total_bytes // MIB, report.left_s > 0) == (second.server_name(), 30, True)
             with pytest.raises(subprocess.CalledProcessError):
                 await asyncio.to_thread(plasma, first, "pool", "promote", "web", "--accept-data-loss")
@@ -118,7 +118,7 @@ def test_an_interrupted_resync_leaves_the_old_replica_whole_and_an_operator_can_
             async def is_gone():
                 return first.server_name() not in (await read_replica_status(first.client)).servers
 
-            await wait_for(is_gone, first.log)
+            await wait_until_async(is_gone, explain=first.log)
             with pytest.raises(subprocess.CalledProcessError):
                 await asyncio.to_thread(plasma, first, "pool", "promote", "web")
             await asyncio.to_thread(plasma, first, "pool", "promote", "web", "--accept-data-loss")
@@ -171,7 +171,9 @@ def test_a_replica_that_is_no_longer_wanted_is_deleted(store, tmp_path):
 def release_0_2(tmp_path_factory):
     """The command line prefix of release 0.2.0."""
     repository, folder = Path(__file__).parents[3], tmp_path_factory.mktemp("released")
-    archive = subprocess.run(["git", "-C", repository, "archive", "efec9cf", "src"], capture_output=True, timeout=60)
+    archive = subprocess.run(
+        ["git", "-C", repository, "archive", "efec9cf", "src"], capture_output=True, timeout=DEADLINE_S
+    )
     if archive.returncode:
         pytest.skip("the Git history with release 0.2.0 is not available")
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
@@ -221,7 +223,7 @@ def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_
                     await asyncio.to_thread(restart, pool, old=old)
                     copies = await first.copies("web", lambda now, then=copies: now.in_sync and now.epoch > then.epoch)
                 done.set()
-                await asyncio.wait_for(writer, 30)
+                await asyncio.wait_for(writer, DEADLINE_S)
                 data = first.disk("web").read_bytes()
                 assert len(acknowledged) > 5
                 assert [at for at, written in acknowledged.items() if not data.startswith(written, at * 512)] == []
@@ -255,7 +257,7 @@ def test_a_replaced_primary_offers_no_copy_of_its_outdated_replica(store, tmp_pa
                 )
 
             second.process.stop()
-            places = await wait_for(address, first.log)
+            places = await wait_until_async(address, explain=first.log)
             with (tmp_path / "copy").open("wb") as file, pytest.raises(ImageRefused):
                 await receive_disk(places, "web-01234567", file)
             assert (tmp_path / "copy").stat().st_size == 0

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 from nbd_client import NbdClient
-from pool_rig import Pool, serving, wait_for
+from pool_rig import Pool, serving
 
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.storage.shared_directory import mount_problem
+from support.wait import DEADLINE_S, wait_until_async
 
 
 @pytest.mark.parametrize(
@@ -46,9 +47,9 @@ def test_the_second_server_waits_for_a_frozen_one_and_replaces_a_dead_one(store,
 
             second.process.start()
             try:
-                await wait_for(lambda: says(f"{second.address} is on standby"), first.log)
+                await wait_until_async(lambda: says(f"{second.address} is on standby"), explain=first.log)
                 first.process.signal(signal.SIGSTOP)
-                await wait_for(lambda: says("is waiting for its lock"), first.log)
+                await wait_until_async(lambda: says("is waiting for its lock"), explain=first.log)
                 first.process.signal(signal.SIGCONT)
                 async with NbdClient(first.address, export.name) as guest:
                     await guest.write(20, b"still the only server")
@@ -77,7 +78,7 @@ def test_a_guest_does_not_go_on_with_a_disk_that_has_lost_what_was_in_memory(sto
             assert (told.name, told.writes_lost) == ("", True)
             await pool.owner("web", 3)
             assert (await pool.proof("web", 3)).name
-            assert pool.process.stop(30) == 0
+            assert pool.process.stop(DEADLINE_S) == 0
             assert json.loads(notes.read_text())["unflushed"] is None, "after a clean stop the machine may restart"
 
     asyncio.run(main())

@@ -7,23 +7,19 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 
 import aiohttp
 import msgspec
 import pytest
-from nbd_client import NbdClient
-from pool_rig import serving, wait_for
+from pool_rig import VOLUME_BYTES, guest, replicated
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.vmc.model.records import (
-    IMAGE_SERVERS,
     OWNERS,
     VMS,
     Owner,
     Phase,
     VmSpec,
-    Volume,
     decode_record,
     encode_record,
 )
@@ -32,40 +28,11 @@ from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots import copies, operations, rollback
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from support.cli import PLASMA, invoke
+from support.wait import wait_until_async
 
-SIZE = 16 << 20
-DATA = Volume(name="data", size_bytes=SIZE)
+SIZE = VOLUME_BYTES
 pytestmark = pytest.mark.extended
-
-
-@contextlib.asynccontextmanager
-async def replicated(store, directory, size_bytes=SIZE):
-    """Yield two servers with the two volumes of the VM ``web`` in sync. The first is the primary."""
-    async with serving(store, directory) as first:
-        await first.spec("web", disk_bytes=size_bytes, volumes=(Volume(name="data", size_bytes=size_bytes),))
-        await first.owner("web", 1)
-        await first.proof("web", 1)
-        second = first.second()
-        second.process.start()
-        try:
-            await first.copies("web", lambda copies: copies.in_sync)
-
-            async def both_registered():
-                return (await first.client.get(IMAGE_SERVERS, prefix=True)).count == 2
-
-            await wait_for(both_registered, second.log)
-            yield first, second
-        finally:
-            second.process.stop()
-            print(first.log(), second.log(), sep="\n---\n")
-
-
-@contextlib.asynccontextmanager
-async def guest(pool, vm="web", generation=1):
-    """Yield connections to the root and the data volume of a VM."""
-    export = await pool.export(vm, lambda export: export.generation == generation and export.name)
-    async with NbdClient(export.address, export.name) as root, NbdClient(export.address, f"{export.name}.data") as data:
-        yield root, data
 
 
 async def set_owner(pool, vm, generation, *, running):
@@ -79,22 +46,13 @@ async def set_owner(pool, vm, generation, *, running):
 
 
 async def plasma(pool, *arguments):
-    argv = [sys.executable, "-m", "plasmacloud", *map(str, arguments), "--endpoints", pool.client.endpoints[0]]
-    return await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True, timeout=60, check=False)
+    return await asyncio.to_thread(invoke, "--endpoints", pool.client.endpoints[0], "--timeout", "60s", *arguments)
 
 
 def saved(pool):
     """Return the contents of a server's snapshot files."""
     directory = pool.directory / "pool" / "snapshots"
     return {str(path.relative_to(directory)): path.read_bytes() for path in directory.glob("*/*.raw")}
-
-
-async def until(condition, pool):
-    async def look():
-        with contextlib.suppress(FileNotFoundError):  # A file was renamed meanwhile.
-            return condition()
-
-    await wait_for(look, pool.log)
 
 
 def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store, tmp_path):
@@ -136,11 +94,17 @@ def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store,
             third.process.start()
             try:
                 await first.copies("web", lambda copies: copies.synced and copies.synced[0] == third.server_name())
-                await until(lambda: len(saved(third)) == 4 and saved(third) == saved(second), third)
-                assert (await plasma(first, "vm", "snapshot", "delete", "web", "one")).returncode == 0
+                await wait_until_async(
+                    lambda: len(saved(third)) == 4 and saved(third) == saved(second),
+                    tolerate=FileNotFoundError,
+                    explain=third.log,
+                )
+                assert (await plasma(first, "vm", "snapshot", "delete", "web", "one")).exit_code == 0
                 listed = json.loads((await plasma(first, "vm", "snapshot", "list", "web", "-o", "json")).stdout)
                 assert [(each["name"], each["state"]) for each in listed] == [("two", "ready")]
-                await until(lambda: len(saved(third)) == len(saved(second)) == 2, third)
+                await wait_until_async(
+                    lambda: len(saved(third)) == len(saved(second)) == 2, tolerate=FileNotFoundError, explain=third.log
+                )
             finally:
                 third.process.stop()
 
@@ -154,7 +118,7 @@ def test_clones_images_and_exports(store, tmp_path):
             async with guest(first) as (root, data):
                 await data.write(0, b"QFI\xfb is not a header here")
                 await root.write(100, b"old")
-                assert (await plasma(first, "vm", "snapshot", "create", "web", "old")).returncode == 0
+                assert (await plasma(first, "vm", "snapshot", "create", "web", "old")).exit_code == 0
                 await root.write(100, b"new")
             done = await plasma(first, "vm", "clone", "web", "now", "--stopped")
             assert done.stdout.startswith("now is stopped"), done.stderr
@@ -163,9 +127,13 @@ def test_clones_images_and_exports(store, tmp_path):
 
             done = await plasma(first, "image", "create", "base", "--from-vm", "web", "--disk", "data")
             assert done.stdout.startswith("base: raw, 16.0 MiB"), done.stderr
-            await until((second.directory / "pool" / "images" / "base.volume").exists, second)
+            await wait_until_async(
+                (second.directory / "pool" / "images" / "base.volume").exists,
+                tolerate=FileNotFoundError,
+                explain=second.log,
+            )
             done = await plasma(first, "vm", "export-disk", "web", tmp_path / "out.qcow2")
-            assert done.returncode == 0, done.stderr
+            assert done.exit_code == 0, done.stderr
             compare = ["qemu-img", "compare", "-F", "raw", tmp_path / "out.qcow2", first.disk("web")]
             assert (await asyncio.to_thread(subprocess.run, compare, check=False)).returncode == 0
             refused = await plasma(first, "vm", "export-disk", "web", tmp_path / "x.raw", "--disk", "nope")
@@ -184,7 +152,7 @@ def test_clones_images_and_exports(store, tmp_path):
             async def all_gone():
                 return not (await client.get(SNAPSHOTS, prefix=True)).count
 
-            await wait_for(all_gone, first.log)
+            await wait_until_async(all_gone, explain=first.log)
             assert saved(first) == saved(second) == {}
 
     asyncio.run(main())
@@ -216,9 +184,7 @@ def test_the_http_api(store, tmp_path):
     async def main():
         port = free_ports(1)[0]
         argv = [
-            sys.executable,
-            "-m",
-            "plasmacloud",
+            *PLASMA,
             "vm",
             "serve",
             "--listen",
@@ -240,7 +206,7 @@ def test_the_http_api(store, tmp_path):
 
             api.start()
             try:
-                await wait_for(is_ready, (tmp_path / "api.log").read_text)
+                await wait_until_async(is_ready, explain=(tmp_path / "api.log").read_text)
                 before = first.disk("web").read_bytes()
                 status, taken = await call("POST", "snapshots", {"name": "one", "description": "clean"})
                 assert (status, taken["state"], taken["description"]) == (201, "ready", "clean")

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 from nbd_client import Failed, NbdClient
-from pool_rig import wait_for
-from test_replicated_pool import two_servers
+from pool_rig import two_servers
 
 from plasmacloud.guests import ticker
 from plasmacloud.vmc.model.records import Phase, Volume
+from support.wait import wait_until_async
 
 EXPORT = "web-01234567.g1"
 MIB = 1 << 20
@@ -45,7 +45,7 @@ def test_volumes_from_their_creation_to_their_deletion(store, tmp_path):
                     return not list(tmp_path.glob("**/*@data*"))
 
                 first.process.start()
-                await wait_for(is_deleted, second.log)
+                await wait_until_async(is_deleted, explain=second.log)
                 with pytest.raises(Failed):
                     await guest.write(0, b"late")
             copies = await first.copies("web", lambda copies: copies.in_sync)

@@ -17,6 +17,7 @@ from plasmacloud.lab.targets.election.contended_keys import PREFIX, ContendedKey
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.linearizability import Answer
 from plasmacloud.verify.registers import Kind, RegisterOp, check_registers
+from support.wait import DEADLINE_S
 
 Handler = Callable[[str, str], Awaitable[tuple[int, bytes] | None]]
 
@@ -32,7 +33,7 @@ async def tried(handler: Handler) -> object:
     async with Stub(handler) as stub:
         api = ServerApi(HOST, stub.port)
         try:
-            return await put(api, "k", "v", timeout=5)
+            return await put(api, "k", "v", timeout=DEADLINE_S)
         finally:
             api.close()
 
@@ -64,7 +65,7 @@ def test_what_an_answer_to_a_write_means(status: int, document: object, outcome:
 
 def test_a_write_to_nobody_was_certainly_not_executed() -> None:
     (port,) = free_ports(1)
-    done = asyncio.run(put(ServerApi(HOST, port), "k", "v", timeout=5))
+    done = asyncio.run(put(ServerApi(HOST, port), "k", "v", timeout=DEADLINE_S))
     assert (done.outcome, done.answered) == (Outcome.FAIL, False)
 
 
@@ -76,12 +77,12 @@ def test_what_an_answer_to_a_read_means() -> None:
         ):
             async with Stub(handler) as stub:
                 api = ServerApi(HOST, stub.port)
-                assert await read_key(api, "k", timeout=5) == seen
+                assert await read_key(api, "k", timeout=DEADLINE_S) == seen
                 api.close()
         for status, document in ((404, {"type": "about:blank"}), (503, {"detail": "no database"})):
             async with Stub(says(status, document)) as stub:
                 api = ServerApi(HOST, stub.port)
-                assert (await failed(read_key(api, "k", timeout=5))).known is AttemptOutcome.NOT_EXECUTED
+                assert (await failed(read_key(api, "k", timeout=DEADLINE_S))).known is AttemptOutcome.NOT_EXECUTED
                 api.close()
 
     asyncio.run(life())
@@ -126,7 +127,7 @@ class Counting(Recorder):
     async def until(self, condition: Callable[[list[RegisterOp]], bool]) -> None:
         """Wait until what was recorded from now on is so."""
         begin = len(self.seen)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             while not condition(self.seen[begin:]):
                 await asyncio.sleep(0.01)
 

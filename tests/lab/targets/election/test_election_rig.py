@@ -22,6 +22,7 @@ from plasmacloud.lab.registry.scenarios import SCENARIOS
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.election.writers import FencedWrites, trial_prefix
 from plasmacloud.verify.history import Op, Outcome, broken_assumptions
+from support.wait import DEADLINE_S
 
 HOST = "127.0.0.1"
 Answer = Callable[[str, str], Awaitable[tuple[int, bytes] | None]]
@@ -75,7 +76,7 @@ def test_requests_share_one_connection() -> None:
         async with Stub(echo) as stub:
             link = HttpLink(HOST, stub.port)
             for _ in range(3):
-                assert (await link.request("PUT", "/x", {"value": "v"}, timeout=5)).json() == "PUT /x"
+                assert (await link.request("PUT", "/x", {"value": "v"}, timeout=DEADLINE_S)).json() == "PUT /x"
             assert stub.connections == 1
             link.drop()
 
@@ -97,7 +98,7 @@ def test_a_connection_that_dies_after_the_request_proves_nothing() -> None:
     async def life() -> None:
         async with Stub(hang_up) as stub:
             link = HttpLink(HOST, stub.port)
-            error = await failed(link.request("PUT", "/x", {}, timeout=5))
+            error = await failed(link.request("PUT", "/x", {}, timeout=DEADLINE_S))
             assert error.known is AttemptOutcome.UNKNOWN
 
     asyncio.run(life())
@@ -151,13 +152,13 @@ def test_writers_find_the_leader_follow_it_and_record_what_is_known(tmp_path: Pa
             given = msgspec.structs.replace(plan(), clients=30, op_timeout_ms=200)
             writes = FencedWrites(servers, recorder, given)
             writes.start()
-            assert await writes.wait(lambda: writes.acknowledged >= 20, timeout=20)
+            assert await writes.wait(lambda: writes.acknowledged >= 20, timeout=DEADLINE_S)
             await writes.begin_trial(1)
             leader = "hung"
-            assert await writes.wait(lambda: writes.unknown >= 2 and writes.refused >= 2, timeout=20)
+            assert await writes.wait(lambda: writes.unknown >= 2 and writes.refused >= 2, timeout=DEADLINE_S)
             leader = "b"
             acknowledged = writes.acknowledged
-            assert await writes.wait(lambda: writes.acknowledged >= acknowledged + 20, timeout=20)
+            assert await writes.wait(lambda: writes.acknowledged >= acknowledged + 20, timeout=DEADLINE_S)
             release.set()
             await writes.stop()
         ops = history(recorder)

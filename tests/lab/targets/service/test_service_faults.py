@@ -2,17 +2,18 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from plasmacloud.lab import examples
 from plasmacloud.sandbox.network.namespaces import namespaces_problem
+from support.cli import PLASMA
+from support.wait import DEADLINE_S
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow]
 
-LAB = [sys.executable, "-m", "plasmacloud", "lab"]
+LAB = [*PLASMA, "lab"]
 EXAMPLES = Path(examples.__path__[0])
 
 
@@ -20,7 +21,7 @@ def run_lab(target: Path | str, out: Path, *scenarios: str, more: tuple[str, ...
     """The results by scenario, of one trial each. How long it takes is the machine's business here."""
     limits = [word for name in scenarios for word in ("--threshold", f"{name}.rto_max_ms=25000")]
     command = [*LAB, "run", *scenarios, "--target", str(target), "--trials", "1", "--rate", "40", *limits, *more]
-    ran = subprocess.run([*command, "--out", str(out)], capture_output=True, text=True, timeout=140)
+    ran = subprocess.run([*command, "--out", str(out)], capture_output=True, text=True, timeout=DEADLINE_S)
     assert ran.returncode in (0, 1), ran.stdout + ran.stderr
     return {each["scenario"]: each for each in json.loads((out / "report.json").read_text())["results"]}
 

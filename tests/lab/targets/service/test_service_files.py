@@ -5,7 +5,6 @@ import os
 import pty
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import click
@@ -31,6 +30,8 @@ from plasmacloud.lab.targets.service.target_file import BadTargetFile, described
 from plasmacloud.lab.targets.service.template import TRANSPORT_SECTIONS, Answers, render
 from plasmacloud.sandbox import process_tree
 from plasmacloud.sandbox.process_tree import ServiceProcess, family
+from support.cli import PLASMA
+from support.wait import DEADLINE_S
 
 EXAMPLES = Path(examples.__path__[0])
 GOOD = """\
@@ -340,11 +341,11 @@ def test_the_commands_of_the_manual_are_accepted(tmp_path: Path, monkeypatch: py
 
 def test_init_asks_on_a_terminal(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
-    command = [sys.executable, "-m", "plasmacloud", "lab", "init", "mine.toml"]
+    command = [*PLASMA, "lab", "init", "mine.toml"]
     with subprocess.Popen(command, cwd=tmp_path, stdin=theirs, stdout=theirs, stderr=theirs) as asking:
         os.write(ours, b"./shop --listen {port}\n3\nredis\n\nGET /primary\n")
         try:
-            assert asking.wait(60) == 0
+            assert asking.wait(DEADLINE_S) == 0
         finally:
             asking.kill()
     os.close(theirs)
@@ -367,7 +368,7 @@ def test_a_family_is_who_descends_and_who_is_left_of_the_session() -> None:
 def test_a_pid_that_somebody_else_has_got_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = ServiceProcess("n1", ["true"], log_path=tmp_path / "log", env={}, folder=tmp_path, started=set())
     node.start()
-    node.wait(10)
+    node.wait(DEADLINE_S)
     monkeypatch.setattr(process_tree, "relations", lambda: {node.pid: (1, node.pid), 7: (node.pid, node.pid)})
     monkeypatch.setattr(process_tree, "send", lambda *_: pytest.fail("a stranger was sent a signal"))
     node.kill()

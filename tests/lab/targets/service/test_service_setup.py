@@ -3,7 +3,6 @@
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,8 @@ import pytest
 from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, make_target
 from plasmacloud.sandbox.network.namespaces import namespaces_problem
+from support.cli import PLASMA
+from support.wait import DEADLINE_S
 
 SERVER = """
 import http.server, pathlib, sys, time, urllib.request
@@ -100,10 +101,13 @@ def check(folder: Path, setup: str, *, apart: bool = False) -> list[Step]:
 @pytest.mark.slow
 def test_a_run_sets_the_cluster_up_before_it_waits_for_readiness(tmp_path: Path) -> None:
     describe(tmp_path, BY_HTTP)
-    command = [sys.executable, "-m", "plasmacloud", "lab", "run", "write-replicate-commit", "--quick"]
+    command = [*PLASMA, "lab", "run", "write-replicate-commit", "--quick"]
     out = tmp_path / "evidence"
     ran = subprocess.run(
-        [*command, "--target", tmp_path / "target.toml", "--out", out], capture_output=True, text=True, timeout=100
+        [*command, "--target", tmp_path / "target.toml", "--out", out],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr
     # There are two clusters: that of the check before the run, and that of the scenario.

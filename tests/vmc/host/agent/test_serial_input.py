@@ -10,6 +10,7 @@ from host_rig import qemu_or_skip
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.agent import serial_input
 from plasmacloud.vmc.host.agent.serial_input import SerialInput
+from support.wait import DEADLINE_S
 
 ECHO = bytes.fromhex(
     "baf803 b03e ee"  # mov dx, 0x3f8; mov al, '>'; out dx, al
@@ -37,7 +38,7 @@ def guest(tmp_path, monkeypatch):
 
 
 async def until(condition):
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while not condition():
             await asyncio.sleep(0.05)
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from host_rig import eventually, qemu_or_skip
+from host_rig import qemu_or_skip
 
 from plasmacloud.vmc.host.config import StoreConfig
 from plasmacloud.vmc.host.data_dir import DataDir
@@ -11,6 +11,7 @@ from plasmacloud.vmc.host.firmware.launcher import StateProcesses
 from plasmacloud.vmc.host.firmware.ovmf import find_ovmf
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.model.devices import Devices
+from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.mark.skipif(find_ovmf("uefi") is None, reason="needs the package ovmf")
@@ -25,5 +26,5 @@ def test_a_killed_process_is_noticed(tmp_path: Path) -> None:
         assert not next_agent.has_died("db-bbbbbbbb.g1"), "a guest without such a process"
     finally:
         process.kill()
-        process.wait(30)
-    eventually("it is noticed", lambda: next_agent.has_died("web-aaaaaaaa.g1"))
+        process.wait(DEADLINE_S)
+    wait_until(lambda: next_agent.has_died("web-aaaaaaaa.g1"), "it is noticed")

@@ -5,12 +5,15 @@ import signal
 from pathlib import Path
 
 import pytest
-from host_rig import Etcd, World, eventually
+from host_rig import SHORT_LEASE, World
 
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.keeper.handover import REPLACES
 from plasmacloud.vmc.host.keeper.handover_guard import has_stopped
 from plasmacloud.vmc.model.records import Phase, RunState
+from support.wait import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.real_starts
 
 TAKEN_OVER = "the new keeper version has taken over"
 
@@ -35,18 +38,19 @@ def command_of(pid: int) -> list[bytes]:
 def wait_for_the_next_program(world: World) -> int:
     """Until the keeper's process has begun to run it. Returns that process."""
     pid = world.host.process.pid
-    eventually("the process runs another program", lambda: b"take-over" in command_of(pid))
+    wait_until(lambda: b"take-over" in command_of(pid), "the process runs another program")
     return pid
 
 
 @pytest.mark.extended
+@SHORT_LEASE
 def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None:
     pid, life = begin(world), world.incarnation()
-    eventually("it has taken over", lambda: TAKEN_OVER in world.host.log.read_text())
+    wait_until(lambda: TAKEN_OVER in world.host.log.read_text(), "it has taken over")
     world.wait_for_ticks()
     world.host.process.signal(REPLACES)
-    eventually("and another one", lambda: world.host.log.read_text().count(TAKEN_OVER) == 2)
-    eventually("there is an agent", world.agent_pid)
+    wait_until(lambda: world.host.log.read_text().count(TAKEN_OVER) == 2, "and another one")
+    wait_until(world.agent_pid, "there is an agent")
     world.wait_for_ticks(60)  # they take longer than the lease
     assert world.wait_until(RunState.RUNNING).pid == pid
     assert world.incarnation() == life
@@ -59,29 +63,30 @@ def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None
     world.launch()
     world.wait_until(RunState.RUNNING)
     world.host.process.signal(signal.SIGTERM)
-    assert world.host.process.wait(20.0) == 0
+    assert world.host.process.wait(DEADLINE_S) == 0
 
 
-@pytest.mark.parametrize("store", [(Etcd, 3)], ids=["etcd"], indirect=True)
+@pytest.mark.parametrize("lease", ["8s"])
 def test_a_program_that_does_not_get_ready_has_its_guests_paused_in_time(world: World) -> None:
-    """On three members the lease is longer: a busy machine can look between the pause and its end."""
+    """The lease is long enough for a busy machine to observe the pause before the lease expires."""
     pid = begin(world)
     keeper = wait_for_the_next_program(world)
     os.kill(keeper, signal.SIGSTOP)
-    eventually("the guest stands still", lambda: world.status() == "paused")
+    wait_until(lambda: world.status() == "paused", "the guest stands still")
     assert world.incarnation(), "the lease has not run out yet"
     os.kill(keeper, signal.SIGCONT)
     world.wait_for_ticks()
     assert world.wait_until(RunState.RUNNING).pid == pid
 
 
+@SHORT_LEASE
 def test_a_keeper_that_is_killed_meanwhile_takes_its_guests_along_and_comes_back(world: World) -> None:
     pid = begin(world)
     os.kill(wait_for_the_next_program(world), signal.SIGKILL)
-    eventually("QEMU is gone", lambda: not Path(f"/proc/{pid}").exists())
+    wait_until(lambda: not Path(f"/proc/{pid}").exists(), "QEMU is gone")
     world.host.process.kill()
     world.host.process.start()
-    eventually("the host is back", lambda: "managing VMs" in world.host.log.read_text().rpartition("consoles=")[2])
+    wait_until(lambda: "managing VMs" in world.host.log.read_text().rpartition("consoles=")[2], "the host is back")
 
 
 def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
@@ -92,8 +97,8 @@ def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
         children = Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split()
         return next((int(child) for child in children if b"--trial" in command_of(int(child))), 0)
 
-    os.kill(eventually("it is tried", trial), signal.SIGKILL)
-    eventually("the old one goes on", lambda: "keeper handover failed" in world.host.log.read_text())
+    os.kill(wait_until(trial, "it is tried"), signal.SIGKILL)
+    wait_until(lambda: "keeper handover failed" in world.host.log.read_text(), "the old one goes on")
     world.wait_for_ticks()
     assert b"run" in command_of(world.host.process.pid)
     assert world.wait_until(RunState.RUNNING).pid == pid

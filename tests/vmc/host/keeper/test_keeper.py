@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 
 import pytest
-from host_rig import Pool, World, eventually
+from host_rig import Pool, World
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests.ticker import find_flaws, read_disk
@@ -17,6 +17,7 @@ from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperRefused
 from plasmacloud.vmc.host.keeper.agent_process import SILENT_S, AgentProcess, Restarts
 from plasmacloud.vmc.host.protocol import Forget, GetView, Pause, Resume, Start
 from plasmacloud.vmc.model.records import RunState
+from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.fixture
@@ -62,7 +63,7 @@ def test_nonsense_and_floods_end_the_connection_and_nothing_else(world: World) -
     for nonsense in (b"hello\n", b'{"order":"end"}\n', b"x", b'{"order":"look","id":1}\n'):
         with closing(socket.socket(socket.AF_UNIX)) as mad:
             mad.connect(str(world.host.data_dir / "keeper.sock"))
-            mad.settimeout(20.0)
+            mad.settimeout(DEADLINE_S)
             with pytest.raises((BrokenPipeError, ConnectionResetError)):  # it never reads, either
                 mad.sendall(nonsense * 1_000_000)
     talk(world, lambda keeper: keeper.request(GetView))
@@ -131,7 +132,7 @@ def test_an_agent_that_hangs_is_killed_and_started_again(sleeper: ManagedProcess
     assert agent.tick(5.0 + SILENT_S, 0.1) == ""
     assert agent.tick(90.0, 60.0) == "", "the keeper itself was away"
     assert "was killed" in agent.tick(90.0 + SILENT_S, 0.1)
-    eventually("it has ended", lambda: not sleeper.running)
+    wait_until(lambda: not sleeper.running, "it has ended")
     assert "ended with status -9" in agent.tick(120.0, 0.1)
     agent.tick(130.0, 0.1)
     assert sleeper.pid != pid

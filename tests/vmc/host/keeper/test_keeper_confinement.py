@@ -7,17 +7,13 @@ import socket
 from pathlib import Path
 
 import pytest
-from host_rig import World, eventually
+from host_rig import SHORT_LEASE, World
 
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox, guest_user
 from plasmacloud.vmc.model.records import Phase, RunState
-
-
-@pytest.fixture
-def world(shared_world: World) -> World:
-    return shared_world
+from support.wait import wait_until
 
 
 def status_of(pid: int) -> dict[str, str]:
@@ -54,13 +50,14 @@ def test_qemu_is_unprivileged_and_cannot_open_keys_or_the_files_of_other_vms(wor
     assert not opens(readable_key.name)
 
 
+@SHORT_LEASE
 def test_a_guest_whose_disk_hangs_survives_the_loss_of_the_lease(world: World) -> None:
     world.launch()
     pid = world.wait_until(RunState.RUNNING).pid
     world.set_phase(Phase.RUNNING)
     world.wait_for_ticks()
     boot = read_disk(world.pool.disk).ring[-1].boot
-    stalled = (world.pool.process.pid, world.store.members[0].pid)
+    stalled = (world.pool.process.pid, world.store.nodes[0].process.pid)
     with socket.socket(socket.AF_UNIX) as monitor:
         monitor.connect(str(world.host.data_dir / "vms" / f"{run_stem(world.vm, world.uuid, world.generation)}.qmp"))
         try:
@@ -69,7 +66,7 @@ def test_a_guest_whose_disk_hangs_survives_the_loss_of_the_lease(world: World) -
             # Whether `stop` itself waits for the disk depends on QEMU's version. This read blocks every version.
             read = {"execute": "human-monitor-command", "arguments": {"command-line": 'qemu-io disk "read 0 512"'}}
             monitor.sendall(json.dumps({"execute": "qmp_capabilities"}).encode() + json.dumps(read).encode())
-            eventually("QEMU is frozen", lambda: status_of(pid)["State"].startswith("T"))
+            wait_until(lambda: status_of(pid)["State"].startswith("T"), "QEMU is frozen")
         finally:
             for each in stalled:
                 os.kill(each, signal.SIGCONT)

@@ -1,0 +1,52 @@
+"""Hosts with real OVN in network namespaces, and the commands that tests run on them."""
+
+import asyncio
+import shlex
+import subprocess
+
+from plasmacloud.client import Client
+from plasmacloud.lab.targets.prismnet.deployment import Cloud, settled
+from plasmacloud.lab.targets.prismnet.machines import GUESTS
+from plasmacloud.sandbox.tools import environment
+from support.cli import invoke
+from support.wait import DEADLINE_S, wait_until
+
+
+class Hosts(Cloud):
+    def enter(self, line, code=0):
+        done = invoke("--endpoints", ",".join(self.endpoints), "network", *shlex.split(line))
+        assert code in (None, done.exit_code), (line, done.output, done.exception)
+        return done
+
+    def on(self, machine, *words):
+        return subprocess.run(
+            [*self.site.inside(machine), *words], capture_output=True, text=True, timeout=DEADLINE_S, env=environment()
+        )
+
+    def nbctl(self, *words):
+        remotes = ",".join(f"tcp:{self.site.address(host)}:6641" for host in GUESTS)
+        return wait_until(
+            lambda: (done := self.on("h1", "ovn-nbctl", f"--db={remotes}", *words)).returncode == 0 and done,
+            "ovn-nbctl",
+        ).stdout
+
+    def fetch(self, machine, address, port):
+        """Return the name of the machine that answers, or an empty string."""
+        return self.on(machine, "curl", "-s", "--noproxy", "*", "-m", "0.7", f"http://{address}:{port}/").stdout
+
+    def settle(self, also=lambda _: True):
+        async def wait():
+            async with Client(self.endpoints) as client:
+                return await settled(client, also)
+
+        return asyncio.run(wait())
+
+    def serve(self, machine, port):
+        (pages := self.data / machine).mkdir(exist_ok=True)
+        (pages / "index.html").write_text(machine)
+        self._run(machine, str(port), ["busybox", "httpd", "-f", "-p", str(port), "-h", str(pages)])
+
+    def carries(self):
+        wait_until(
+            lambda: self.fetch("a", "10.0.2.2", 80) and self.fetch("a", "192.0.2.1", 80), "a reaches c and outside"
+        )
