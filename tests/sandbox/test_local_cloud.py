@@ -38,8 +38,7 @@ def two_machines(directory):
 def run_installer(server, *command, until):
     plan, process = server.plan, server.process
     flags = ["--name", plan.name, "--data-dir", plan.directory, "--roles", ",".join(plan.roles)]
-    process.argv, process.env = server.command("cluster", *command, *flags), server.environment()
-    process.start()
+    server.start("cluster", *command, *flags)
     output = process.log_path.read_text
     return wait_until(lambda: re.search(until, output()), explain=output)
 

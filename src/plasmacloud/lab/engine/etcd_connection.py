@@ -11,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.keys import after, prefix_end
+from plasmacloud.base.tls import ClientTls
 from plasmacloud.client.endpoints import Endpoint
 from plasmacloud.client.link import Link
 from plasmacloud.client.outcome import Effect, Verdict, judge
@@ -63,8 +64,8 @@ class KeyState(msgspec.Struct, frozen=True):
 class NodeApi:
     """An etcd v3 connection to one node. Timeouts are in seconds, and every failure raises `AttemptFailed`."""
 
-    def __init__(self, host: str, port: int) -> None:
-        self._link = Link(Endpoint(host, port), connect_timeout=_CONNECT_S)
+    def __init__(self, host: str, port: int, tls: ClientTls | None = None) -> None:
+        self._link = Link(Endpoint(host, port, secure=tls is not None), connect_timeout=_CONNECT_S, tls=tls)
 
     async def put(self, key: str, value: str, *, timeout: float) -> int:
         """Write a key; returns the revision of the acknowledgement."""

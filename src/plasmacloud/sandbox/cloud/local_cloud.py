@@ -51,6 +51,7 @@ class LocalCloud:
         self.servers = {each.name: Server(each, machines, logs / f"{each.name}-server.log") for each in plan.machines}
         self.password_file = plan.founder.config.with_name("admin-password")
         """The password of `ADMINISTRATOR`, who exists if the cloud is closed and has the identity role."""
+        self._logs = logs
         self._command_numbers = itertools.count(1)
 
     async def start(self) -> None:
@@ -125,14 +126,21 @@ class LocalCloud:
                 )
             await asyncio.sleep(_POLL_S)
 
+    def command(self, *arguments: str | Path, on: str | None = None) -> tuple[list[str], dict[str, str]]:
+        """Return the command line and environment that run `plasma` as root of a machine.
+
+        The default is the first machine that is up. A machine outside the cloud borrows the founder's certificate.
+        """
+        founder = self.plan.founder.name
+        on = on or next((name for name, server in self.servers.items() if server.process.running), founder)
+        server = self.servers.get(on, self.servers[founder])
+        return server.command(*arguments, on=on), _COMMAND_SETTINGS | server.environment()
+
     async def run(self, *arguments: str | Path, on: str | None = None) -> CommandResult:
-        """Run `plasma` as root of a machine, by default the first that is up. Raises `ProcessError` on timeout."""
-        running = (name for name, server in self.servers.items() if server.process.running)
-        server = self.servers[on or next(running, self.plan.founder.name)]
-        output = server.plan.directory / f"command-{next(self._command_numbers)}.out"
-        process = ManagedProcess(
-            _title(arguments), server.command(*arguments), log_path=output, env=_COMMAND_SETTINGS | server.environment()
-        )
+        """Run a `command` to its end. Raises `ProcessError` on timeout."""
+        argv, environment = self.command(*arguments, on=on)
+        output = self._logs / f"command-{next(self._command_numbers)}.out"
+        process = ManagedProcess(_title(arguments), argv, log_path=output, env=environment)
         try:
             process.start()
             return CommandResult(await process.wait_async(self.timeout_s), output.read_text(errors="replace"))

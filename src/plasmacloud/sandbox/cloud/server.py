@@ -54,9 +54,9 @@ class Server:
         self._stale_state: tuple[int, int] | None = None
         self._hold: IO[bytes] | None = None
 
-    def command(self, *arguments: str | Path) -> list[str]:
-        """Return the command line that runs `plasma` on this machine. It needs `environment`."""
-        inside = () if self._machines is None else self._machines.inside(self.plan.name)
+    def command(self, *arguments: str | Path, on: str | None = None) -> list[str]:
+        """Return the command line that runs `plasma` on this machine, or ``on`` another. It needs `environment`."""
+        inside = () if self._machines is None else self._machines.inside(on or self.plan.name)
         return [*inside, self.plan.python, "-m", "plasmacloud", *map(str, arguments)]
 
     def environment(self) -> dict[str, str]:
@@ -69,11 +69,14 @@ class Server:
         own = {"PLASMA_SERVER_CONFIG": str(self.plan.config), "XDG_CONFIG_HOME": str(self.plan.config.parent)}
         return {**inherited, **own, "NO_COLOR": "1", "COLUMNS": "100", **self.plan.environment}
 
-    def start(self) -> None:
-        """Start the supervisor. Call this on the main thread, because children die with their thread."""
+    def start(self, *arguments: str | Path) -> None:
+        """Start the supervisor, or a command that becomes it, such as ``cluster init``.
+
+        Call this on the main thread, because children die with their thread.
+        """
         self._stale_state = self._state_stamp()
         wrappers = {f"PLASMA_WRAP_{role.upper()}": shlex.join(words) for role, words in self.wrappers.items()}
-        self.process.argv = self.command("server", "--config", self.plan.config)
+        self.process.argv = self.command(*(arguments or ("server", "--config", self.plan.config)))
         self.process.env = self.environment() | wrappers
         self.process.start()
 

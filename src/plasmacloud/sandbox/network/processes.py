@@ -37,6 +37,14 @@ def outside_pid(namespace: int, inside: int) -> int | None:
     return None
 
 
+def command_line(pid: int) -> list[str]:
+    """Return a process's arguments, or [] if it no longer exists."""
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
+    except OSError:
+        return []
+
+
 def child_of(pid: int) -> int | None:
     """Return the first child of a process, or None if it has none."""
     for entry in os.listdir("/proc"):

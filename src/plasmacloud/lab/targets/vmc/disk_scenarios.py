@@ -29,11 +29,11 @@ class _MoveWithDisks(Migrate):
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         await all_in_sync(rig)
-        at_ns, store = time.monotonic_ns(), ("--endpoints", ",".join(rig.hosts.endpoints))
+        at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
         commands = [("vm", "migrate", vm, "--with-disk") for vm in vms] if rig.trial % 2 else [("host", "drain", host)]
         for words in commands:
-            rig.note(await rig.plasma(*words, *store))
+            rig.note(await rig.plasma(*words))
         where = {vm: serving(rig, vm) for vm in rig.vms}
         landed = (
             all(where[vm] == rig.host_of(vm) != host for vm in vms) if rig.trial % 2 else host not in where.values()

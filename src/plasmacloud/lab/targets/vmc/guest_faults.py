@@ -33,7 +33,7 @@ class KillGuests(HostFault):
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         """Restart the VMs to reset their crash backoff, which would delay the next trial's restart within a minute."""
         for vm in vms:
-            rig.note(await rig.plasma("vm", "restart", vm, "--endpoints", ",".join(rig.hosts.endpoints)))
+            rig.note(await rig.plasma("vm", "restart", vm))
 
 
 class KillAgent(HostFault):

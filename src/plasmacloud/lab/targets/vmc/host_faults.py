@@ -29,9 +29,6 @@ class HostFault(ABC):
     async def arrange(self, rig: VmRig) -> None:  # noqa: B027
         """Before each trial, put VMs and replicas where the fault needs them."""
 
-    def close(self) -> None:  # noqa: B027
-        """Stop whatever `prepare` started."""
-
     async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         """Wait until the host's VMs have recovered, by default by restarting. Returns False on timeout."""
         hit = {vm: was.boot for vm, was in before.vms.items() if was.host == host}

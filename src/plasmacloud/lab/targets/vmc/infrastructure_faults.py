@@ -1,14 +1,14 @@
 """Faults of the infrastructure that all VMs depend on: the storage servers and the control plane."""
 
 import asyncio
-import os
-import signal
 import time
 from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, cut_power, restore_power
+from plasmacloud.lab.targets.vmc.layout import STORE
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.store_records import CopiesSeen
@@ -70,21 +70,19 @@ class StorageCutOff(HostFault):
 
 
 class RestartControlPlane(HostFault):
-    """Kills and restarts all agents, including the controller, and all store members at once."""
+    """Kills all agents, including the controller, and all store members at once."""
 
     name = names.RESTART_CONTROL
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         agents = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
+        members = rig.hosts.mark_for_kill(STORE, names.HOSTS)
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=names.HOSTS)
-        members = [rig.hosts.kill_member(each) for each in names.HOSTS]
-        for pid in agents:
-            os.kill(pid, signal.SIGKILL)
+        gone, _ = await kill_processes(rig, [*members, *agents])
         text = f"killed the agents {', '.join(map(str, agents))} and the members {', '.join(map(str, members))}"
-        rig.record(FaultProof, fault=self.name, landed=len(agents) == len(members) == len(names.HOSTS), evidence=text)
-        for each in names.HOSTS:
-            rig.hosts.start_member(each)
+        landed = gone and len(agents) == len(members) == len(names.HOSTS)
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
         return at_ns
 
     async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
@@ -92,7 +90,7 @@ class RestartControlPlane(HostFault):
         return await all_tick(rig)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """Do nothing: everything has been restarted."""
+        """Do nothing: the supervisors and keepers have restarted everything."""
 
 
 def serving(rig: VmRig, vm: str) -> str:

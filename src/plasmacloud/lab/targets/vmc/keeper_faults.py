@@ -7,35 +7,33 @@ from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.deployment import HOST
 from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, guests_on, wait_for_stale_guests
+from plasmacloud.lab.targets.vmc.layout import HOST
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
-_KEEPER: Final = " host run "
 _STOPPED_S: Final = 5.0
 
 
 class KillKeeper(HostFault):
-    """Kills only the keeper, and restarts it after its VMs run on other hosts."""
+    """Kills only the keeper, which the machine's supervisor then restarts."""
 
     name = names.KILL_KEEPER
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        keepers = rig.hosts.running(host, _KEEPER)
+        keepers = rig.hosts.mark_for_kill(HOST, [host])
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
         landed, text = await kill_processes(rig, keepers)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        for vm in vms:
+            rig.keep_console(vm, host)
         return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        for vm in vms:
-            rig.keep_console(vm, host)
-        rig.hosts.programs[host, HOST].kill()
-        rig.hosts.start_keeper(host)
+        """Do nothing: the supervisor restarts the keeper."""
 
 
 class FreezeKeeper(HostFault):
@@ -44,7 +42,7 @@ class FreezeKeeper(HostFault):
     name = names.FREEZE_KEEPER
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        keepers = rig.hosts.running(host, _KEEPER)
+        keepers = rig.hosts.role_pids(HOST, [host])
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
         for pid in keepers:
@@ -60,7 +58,7 @@ class FreezeKeeper(HostFault):
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         old, at_ns = guests_on(rig, host), time.monotonic_ns()
-        for pid in rig.hosts.running(host, _KEEPER):
+        for pid in rig.hosts.role_pids(HOST, [host]):
             os.kill(pid, signal.SIGCONT)
         await wait_for_stale_guests(rig, old, at_ns)
         for vm in vms:

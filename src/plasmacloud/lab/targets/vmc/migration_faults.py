@@ -34,7 +34,7 @@ class Migrate(HostFault):
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
         for vm in vms:
-            rig.note(await rig.plasma("vm", "migrate", vm, "--endpoints", ",".join(rig.hosts.endpoints)))
+            rig.note(await rig.plasma("vm", "migrate", vm))
         moved = [vm for vm in vms if rig.host_of(vm) != host]
         rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"migrated: {', '.join(moved) or 'none'}")
         return at_ns
@@ -60,7 +60,7 @@ class Drain(Migrate):
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
         said = await _on_host(rig, "drain", host, "--wait", "0")
-        landed = await rig.store.until(lambda: host in rig.store.names("drains"), timeout=_BEGINS_S)
+        landed = await rig.store.until(lambda: host in rig.store.names("drains"), timeout=rig.deadline_s(_BEGINS_S))
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=said)
         return at_ns
 
@@ -95,10 +95,8 @@ class MigrateAndFail(HostFault):
         failure, delay_s = failures[(rig.trial - 1) % len(failures)], seed.uniform(0, _LONGEST_COPY_S)
         await all_in_sync(rig)
         self._storage = serving(rig, vm)
-        migration = asyncio.create_task(
-            rig.plasma("vm", "migrate", vm, "--no-wait", "--endpoints", ",".join(rig.hosts.endpoints))
-        )
-        begun = await rig.store.until(lambda: _phase(rig, vm) == MIGRATING, timeout=_BEGINS_S)
+        migration = asyncio.create_task(rig.plasma("vm", "migrate", vm, "--no-wait"))
+        begun = await rig.store.until(lambda: _phase(rig, vm) == MIGRATING, timeout=rig.deadline_s(_BEGINS_S))
         await asyncio.sleep(delay_s)
         owner = rig.owner(vm)
         target = owner.next_host if owner is not None and owner.next_host else rig.host_of(vm)
@@ -184,4 +182,4 @@ def _runs(rig: VmRig, vm: str) -> bool:
 
 
 async def _on_host(rig: VmRig, command: str, host: str, *more: str) -> str:
-    return await rig.plasma("host", command, host, *more, "--endpoints", ",".join(rig.hosts.endpoints))
+    return await rig.plasma("host", command, host, *more)

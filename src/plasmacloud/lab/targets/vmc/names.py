@@ -3,6 +3,8 @@
 HOSTS = ("h1", "h2", "h3")
 STORAGE = "storage"
 STORAGES = (STORAGE, "storage2")
+CLIENT = "client"
+"""The machine of the operator and of the guests' clients. It runs no server, and no fault hits it."""
 POOL = "default"
 IMAGE = "ticker"
 
@@ -58,6 +60,6 @@ def console_file(trial: int, vm: str, host: str) -> str:
     return f"{CONSOLES}/trial-{trial}-{vm}-{host}.log"
 
 
-def vm_names(count: int) -> tuple[str, ...]:
+def vm_names(count: int, first: int = 1) -> tuple[str, ...]:
     """Return the names of a run's VMs."""
-    return tuple(f"vm{number}" for number in range(1, count + 1))
+    return tuple(f"vm{number}" for number in range(first, first + count))

@@ -6,16 +6,17 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client
 from plasmacloud.client.errors import ClientError
 from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
-from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.deployment import Hosts
 from plasmacloud.lab.targets.vmc.guest_load import GuestLoad
+from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.observations import ClusterState, Processes, VmBefore
 from plasmacloud.lab.targets.vmc.store_records import (
     CopiesSeen,
@@ -34,13 +35,14 @@ START_S = 60.0
 RUNNING = "running"
 _ASK_S = 1.0
 _POLL_S = 0.05
+_UNTIMED_POLL_S = 0.2
 _NEAR = 100
 """How many log entries a caught-up store member may lag. The store is written continuously."""
 _CONTROLLER = "vmc-controller"
 
 
 class VmRig(BaseRig):
-    """Runs `Hosts` with guests observed by `Ticks`. The machines exist, but nothing runs until `start_all`."""
+    """Runs `Hosts` with guests observed by `Ticks`. Nothing is started until `start_all`."""
 
     image = names.IMAGE
     boot_s = 0.0
@@ -51,13 +53,21 @@ class VmRig(BaseRig):
         self.directory = recorder.directory
         self.machines = machines
         self.hosts = hosts
-        self.vms = names.vm_names(int(plan.options["vms"]))
-        self.client = Client(hosts.endpoints)
+        self.vms = self.vm_names(plan)
+        self.owns_hosts = True
+        """Whether `stop` stops the machines. Otherwise they are left to the next scenario."""
+        (self.directory / LOGS).mkdir(exist_ok=True)
+        tls = ClientTls(hosts.tls)
+        self.client = Client(hosts.endpoints, tls=tls)
         self.store = StoreWatch(self.client, self.directory / names.RECORDS)
         self.workload: GuestLoad = Ticks(self.vms, hosts.disks, self.host_of, self._served_from, recorder)
-        self._members = {host: NodeApi("127.0.0.1", port) for host, port in hosts.ports.items()}
+        self._members = {host: NodeApi("127.0.0.1", port, tls) for host, port in hosts.ports.items()}
         self._tasks: list[asyncio.Task[None]] = []
-        self._told_ended: set[int] = set()
+
+    def vm_names(self, plan: ScenarioPlan) -> tuple[str, ...]:
+        """Return the names of the VMs, which differ from those of earlier scenarios on the same cluster."""
+        count = int(plan.options["vms"])
+        return names.vm_names(count, first=1 + count * len(self.hosts.scenarios))
 
     def note(self, text: str) -> None:
         """Add a note for readers of the evidence."""
@@ -66,22 +76,39 @@ class VmRig(BaseRig):
     # -- start and stop ----------------------------------------------------------------------------------------
 
     async def start_all(self) -> None:
-        """Start all machines, programs and VMs, and wait until every guest writes."""
-        self._tasks.append(asyncio.create_task(self.watch_stalls()))
-        self.doing("starting the store")
-        for host in self.machines.hosts:
-            self.hosts.start(host)
+        """Form the cluster unless it runs already, launch the VMs, and wait until every guest writes."""
+        if not self.plan.untimed:
+            self._tasks.append(asyncio.create_task(self.watch_stalls()))
+        if self.hosts.scenarios:
+            self.note(f"this cluster has already passed {', '.join(self.hosts.scenarios)}")
+        else:
+            self.doing("forming the cluster")
+            await self.hosts.start()
+        self.hosts.scenarios.append(self.plan.scenario)
+        for host, server in self.hosts.cloud.servers.items():
             self.record(NodeStarted, node=host, pid=self.machines.pid(host), incarnation=1)
+            self.note(f"{host} runs `plasma server` with this configuration:\n{server.plan.config.read_text()}")
         await self.store_leader()
-        self.store.start()
+        await self.store.start(timeout=self.deadline_s(START_S))
         self.workload.start()
-        self.doing("starting the hosts")
         await self.all_alive()
         await self.until(lambda: names.POOL in self.store.names("pools"), what="the pool is registered")
+        await self._delete_earlier_vms()
         self.doing("launching the VMs")
-        for vm in self.vms:
-            self.note(await self.plasma("vm", "launch", self.image, vm, "--endpoints", ",".join(self.hosts.endpoints)))
+        await self.launch_vms()
         await self.all_settled()
+
+    async def launch_vms(self) -> None:
+        for vm in self.vms:
+            self.note(await self.plasma("vm", "launch", self.image, vm))
+
+    async def _delete_earlier_vms(self) -> None:
+        for vm in self.store.names("vms"):
+            self.note(await self.plasma("vm", "delete", vm, "--force"))
+        await self.until(
+            lambda: not self.store.names("owners") and not self.store.names("copies"),
+            what="the VMs of the previous scenario and their disks are deleted",
+        )
 
     async def stop(self) -> None:
         """Stop observers and machines, whatever state they are in."""
@@ -95,16 +122,16 @@ class VmRig(BaseRig):
                 await member.close()
             await self.client.close()
         finally:
-            self.hosts.close()
+            if self.owns_hosts:
+                self.hosts.close()
+            self.hosts.save_logs(self.directory / LOGS)
             self.workload.file_ticks(self.vms)
             self.recorder.flush()
 
     def record_ends(self) -> None:
-        """Record programs that exited unexpectedly."""
-        for name, process in self.hosts.ended():
-            if process.pid not in self._told_ended:
-                self._told_ended.add(process.pid)
-                self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode or 0)
+        """Record the roles and supervisors that exited unexpectedly."""
+        for each in self.hosts.exits.unexpected():
+            self.record(UnexpectedExit, **each._asdict())
 
     # -- cluster state -----------------------------------------------------------------------------------------
 
@@ -221,6 +248,9 @@ class VmRig(BaseRig):
     async def inspect_disks(self) -> None:
         """Inspect the guests' disks after a trial. Does nothing here, because a ticker's disk is saved as evidence."""
 
+    async def finish_trial(self) -> None:
+        """Make the last observations of a trial, once the cluster is whole again. A ticker needs none."""
+
     def observe(self, name: str, fact: object) -> None:
         """Append an observation to the evidence file ``name``."""
         with (self.directory / name).open("ab") as file:
@@ -228,35 +258,52 @@ class VmRig(BaseRig):
 
     # -- waiting -----------------------------------------------------------------------------------------------
 
+    def deadline_s(self, timeout: float) -> float:
+        """Return how long to wait for something that must happen: ``timeout``, or longer if speed is not judged."""
+        return max(timeout, self.plan.recovery_deadline_s) if self.plan.untimed else timeout
+
     async def ticks(self, count: int, *, timeout: float = 30.0) -> bool:
         """Wait for ``count`` more ticks from every VM. Returns False on timeout."""
         wanted = {vm: seen + count for vm, seen in self.workload.seen.items()}
         return await self.workload.wait(
-            lambda: all(self.workload.seen[vm] >= wanted[vm] for vm in self.vms), timeout=timeout
+            lambda: all(self.workload.seen[vm] >= wanted[vm] for vm in self.vms), timeout=self.deadline_s(timeout)
         )
 
     async def until(self, condition: Callable[[], bool], *, timeout: float = START_S, what: str) -> None:
         """Wait until a condition on the store's records holds. Raises `WaitTimeout`."""
+        timeout = self.deadline_s(timeout)
         if not await self.store.until(condition, timeout=timeout):
             raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
 
     async def poll(self, condition: Callable[[], Awaitable[bool]], *, timeout: float, what: str) -> None:
         """Poll until ``condition`` holds. Raises `WaitTimeout`."""
+        timeout = self.deadline_s(timeout)
         if not await self.happens(condition, timeout=timeout):
             raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
 
     async def happens(self, condition: Callable[[], Awaitable[bool]], *, timeout: float) -> bool:
         """Poll until ``condition`` holds. Returns False on timeout."""
-        deadline = time.monotonic() + timeout
+        deadline = time.monotonic() + self.deadline_s(timeout)
         while not await condition():
             if time.monotonic() > deadline:
                 return False
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_UNTIMED_POLL_S if self.plan.untimed else _POLL_S)
         return True
 
+    def _role_problems(self) -> list[str]:
+        servers = (server for name, server in self.hosts.cloud.servers.items() if self.machines.running(name))
+        return [problem for server in servers for problem in server.problems()]
+
     def _programs(self) -> str:
-        ended = [f"{name} exited with status {process.returncode}" for name, process in self.hosts.ended()]
-        return "; ".join(ended) or f"see {self.directory}/logs"
+        return "; ".join(self._role_problems()) or f"see {self.directory}/logs"
+
+    async def all_roles_ready(self) -> None:
+        """Wait until the supervisor of every machine that has power reports all its roles as ready."""
+
+        async def ready() -> bool:
+            return not self._role_problems()
+
+        await self.poll(ready, timeout=START_S, what="every role is ready")
 
     async def all_alive(self, *, timeout: float = START_S) -> None:
         """Wait until every host holds its lease."""

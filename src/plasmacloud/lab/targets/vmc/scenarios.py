@@ -1,19 +1,21 @@
 """The VM failover suites: their plans, rigs and verdicts. The steps are in `steps` and the checks in `checks`."""
 
+import dataclasses
 import functools
 import importlib.metadata
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.process import free_ports
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.cluster_sharing import RunningCluster
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
-from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.lab.targets.vmc import names
@@ -33,15 +35,16 @@ from plasmacloud.lab.targets.vmc.checks import (
     lost_ticks,
     tick_gaps_ms,
 )
-from plasmacloud.lab.targets.vmc.deployment import Hosts
 from plasmacloud.lab.targets.vmc.failovers import PARTS, Evidence, acknowledged_ticks, failovers, load
 from plasmacloud.lab.targets.vmc.guest_faults import KillAgent, KillGuests
 from plasmacloud.lab.targets.vmc.headline import headline
 from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, HostFault, Isolate, PowerCut
+from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
+from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
-from plasmacloud.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
@@ -51,13 +54,16 @@ if TYPE_CHECKING:
 TICKS_PER_S = 18
 MIN_TICKS = 30
 VMS = 2
+SUPERVISED = "supervised"
+"""The plan option which says that `plasma server` ran the roles. Evidence from before release 0.4.0 lacks it."""
 _FIND_QEMU = """
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.qemu_programs import find_qemu
 try:
     print(find_qemu())
 except ConfigError as error:
-    raise SystemExit(f"{error} ({error.hint})")
+    print(f"{error} ({error.hint})")
+    raise SystemExit(int(error.exit_code))
 """
 """A script that finds QEMU. It runs in a subprocess, because the lab must not import the VM code under test."""
 
@@ -74,9 +80,13 @@ class VmHostDeath(Suite):
     goes_first = True
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 6000, "rto_max_ms": 10_000}
 
+    # `Layout` explains these attributes.
     storages: tuple[str, ...] = (names.STORAGE,)
-    """The machines that run a storage server."""
+    all_roles = False
     shared = False
+    replicas = 2
+    pool_settings: ClassVar[Mapping[str, object]] = {}
+    small_disks = False
 
     def fault(self) -> HostFault:
         return PowerCut()
@@ -108,25 +118,48 @@ class VmHostDeath(Suite):
             thresholds=self.changed_thresholds(request),
             min_traffic=MIN_TICKS,
             shortened=request.preset.shortened,
-            options={"vms": str(VMS), "store": store.name},
+            options={"vms": str(VMS), "store": store.name, SUPERVISED: "yes"},
+        )
+
+    def layout(self, plan: ScenarioPlan) -> Layout:
+        return Layout(
+            storages=self.storages,
+            all_roles=self.all_roles,
+            shared=self.shared,
+            replicas=int(plan.options.get("replicas", self.replicas)),
+            pool_settings=self.pool_settings,
+            small_disks=self.small_disks,
+            tracks_writes=self.fault().cuts_power,
+            etcd=plan.options["store"] == "etcd",
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        logs = recorder.directory / LOGS
-        logs.mkdir(exist_ok=True)
-        ports = dict(zip(names.HOSTS, free_ports(len(names.HOSTS)), strict=True))
-        services = {host: {port: names.STORE_PORT} for host, port in ports.items()}
-        machines = Machines([*dict.fromkeys((*names.HOSTS, *self.storages))], logs, services)
-        machines.open()
+        hosts = Hosts(self.layout(plan), data)
         try:
-            hosts = Hosts(machines, STORES[plan.options["store"]], ports, data, logs)
-            hosts.storages, hosts.shared = self.storages, self.shared
-            if self.fault().cuts_power:
-                hosts.track_unsynced_writes()
-            return self.rig_class(plan)(plan, recorder, machines, hosts)
+            return self.rig_class(plan)(plan, recorder, hosts.machines, hosts)
         except BaseException:
-            machines.close()
+            hosts.close()
             raise
+
+    def shares_cluster(self, plan: ScenarioPlan) -> bool:
+        """Return whether the scenario needs no new cluster, and leaves nothing behind but its VMs."""
+        return self.rig_class(plan) is VmRig
+
+    def detach_cluster(self, rig: AnyRig) -> Hosts | None:
+        assert isinstance(rig, VmRig)
+        rig.owns_hosts = not self.shares_cluster(rig.plan)
+        return None if rig.owns_hosts else rig.hosts
+
+    def rig_on(self, cluster: RunningCluster, plan: ScenarioPlan, recorder: Recorder) -> AnyRig | None:
+        if isinstance(cluster, Hosts) and self.can_run_on(cluster.layout, plan):
+            return self.rig_class(plan)(plan, recorder, cluster.machines, cluster)
+        return None
+
+    def can_run_on(self, layout: Layout, plan: ScenarioPlan) -> bool:
+        """Return whether a used cluster fits the plan. Needless write tracking is harmless unless speed is judged."""
+        wanted = self.layout(plan)
+        fits = layout == wanted or (plan.untimed and layout == dataclasses.replace(wanted, tracks_writes=True))
+        return fits and self.shares_cluster(plan)
 
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, VmRig)
@@ -261,7 +294,7 @@ class VmKeeperKill(VmHostDeath):
     """Kills a host's keeper, the parent of its guests, while the machine keeps running."""
 
     name = "vm-keeper-kill"
-    must_hold = "a host's keeper killed: its guests die with it and restart elsewhere; no acknowledged write is lost"
+    must_hold = "a host's keeper killed: its guests die with it and are restarted; no acknowledged write is lost"
     default_trials = 5
     goes_first = False
 
@@ -269,7 +302,14 @@ class VmKeeperKill(VmHostDeath):
         return KillKeeper()
 
     def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "keeper killed")
+        had_to_move = any(check.name == "rto" and "elsewhere" in check.measured for check in judgement.checks)
+        return headline(judgement, "keeper killed", place="elsewhere" if had_to_move else "again")
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        """Return the checks. A supervisor restarts the keeper, so the VMs may come back on the same host."""
+        recoveries = failovers(case, load(case, directory))
+        rto = check_rto(case, recoveries, elsewhere=SUPERVISED not in case.plan.options)
+        return [rto, *super().judge(case, directory)[1:]]
 
 
 class VmQemuKill(VmHostDeath):
@@ -348,9 +388,13 @@ class VmSecondCopy(VmHostDeath):
 
 @functools.lru_cache(maxsize=1)
 def find_qemu() -> tuple[str, str | None]:
-    """Return (description of the QEMU that hosts will use, None), or ("", why there is none)."""
+    """Return (description of the QEMU that hosts will use, None), or ("", why there is none).
+
+    Raises `PlasmaError` if the search itself fails, because that is a defect and not a missing prerequisite.
+    """
     done = subprocess.run([sys.executable, "-c", _FIND_QEMU], capture_output=True, text=True, timeout=60, check=False)
     if done.returncode == 0:
         return done.stdout.strip(), None
-    said = done.stderr.strip().splitlines()
-    return "", said[-1] if said else f"the search for QEMU exited with status {done.returncode}"
+    if done.returncode == ExitCode.CONFIG:
+        return "", done.stdout.strip()
+    raise PlasmaError(f"the search for QEMU failed with status {done.returncode}: {done.stderr.strip()}")

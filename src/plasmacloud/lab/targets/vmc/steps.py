@@ -1,6 +1,5 @@
 """The steps of each VM trial: let the guests write, inject a host fault, wait for recovery, and undo the fault."""
 
-import contextlib
 import random
 import time
 
@@ -26,13 +25,12 @@ async def drive(rig: VmRig, fault: HostFault) -> None:
     """
     await rig.start_all()
     with_leader = draw(rig.plan)
-    with contextlib.closing(fault):
-        await fault.prepare(rig)
-        ends_s, number = time.monotonic() + float(rig.plan.options.get(LASTS_S, 0)), 0
-        while number < rig.plan.trials or time.monotonic() < ends_s:
-            number = rig.progress.trial = number + 1
-            leader_too = number in with_leader if number <= rig.plan.trials else number % 5 < 2
-            await _trial(rig, fault, number, leader_too=leader_too)
+    await fault.prepare(rig)
+    ends_s, number = time.monotonic() + float(rig.plan.options.get(LASTS_S, 0)), 0
+    while number < rig.plan.trials or time.monotonic() < ends_s:
+        number = rig.progress.trial = number + 1
+        leader_too = number in with_leader if number <= rig.plan.trials else number % 5 < 2
+        await _trial(rig, fault, number, leader_too=leader_too)
     rig.trial = 0
     rig.doing("finishing")
 
@@ -82,8 +80,10 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
     await rig.all_alive(timeout=_BACK_S)
     await rig.all_settled(timeout=_BACK_S)
     rig.record(CaughtUp, ok=True, revision=number, waited_ms=(time.monotonic_ns() - began_ns) / 1e6)
+    await rig.all_roles_ready()
     rig.record_processes()
     rig.record_ends()
+    await rig.finish_trial()
 
 
 async def _choose(rig: VmRig, number: int) -> str:

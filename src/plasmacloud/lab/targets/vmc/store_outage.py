@@ -1,7 +1,6 @@
 """The VM suite in which the store loses its quorum while all hosts and storage servers stay healthy."""
 
 import asyncio
-import os
 import signal
 import time
 from collections.abc import Sequence
@@ -30,13 +29,14 @@ from plasmacloud.lab.targets.vmc.checks import (
     check_unaffected_vms,
     tick_gaps_ms,
 )
-from plasmacloud.lab.targets.vmc.deployment import MEMBER
 from plasmacloud.lab.targets.vmc.failovers import Evidence, failovers
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, all_tick
+from plasmacloud.lab.targets.vmc.layout import STORE
 from plasmacloud.lab.targets.vmc.observations import ClusterState, StoreBack
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
+from plasmacloud.sandbox.process_tree import send
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
@@ -55,7 +55,7 @@ _READ_S: Final = 1.0
 
 
 class LoseStore(HostFault):
-    """Kills two of the three store members in odd trials, and freezes them in even trials."""
+    """Kills two of the three store members and keeps them down in odd trials, and freezes them in even trials."""
 
     name = names.LOSE_STORE
 
@@ -64,15 +64,13 @@ class LoseStore(HostFault):
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         lost = _two_of(host)
-        pids = [pid for each in lost for pid in _member_on(rig, each)]
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
         if rig.trial % 2:
             for each in lost:
-                rig.hosts.kill_member(each)
-        else:
-            for pid in pids:
-                os.kill(pid, signal.SIGSTOP)
+                rig.hosts.cloud.servers[each].prevent_restarts()
+        pids = rig.hosts.mark_for_kill(STORE, lost) if rig.trial % 2 else rig.hosts.role_pids(STORE, lost)
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
+        send(signal.SIGKILL if rig.trial % 2 else signal.SIGSTOP, pids)
 
         async def refuses_reads() -> bool:
             try:
@@ -92,12 +90,9 @@ class LoseStore(HostFault):
         seen = dict(rig.workload.seen)
         await rig.ticks(1, timeout=_LAST_TICKS_S)
         still = tuple(vm for vm in rig.vms if rig.workload.seen[vm] == seen[vm])
+        send(signal.SIGCONT, rig.hosts.role_pids(STORE, _two_of(host)))
         for each in _two_of(host):
-            if rig.trial % 2:
-                rig.hosts.start_member(each)
-            else:
-                for pid in (*_member_on(rig, each), rig.hosts.programs[each, MEMBER].pid):  # Its launcher stops too.
-                    os.kill(pid, signal.SIGCONT)
+            rig.hosts.cloud.servers[each].allow_restarts()
         await rig.store_leader()
         began_ns = time.monotonic_ns()
         ok = await rig.ticks(1, timeout=rig.plan.recovery_deadline_s)
@@ -109,11 +104,6 @@ class LoseStore(HostFault):
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         """Do nothing: `is_over` has brought the members back."""
-
-
-def _member_on(rig: VmRig, host: str) -> tuple[int, ...]:
-    """Return the PID of the host's store member, the only program there that knows the port of its peers."""
-    return rig.hosts.running(host, f":{names.PEER_PORT}")
 
 
 def _two_of(host: str) -> tuple[str, ...]:

@@ -130,9 +130,14 @@ class StoreWatch:
         self._changes = ChangeSignal()
         self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        self._file.touch()
-        self._task = asyncio.create_task(self._follow())
+    async def start(self, *, timeout: float) -> None:
+        """Read the current records, and follow their changes from then on. Raises `ClientError`."""
+        current, now_ns = await self._client.get(PREFIX, prefix=True, timeout=timeout), time.monotonic_ns()
+        records = sorted(current, key=lambda kv: kv.mod_revision)
+        self._take(
+            Change(now_ns, kv.mod_revision, kv.key.decode(errors="replace"), msgspec.Raw(kv.value)) for kv in records
+        )
+        self._task = asyncio.create_task(self._follow(current.header.revision + 1))
         self._task.add_done_callback(lambda _: self._changes.notify())
 
     async def stop(self) -> None:
@@ -152,8 +157,8 @@ class StoreWatch:
         """Return the names of the existing records of one kind."""
         return [name for change in self._newest.values() if (name := change.of(kind)) is not None]
 
-    async def _follow(self) -> None:
-        async for batch in self._client.watch(PREFIX, prefix=True, start_revision=1):
+    async def _follow(self, revision: int) -> None:
+        async for batch in self._client.watch(PREFIX, prefix=True, start_revision=revision):
             now_ns = time.monotonic_ns()
             self._take(
                 Change(

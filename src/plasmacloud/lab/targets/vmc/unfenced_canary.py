@@ -11,9 +11,9 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.deployment import command_line
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.ticker_reader import Ticks
+from plasmacloud.sandbox.network.processes import command_line
 
 _START_S = 30.0
 _OWN = "-name"

@@ -11,10 +11,9 @@ from plasmacloud.guests import uefi_ticker
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.targets.chainfire.target import PROGRAM
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.deployment import Hosts, environment
 from plasmacloud.lab.targets.vmc.guest_load import POLL_S, Counted, GuestLoad
+from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.lifecycle.checks import disk_flaws
 from plasmacloud.lab.targets.vmc.lifecycle.observations import BOOTS, COMMANDS, DISKS, BootSeen, CommandSeen, DiskSeen
 from plasmacloud.lab.targets.vmc.rig import VmRig
@@ -89,12 +88,13 @@ class LifecycleRig(VmRig):
             self.observe(BOOTS, boot)
 
     def begin(self, *words: str, avoiding: str = "") -> ManagedProcess:
-        """Start a `plasma` command on a machine other than ``avoiding``. It must reach the storage servers."""
+        """Start a `plasma` command that prefers the store members on other machines than ``avoiding``."""
         running = [host for host in names.HOSTS if self.machines.running(host)]
-        ordered = sorted(running, key=lambda host: host == avoiding)
-        endpoints = ",".join(f"{self.machines.address(host)}:{names.STORE_PORT}" for host in ordered)
-        argv = [*self.machines.inside(ordered[0]), *PROGRAM, *words, "--endpoints", endpoints]
-        process = ManagedProcess(" ".join(words), argv, log_path=self._output(len(self._commands)), env=environment())
+        ordered, tls = sorted(running, key=lambda host: host == avoiding), self.hosts.tls
+        endpoints = ",".join(self.hosts.cloud.servers[host].plan.store_endpoint for host in ordered)
+        store = f"--endpoints={endpoints}", f"--cacert={tls.authority}", f"--cert={tls.certificate}", f"--key={tls.key}"
+        argv, env = self.hosts.command(names.CLIENT, *store, *words)
+        process = ManagedProcess(" ".join(words), argv, log_path=self._output(len(self._commands)), env=env)
         self._commands.append(process)
         process.start()
         return process

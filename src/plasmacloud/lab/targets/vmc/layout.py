@@ -1,0 +1,62 @@
+"""The machines of a VM scenario and their roles."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.sandbox.cloud.plan import DEFAULT_ROLES, PEER_PORT, CloudPlan, MachinePlan, roles
+
+STORE, POOL, HOST = "store", "pool", "host"
+_CAPACITY: Final = {"cpus": 8, "memory": "2GiB"}
+"""What each host offers to guests, so that placement does not depend on the computer that runs the lab."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Layout:
+    """A closed cluster with TLS, in which each of three hosts runs at least a store member and the host role."""
+
+    storages: tuple[str, ...] = (names.STORAGE,)
+    """The machines that run a storage server: hosts, or machines of their own."""
+    all_roles: bool = False
+    """Whether the hosts also run the default roles that guests do not need, such as the API and the console."""
+    shared: bool = False
+    """Whether the storage servers share one directory, which models a file server that does not lose power."""
+    replicas: int = 2
+    pool_settings: Mapping[str, Any] = field(default_factory=dict)
+    small_disks: bool = False
+    """Whether each pool directory is a tmpfs that can be filled. Such a machine must not lose power."""
+    tracks_writes: bool = False
+    """Whether a power cut drops the unsynced writes of store members and storage servers.
+
+    The host role is not tracked: emulated guests would be too slow, and their console logs are the lab's record of
+    what was acknowledged.
+    """
+    etcd: bool = False
+    """Whether etcd takes the place of ChainFire."""
+
+    @property
+    def servers(self) -> tuple[str, ...]:
+        """The machines that run `plasma server`."""
+        return tuple(dict.fromkeys((*names.HOSTS, *self.storages)))
+
+    def pool_directory(self, data: Path, machine: str) -> Path:
+        return data / "shared-pool" if self.shared else data / machine / POOL
+
+    def cloud_plan(self, data: Path, address_of: Callable[[str], str]) -> CloudPlan:
+        """Return the plan of the cloud, with each machine's files in a directory of its name below ``data``."""
+        machines = []
+        for name in self.servers:
+            tables = {}
+            if name in names.HOSTS:
+                others = [role for role in DEFAULT_ROLES if role != POOL] if self.all_roles else [STORE]
+                tables = roles(*others, host=_CAPACITY)
+                if self.etcd:
+                    peers = (f"{host}=https://{address_of(host)}:{PEER_PORT}" for host in names.HOSTS)
+                    tables[STORE] = {"initial-cluster": ",".join(peers)}
+            if name in self.storages:
+                sharing = {"shared": True, "data-dir": self.pool_directory(data, name)} if self.shared else {}
+                tables[POOL] = {"replicas": self.replicas, **sharing, **self.pool_settings}
+            machines.append(MachinePlan(name, address_of(name), data / name, tables))
+        return CloudPlan(tuple(machines))
