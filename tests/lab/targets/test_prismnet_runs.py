@@ -1,17 +1,13 @@
 """The lab on PrismNet: real runs, and that its judge finds what is wrong."""
 
-import json
-import subprocess
-
 import pytest
 
 from plasmacloud.lab.engine.trials import Trial
-from plasmacloud.lab.registry.suites import SUITES
 from plasmacloud.lab.targets.prismnet.faults import Cut
 from plasmacloud.lab.targets.prismnet.observations import Expectation, longest_silence_ms, measure_trial
 from plasmacloud.lab.targets.prismnet.steps import expect
 from plasmacloud.verify.events import FaultInjected
-from served_cluster import PLASMA
+from support.lab import lab_timeout, require, run_lab
 
 MS = 1_000_000
 
@@ -35,7 +31,7 @@ def test_a_host_without_management_has_to_forward_all_the_same():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@lab_timeout
 @pytest.mark.parametrize(
     ("name", "trials"),
     [
@@ -45,13 +41,7 @@ def test_a_host_without_management_has_to_forward_all_the_same():
     ],
 )
 def test_a_run_passes_and_its_evidence_says_the_same(tmp_path, name, trials):
-    if problem := SUITES[name].missing():
-        pytest.skip(problem)
-    limits = [f"--threshold={name}.{each}=25000" for each in SUITES[name].thresholds]  # speed is the machine's business
-    for words in (["run", name, f"--trials={trials}", *limits, "--out"], ["report"]):
-        ran = subprocess.run(
-            [*PLASMA, "lab", *words, str(tmp_path / "out")], capture_output=True, text=True, timeout=550
-        )
-        assert ran.returncode == 0, ran.stdout + ran.stderr
-    (result,) = json.loads((tmp_path / "out/report.json").read_text())["results"]
-    assert len(result["distributions"]["interruption_ms"]) == trials
+    require(name)
+    run = run_lab(tmp_path / "evidence", name, "--trials", trials)
+    run.reevaluate()
+    assert len(run.result()["distributions"]["interruption_ms"]) == trials

@@ -15,7 +15,7 @@ _SAMPLES = 50
 
 async def drive_recovery(rig: ClusterRig) -> None:
     place, key = rig.data / "nas", ("--key-file", rig.data / "backup.key")
-    await rig.form_cluster(("--roles", "store,pool,host,objects,metrics"))
+    await rig.start_cluster()
     await _populate(rig)
     await rig.plasma("h1", "backup", "key", key[1])
     before = await _describe(rig)
@@ -35,7 +35,7 @@ async def drive_recovery(rig: ClusterRig) -> None:
     rig.observe("destroyed", f"{len(left)} machines have any file left", ok=not left)
 
     began_s = time.monotonic()
-    await rig.form_cluster(("--from-backup", place, *key), ("--disks-lost",))
+    await rig.init_and_join(("--from-backup", place, *key), ("--disks-lost",))
     rig.progress.doing = "restoring"
     await rig.plasma("h1", "backup", "restore-all", place, *key)
     await until_ticking(rig, "db")
@@ -83,7 +83,7 @@ async def _populate(rig: ClusterRig) -> None:
 
 
 async def _objects(rig: ClusterRig, verb: str) -> str:
-    status, output = await rig.run("h1", rig.python, "-m", workloads.__name__, verb, rig.data / "s3-keys", "photos")
+    status, output = await rig.run_module("h1", workloads.__name__, verb, rig.data / "s3-keys", "photos")
     if status:
         raise WaitTimeout(f"cannot {verb} objects: {output.strip()[-500:]}")
     return output
@@ -100,7 +100,7 @@ async def _describe(rig: ClusterRig) -> dict[str, Any]:
         "addresses": {name: (each["address"], each["mac"]) for name, each in await _members(rig)},
         "networks": await rig.plasma("h1", "network", "export"),
         "users": await rig.plasma("h1", "kv", "get", "--prefix", users),
-        "images": [file.read_bytes() == slow_guest.IMAGE for file in rig.data.glob("h?/data/pool/images/golden*")],
+        "images": [file.read_bytes() == slow_guest.IMAGE for file in rig.data.glob("h?/pool/images/golden*")],
     }
 
 

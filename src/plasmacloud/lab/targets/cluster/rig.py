@@ -1,13 +1,12 @@
 """Three machines in namespaces, on which the lab enters an operator's commands."""
 
 import asyncio
-import os
 import re
 import shutil
-import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +17,8 @@ from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
+from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.verify.events import AnyEvent, Observed
 
@@ -25,8 +26,12 @@ NAMES: Final = ("h1", "h2", "h3")
 MEASUREMENTS: Final = "measurements.json"
 _LOOK_S: Final = 0.5
 _STATUS_S: Final = 2.0
-# The three machines share one disk, so a stall of it stops every member of the store at once. Commands wait that out.
-_COMMAND_SETTINGS: Final = {"PLASMA_TIMEOUT": "30s"}
+_UNTIMED_SETTINGS: Final = {
+    "PLASMA_HOST_RUN_LEASE": "15s",
+    "PLASMA_CHAINFIRE_SERVE_ELECTION_TIMEOUT": "1500ms",
+    "PLASMA_CHAINFIRE_SERVE_HEARTBEAT_INTERVAL": "250ms",
+}
+"""These suites test no timer, so on a busy computer none should expire."""
 
 
 class Measurements(msgspec.Struct):
@@ -40,16 +45,24 @@ class Measurements(msgspec.Struct):
 class ClusterRig:
     """The machines and their `plasma server` processes. Methods raise `WaitTimeout` if the cluster fails a step."""
 
-    def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> None:
+    def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder, role_names: Sequence[str]) -> None:
         self.plan, self.data, self.progress = plan, data, Progress()
         self.workload = Measurements()
-        self.python = sys.executable
+        self.roles_flag = ("--roles", ",".join(role_names))
         self._recorder, self._logs = recorder, recorder.directory / LOGS
         self._logs.mkdir(exist_ok=True)
         data.mkdir(parents=True, exist_ok=True)
         self.machines = Machines(NAMES, self._logs)
-        self._servers: dict[str, ManagedProcess] = {}
-        self._count = 0
+        settings = _UNTIMED_SETTINGS if plan.untimed else {}
+        machines = tuple(
+            MachinePlan(
+                name, self.machines.address(name), data.absolute() / name, roles(*role_names), environment=settings
+            )
+            for name in NAMES
+        )
+        self._cloud = LocalCloud(CloudPlan(machines), self._logs, self.machines, timeout_s=2 * plan.recovery_deadline_s)
+        self._servers = self._cloud.servers
+        self._boots = 1
 
     def record(self, make: Any, *, at_ns: int | None = None, **facts: object) -> AnyEvent:
         event: AnyEvent = make(at_ns=time.monotonic_ns() if at_ns is None else at_ns, trial=0, **facts)
@@ -74,30 +87,38 @@ class ClusterRig:
             self._keep_logs()
             self.machines.close()
         finally:
-            for server in self._servers.values():
-                server.kill()
+            self._cloud.close()
             (self._recorder.directory / MEASUREMENTS).write_bytes(msgspec.json.encode(self.workload))
             self._recorder.flush()
 
     # -- commands -------------------------------------------------------------------------------------------------
 
-    async def run(self, host: str, *argv: str | Path) -> tuple[int, str]:
-        """Run a program on a machine, and return its exit status and output."""
-        process = self._process(host, "command", argv, **_COMMAND_SETTINGS)
+    def use_python(self, python: Path) -> None:
+        """Run all later commands and supervisors with the interpreter of another release."""
+        for server in self._servers.values():
+            server.plan = replace(server.plan, python=str(python))
+
+    async def run_module(self, host: str, module: str, *arguments: str | Path) -> tuple[int, str]:
+        """Run a Python module on a machine, and return its exit status and output."""
+        argv = [*self.machines.inside(host), sys.executable, "-m", module, *map(str, arguments)]
+        (output := self.data / "module.out").unlink(missing_ok=True)
+        process = ManagedProcess(module, argv, log_path=output, env=self._servers[host].environment())
         process.start()
         try:
-            status = await process.wait_async(self.plan.recovery_deadline_s * 2)
+            return await process.wait_async(self._cloud.timeout_s), output.read_text(errors="replace")
         finally:
             process.kill()
-        output = process.log_path.read_text(errors="replace")
-        process.log_path.unlink()
+
+    async def run(self, host: str, *words: str | Path) -> tuple[int, str]:
+        """Run a `plasma` command on a machine, and return its exit status and output."""
+        status, output = await self._cloud.run(*words, on=host)
         with (self._logs / "operator.log").open("a") as log:
-            log.write(f"{host}$ {' '.join(map(str, argv[3:]))[:300]}\n{output[:4000]}[exit {status}]\n")
+            log.write(f"{host}$ {' '.join(map(str, words))[:300]}\n{output[:4000]}[exit {status}]\n")
         return status, output
 
     async def plasma(self, host: str, *words: str | Path) -> str:
         """Run a `plasma` command that must succeed, and return its output."""
-        status, output = await self.run(host, self.python, "-m", "plasmacloud", *words)
+        status, output = await self.run(host, *words)
         if status:
             raise WaitTimeout(f"plasma {' '.join(map(str, words[:2]))} exited with {status}: {output.strip()[-500:]}")
         return output
@@ -116,37 +137,42 @@ class ClusterRig:
     async def until_protected(self) -> None:
         async def is_protected() -> bool:
             await asyncio.sleep(_STATUS_S)
-            return (await self.run("h1", self.python, "-m", "plasmacloud", "status"))[0] == 0
+            return (await self.run("h1", "status"))[0] == 0
 
         await self.until("any machine may die", is_protected)
 
     # -- machines -------------------------------------------------------------------------------------------------
 
-    async def form_cluster(self, everywhere: Sequence[str | Path], first: Sequence[str | Path] = ()) -> None:
+    async def start_cluster(self) -> None:
+        """Start a new cluster from generated configurations."""
+        self.progress.doing = "starting the cluster"
+        try:
+            await self._cloud.start()
+        except CloudError as error:
+            raise WaitTimeout(str(error)) from error
+
+    async def init_and_join(self, everywhere: Sequence[str | Path], first: Sequence[str | Path] = ()) -> None:
         """Run `plasma cluster init` and `join` with the flags ``everywhere``, and init also with ``first``."""
-        self._serve("h1", "cluster", "init", *self._identity("h1"), *everywhere, *first)
-        tokens = re.findall(r"plasma cluster join (\S+)", await self._until_said("h1", "nothing is protected"))
+        self._servers["h1"].start("cluster", "init", *self._identity("h1"), *everywhere, *first)
+        tokens = re.findall(r"plasma cluster join (\S+)", await self._until_logged("h1", "nothing is protected"))
         for host, token in zip(NAMES[1:], tokens, strict=True):
-            self._serve(host, "cluster", "join", token, *self._identity(host), *everywhere)
-        for host in NAMES[1:]:
-            await self._until_said(
-                host, f"{host} at {self.machines.address(host)} "
-            )  # releases word the rest differently
+            self._servers[host].start("cluster", "join", token, *self._identity(host), *everywhere)
+        for host in NAMES[1:]:  # Releases word the rest of this message differently.
+            await self._until_logged(host, f"{host} at {self.machines.address(host)} ")
 
     async def terminate_all(self) -> None:
         """Send SIGTERM to every `plasma server` at once, as an orderly power-off does, and wait for them to exit."""
-        for server in self._servers.values():
-            server.signal(signal.SIGTERM)
+        await self._cloud.stop(self.plan.recovery_deadline_s)
         for host, server in self._servers.items():
-            if status := await server.wait_async(self.plan.recovery_deadline_s):
+            if status := server.process.returncode:
                 raise WaitTimeout(f"`plasma server` on {host} exited with {status}")
 
     async def power_cycle(self, *, wipe: bool = False) -> None:
         """Cut the power of all machines, and boot them with nothing running. ``wipe`` also empties their disks."""
-        await self.machines.power_off_all(NAMES)
+        await self._cloud.power_off(*NAMES)
         self._keep_logs()
+        self._boots += 1
         for host in NAMES:
-            self._servers.pop(host).kill()
             if wipe:
                 await asyncio.to_thread(shutil.rmtree, self.data / host)
             await self.machines.power_on(host)
@@ -154,19 +180,19 @@ class ClusterRig:
     async def boot_services(self) -> None:
         """Start `plasma server` everywhere, as systemd would, and wait for the store."""
         for host in NAMES:
-            self._serve(host, "server", "--config", self.config(host))
+            self._servers[host].start()
 
         async def answers() -> bool:
-            return (await self.run("h1", self.python, "-m", "plasmacloud", "cluster", "members"))[0] == 0
+            return (await self.run("h1", "cluster", "members"))[0] == 0
 
         await self.until("the store answers", answers)
 
     def config(self, host: str) -> Path:
-        return self.data / host / "etc" / "server.toml"
+        return self._servers[host].plan.config
 
     def replicas(self, vm: str) -> list[Path]:
         """Return the files of a VM's root volume."""
-        files = self.data.glob(f"h?/data/pool/disks/{vm}-*.raw")
+        files = self.data.glob(f"h?/pool/disks/{vm}-*.raw")
         return sorted(file for file in files if file.name.count(".") == 1)
 
     async def current_replicas(self, vm: str) -> list[Path]:
@@ -175,42 +201,30 @@ class ClusterRig:
         copies = msgspec.json.decode(await self.plasma("h1", "kv", "get", "--prefix", key, "--print-value-only"))
         servers = [copies["server"], *([copies["replica"]] if copies["in_sync"] else [])]
         hosts = {server.partition("-")[0] for server in servers}
-        found = [file for file in self.replicas(vm) if file.parents[3].name in hosts]
+        found = [file for file in self.replicas(vm) if file.parents[2].name in hosts]
         if len(found) != 2:
             raise WaitTimeout(f"{vm} has {len(found)} replicas in sync instead of two")
         return found
 
     def consoles(self, vm: str) -> list[bytes]:
         """Return what a VM has printed on each host."""
-        return [file.read_bytes() for file in sorted(self.data.glob(f"h?/data/host/vms/{vm}-*.console"))]
+        return [file.read_bytes() for file in sorted(self.data.glob(f"h?/host/vms/{vm}-*.console"))]
 
     def _identity(self, host: str) -> list[str | Path]:
-        return ["--name", host, "--data-dir", self.data / host / "data"]
+        return ["--name", host, "--data-dir", self._servers[host].plan.directory]
 
-    def _serve(self, host: str, *words: str | Path) -> None:
-        self._servers[host] = self._process(host, host, (self.python, "-m", "plasmacloud", *words))
-        self._servers[host].start()
+    async def _until_logged(self, host: str, text: str) -> str:
+        server = self._servers[host].process
 
-    def _process(self, host: str, name: str, argv: Sequence[str | Path], **settings: str) -> ManagedProcess:
-        self._count += 1
-        kept = ("PLASMA_QEMU", "PLASMA_ACCELERATOR")
-        env = {key: value for key, value in os.environ.items() if not key.startswith("PLASMA_") or key in kept}
-        env |= {"PLASMA_SERVER_CONFIG": str(self.config(host)), "NO_COLOR": "1", **settings}
-        words = [*self.machines.inside(host), *map(str, argv)]
-        return ManagedProcess(name, words, log_path=self._logs / f"{name}-{self._count}.log", env=env)
-
-    async def _until_said(self, host: str, text: str) -> str:
-        server = self._servers[host]
-
-        async def said() -> bool:
+        async def logged() -> bool:
             output = server.log_path.read_text(errors="replace")
             if not server.running:
                 raise WaitTimeout(f"{host} exited: {output.strip()[-500:]}")
             return text in output
 
-        await self.until(f"{host} says {text!r}", said)
+        await self.until(f"{host} says {text!r}", logged)
         return server.log_path.read_text(errors="replace")
 
     def _keep_logs(self) -> None:
-        for log in self.data.glob("h?/data/server/log/*.log"):
-            shutil.copyfile(log, self._logs / f"{log.parents[3].name}-{log.stem}-until-{self._count}.log")
+        for log in self.data.glob("h?/server/log/*.log"):
+            shutil.copyfile(log, self._logs / f"{log.parents[2].name}-{log.stem}-boot-{self._boots}.log")

@@ -35,12 +35,13 @@ class _ClusterSuite(Suite):
     """A sequence of operator's steps. Each name in ``checks`` needs at least one observation, and no bad one."""
 
     target = "cluster"
-    target_is = "three machines, set up with `plasma cluster init` and `join`"
+    target_is = "three machines that run `plasma server`"
     default_trials = 1
     of_vms = True
     outage_ends = "the VM ticked again"
     thresholds: ClassVar[dict[str, float]] = {}
     checks: ClassVar[tuple[str, ...]]
+    roles: ClassVar[tuple[str, ...]] = ("store", "pool", "host")
 
     @abstractmethod
     async def steps(self, rig: ClusterRig) -> None: ...
@@ -66,7 +67,7 @@ class _ClusterSuite(Suite):
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        return ClusterRig(plan, data, recorder)
+        return ClusterRig(plan, data, recorder, self.roles)
 
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, ClusterRig)
@@ -113,6 +114,7 @@ class DisasterRecovery(_ClusterSuite):
         "images, VMs, objects and metrics, with everything written before the backup"
     )
     checks = ("data", "restored", "destroyed")
+    roles = ("store", "pool", "host", "objects", "metrics")
 
     def missing(self) -> str | None:
         return super().missing() or (None if find_spec("pyarrow") else "it needs the extra `flaredb`")

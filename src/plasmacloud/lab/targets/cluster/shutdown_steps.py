@@ -9,7 +9,7 @@ from plasmacloud.lab.targets.cluster.workloads import printed_ticks, until_ticki
 
 
 async def drive_shutdown(rig: ClusterRig) -> None:
-    await rig.form_cluster(("--roles", "store,pool,host"))
+    await rig.start_cluster()
     (image := rig.data / "slow.raw").write_bytes(slow_guest.IMAGE)
     await rig.plasma("h1", "image", "import", image, "--as", "slow")
     await rig.plasma("h1", "vm", "launch", "ticker", "db")
@@ -23,7 +23,7 @@ async def drive_shutdown(rig: ClusterRig) -> None:
     rig.measure("shutdown_ms", began_s)
     steps = [line.removeprefix("stopping ") for line in said.splitlines() if line.startswith("stopping ")]
     rig.observe("order", ", then ".join(steps), ok=steps == ["web", "db", "hosts and services", "storage", "the store"])
-    store_status, _ = await rig.run("h3", rig.python, "-m", "plasmacloud", "--timeout", "1s", "kv", "get", "a")
+    store_status, _ = await rig.run("h3", "--timeout", "1s", "kv", "get", "a")
     rig.observe("order", f"a read from the store then exits with {store_status}", ok=store_status != 0)
     _check_disks(rig, "plasma cluster shutdown", 1)
     began_s = time.monotonic()

@@ -17,8 +17,8 @@ async def drive_upgrade(rig: ClusterRig) -> None:
     rig.progress.doing = "preparing both releases and the guest"
     image = await asyncio.to_thread(linux.ensure_image)
     new = await asyncio.to_thread(current_environment, rig.data / "new")
-    rig.python = str(await asyncio.to_thread(previous_environment, rig.data / "old") / "bin" / "python")
-    await rig.form_cluster(("--roles", "store,pool,host"))
+    rig.use_python(await asyncio.to_thread(previous_environment, rig.data / "old") / "bin" / "python")
+    await rig.init_and_join(rig.roles_flag)
     await rig.plasma("h1", "image", "import", image, "--as", "guest")
     for vm in _VMS:
         await rig.plasma("h1", "vm", "launch", "guest", vm, "--memory", "128MiB")
@@ -29,11 +29,11 @@ async def drive_upgrade(rig: ClusterRig) -> None:
         rig.progress.doing, began_s = f"upgrading {host}", time.monotonic()
         await rig.plasma(host, "upgrade", "--to", new, "--steady", "3s")
         rig.measure("upgrade_ms", began_s)
-        runs = (rig.data / host / "data" / "server" / "release").resolve()
+        runs = (rig.data / host / "server" / "release").resolve()
         rig.observe("upgraded", f"{host} runs the {runs.name} release", ok=runs == new.resolve())
         await _until_committing(rig)
 
-    rig.python = str(new / "bin" / "python")
+    rig.use_python(new / "bin" / "python")
     await rig.plasma("h1", "cluster", "close")
     for machine in await rig.ask("h1", "cluster", "members"):
         rig.observe("upgraded", f"{machine['name']} has closed its ports", ok=machine["status"]["closed"])
