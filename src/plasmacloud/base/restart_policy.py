@@ -8,6 +8,7 @@ from plasmacloud.base.errors import ExitCode
 BACKOFF_FIRST_S = 0.5
 BACKOFF_MAX_S = 15.0
 STEADY_S = 30.0
+PERMANENT_EXIT_CODES = (ExitCode.CONFIG, ExitCode.STORAGE, ExitCode.USAGE)
 
 
 class Ending(Enum):
@@ -25,7 +26,7 @@ class Restarts:
 
     def ended(self, code: int, ran_s: float) -> tuple[Ending, float]:
         """Return the action to take and its delay in seconds. Usage, config and storage errors are not retried."""
-        if code in (ExitCode.CONFIG, ExitCode.STORAGE, ExitCode.USAGE):
+        if code in PERMANENT_EXIT_CODES:
             return Ending.GIVE_UP, 0.0
         self._soon = 0 if ran_s >= STEADY_S else self._soon + 1
         return Ending.RESTART, min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2.0 ** max(0, self._soon - 1))

@@ -14,6 +14,7 @@ _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 @click.option("--name", required=True, help="Name of this machine.")
 @click.option("--run-dir", type=_DIRECTORY, required=True, help="Directory with the state of `plasma server`.")
 @click.option("--listen", required=True, metavar="HOST:PORT", help="HTTP address, reachable by the other machines.")
+@click.option("--advertise", metavar="HOST:PORT", help="Address for other machines, if it differs from --listen.")
 @click.option("--pki", type=_DIRECTORY, help="Certificate directory. If it has the CA key, this machine accepts joins.")
 @click.option("--insecure", is_flag=True, help="Treat the network between the machines as trusted.")
 @log_options
@@ -28,8 +29,10 @@ def serve(
     insecure: bool,
     log_level: str,
     log_format: str,
+    advertise: str | None = None,
 ) -> None:
     """Serve this machine's /readyz and /metrics, accept joins, and keep the machine registered in the cluster."""
+    from plasmacloud.base.address import parse_address
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.cluster import machine_api
@@ -41,5 +44,6 @@ def serve(
     access = make_access(
         listen=listen, tls_cert=files.certificate, tls_key=files.key, client_ca=files.authority, insecure=insecure
     )
-    machine = Machine(name=name, url=access.listen.url_with("https" if pki else "http"), run_dir=run_dir, pki=pki)
+    address = parse_address(advertise, what="--advertise") if advertise else access.listen
+    machine = Machine(name=name, url=address.url_with("https" if pki else "http"), run_dir=run_dir, pki=pki)
     settings.run(lambda client: machine_api.serve(client, machine, access, insecure=insecure), service=True)

@@ -5,11 +5,8 @@ complete, so an interrupted run leaves no partial database. Shutdown is in rever
 the database stops.
 """
 
-import asyncio
-import os
 import shutil
 import sys
-from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -17,22 +14,20 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.base.restart_policy import Ending, Restarts, describe_ending
-from plasmacloud.base.units import format_duration
+from plasmacloud.base.restart_policy import BACKOFF_FIRST_S, Ending
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
 from plasmacloud.operations.local_cluster.plan import HOST, check_port
 from plasmacloud.operations.local_cluster.reporter import Reporter, Table
+from plasmacloud.operations.local_cluster.stages import Stage
+from plasmacloud.operations.local_cluster.supervised_process import SupervisedProcess
 from plasmacloud.postgres import Binaries, PostgresError, PostgresServer, StopMode, find_binaries
-from plasmacloud.postgres.errors import PostgresUnavailable
+from plasmacloud.postgres.errors import PostgresUnavailable, explain
 from plasmacloud.postgres.privileges import confinement
 
 PLAN_FILE = "election.json"
 DEFAULT_PORTS = (15432, 8997, 8998)
 _OFFSETS = (30, 31, 32)
-_GRACE_S = 10.0
-_POLL_S = 0.1
-_ASK_S = 1.0
-_LOG_LINES = 5
+_PROBE_S = 2.0
 
 
 class ElectionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -40,10 +35,6 @@ class ElectionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     postgres_port: int
     server_ports: tuple[int, int]
-
-
-class ElectionStartError(PlasmaError):
-    """The database or an election server failed to start."""
 
 
 def load_election_plan(data_dir: Path, port_base: int | None) -> tuple[ElectionPlan, bool]:
@@ -64,180 +55,102 @@ def _check_ports(plan: ElectionPlan, *, fixed: bool) -> None:
         check_port(port, f"election server e{number}", fixed=fixed)
 
 
-class _Member:
-    """An election server's process and restart state."""
+class _Database(SupervisedProcess):
+    """PostgreSQL. The election servers reconnect to it after a restart."""
 
-    def __init__(self, name: str, port: int, process: ManagedProcess) -> None:
-        self.name = name
+    def __init__(self, data_dir: Path, plan: ElectionPlan, reporter: Reporter) -> None:
+        self._data_dir = data_dir
+        self._plan = plan
+        self._has_served = False
+        self.binaries = _find_binaries(data_dir / "postgres")
+        self.server = self._server_in("postgres")
+        super().__init__("PostgreSQL", self.server.process, reporter)
+
+    def _server_in(self, folder: str) -> PostgresServer:
+        directory, log = self._data_dir / folder, self._data_dir / "postgres.log"
+        return PostgresServer("postgres", self.binaries, directory, self._plan.postgres_port, log_path=log, host=HOST)
+
+    async def spawn(self) -> None:
+        if not self.server.data_dir.exists() and not self._has_served:
+            new = self._server_in("postgres.new")
+            shutil.rmtree(new.data_dir, ignore_errors=True)
+            await new.create()
+            new.passfile.rename(self.server.passfile)
+            new.data_dir.rename(self.server.data_dir)
+        if not (plan_file := self._data_dir / PLAN_FILE).exists():
+            plan_file.write_bytes(msgspec.json.format(msgspec.json.encode(self._plan), indent=2) + b"\n")
+        self.server.spawn()
+
+    async def probe(self) -> bool:
+        try:
+            await self.server.ready(timeout=_PROBE_S)
+        except PlasmaError:
+            return False
+        self._has_served = True
+        return True
+
+    def ready_message(self, took: str) -> str:
+        return f"{self.binaries} ready after {took} (process {self.process.pid})"
+
+    async def handle_exit(self, code: int, ending: Ending, delay_s: float) -> None:
+        """Explain a failed first start, and otherwise always restart: PostgreSQL does not use our exit codes."""
+        if not self._has_served:
+            raise explain(f"postgres did not start on port {self.server.port}", self.server.recent_log())
+        await super().handle_exit(code, Ending.RESTART, max(delay_s, BACKOFF_FIRST_S))
+
+    async def stop(self) -> None:
+        if not self.server.running:
+            return
+        try:
+            await self.server.stop(StopMode.FAST, timeout=self.stop_grace_s)
+        except PostgresError:
+            self.reporter.say("PostgreSQL did not stop in time; killing it", color="yellow")
+            await self.server.kill()
+
+
+class _ElectionServer(SupervisedProcess):
+    """An election server, which is ready once it reaches the database and one of the servers is the leader."""
+
+    def __init__(self, name: str, port: int, plan: ElectionPlan, database: PostgresServer, reporter: Reporter) -> None:
         self.address = f"{HOST}:{port}"
-        self.process = process
-        self.restarts = Restarts()
-        self.started_at = 0.0
-        self.restart_at: float | None = None
-        self.gave_up = False
+        self._port = port
+        self._plan = plan
+        argv = [sys.executable, "-m", "plasmacloud", "election", "serve", "--id", name]
+        argv += ["--listen", self.address, "--backend", database.url()]
+        env = {key: text for key, text in database.environment().items() if not key.startswith("PLASMA_ELECTION_")}
+        log = database.process.log_path.with_name(f"{name}.log")
+        super().__init__(name, ManagedProcess(name, argv, log_path=log, env=env), reporter)
+
+    async def probe(self) -> bool:
+        roles = {port: await _role_at(port) for port in self._plan.server_ports}
+        return bool(roles[self._port]) and "leader" in roles.values()
+
+
+async def _role_at(port: int) -> str:
+    """Return an election server's role, or an empty string until it reports a healthy database."""
+    try:
+        status = (await fetch("GET", parse_url(f"http://{HOST}:{port}/v1/ha/status"), timeout_s=_PROBE_S)).json()
+    except HttpFailed:
+        return ""
+    return str(status["role"]) if status.get("quorum_health") == "healthy" else ""
 
 
 class ElectionServices:
-    """Starts, monitors and stops PostgreSQL and the election servers."""
+    """PostgreSQL and the election servers, as two `stages`."""
 
     def __init__(self, data_dir: Path, port_base: int | None, reporter: Reporter) -> None:
         """Check the ports and binaries without starting anything. Raises `ConfigError`."""
-        self._data_dir = data_dir
+        plan, existed = load_election_plan(data_dir, port_base)
+        _check_ports(plan, fixed=existed)
+        database = _Database(data_dir, plan, reporter)
         self._reporter = reporter
-        self._plan, existed = load_election_plan(data_dir, port_base)
-        _check_ports(self._plan, fixed=existed)
-        self._binaries = _find_binaries(data_dir / "postgres")
-        self._postgres = self._database("postgres")
-        backend = self._postgres.url()
+        self._binaries = database.binaries
+        self._postgres = database.server
         self._servers = [
-            self._server(f"e{number}", port, backend) for number, port in enumerate(self._plan.server_ports, 1)
+            _ElectionServer(f"e{number}", port, plan, database.server, reporter)
+            for number, port in enumerate(plan.server_ports, 1)
         ]
-        self._postgres_restarts = Restarts()
-        self._postgres_started_at = 0.0
-        self._postgres_restart_at: float | None = None
-        self._watching: asyncio.Task[None] | None = None
-
-    def _database(self, name: str) -> PostgresServer:
-        return PostgresServer(
-            "postgres",
-            self._binaries,
-            self._data_dir / name,
-            self._plan.postgres_port,
-            log_path=self._data_dir / "postgres.log",
-            host=HOST,
-        )
-
-    def _server(self, name: str, port: int, backend: str) -> _Member:
-        argv = [sys.executable, "-m", "plasmacloud", "election", "serve", "--id", name]
-        argv += ["--listen", f"{HOST}:{port}", "--backend", backend]
-        own = {key: text for key, text in os.environ.items() if key.startswith("PLASMA_ELECTION_")}
-        env = {key: text for key, text in self._postgres.environment().items() if key not in own}
-        return _Member(name, port, ManagedProcess(name, argv, log_path=self._data_dir / f"{name}.log", env=env))
-
-    # -- life cycle ------------------------------------------------------------------------------------------------
-
-    async def start(self, timeout_s: float) -> None:
-        """Start everything and wait for a leader. Raises `PlasmaError`; call `stop` even after a failure."""
-        if not self._postgres.data_dir.exists():
-            await self._create()
-        self._note_down()
-        self._postgres_started_at = asyncio.get_running_loop().time()
-        await self._postgres.start(timeout=timeout_s)
-        for member in self._servers:
-            self._start(member)
-        self._watching = asyncio.create_task(self._watch())
-        await self._become_ready(timeout_s)
-        self._reporter.say(f"election ready on {self._binaries} (process {self._postgres.process.pid})", color="green")
-
-    async def _create(self) -> None:
-        """Create the database under a temporary name, and rename it when it is complete."""
-        made = self._database("postgres.new")
-        shutil.rmtree(made.data_dir, ignore_errors=True)
-        await made.create()
-        made.passfile.rename(self._postgres.passfile)
-        made.data_dir.rename(self._postgres.data_dir)
-
-    def _note_down(self) -> None:
-        (self._data_dir / PLAN_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(self._plan), indent=2) + b"\n")
-
-    def _start(self, member: _Member) -> None:
-        member.process.start()
-        member.started_at = asyncio.get_running_loop().time()
-        member.restart_at = None
-
-    async def _become_ready(self, timeout_s: float) -> None:
-        deadline = asyncio.get_running_loop().time() + timeout_s
-        while True:
-            states = [await self._ask(member) for member in self._servers]
-            if all(states) and any(state["role"] == "leader" for state in states if state):
-                return
-            for member, state in zip(self._servers, states, strict=True):
-                late = asyncio.get_running_loop().time() >= deadline
-                if member.gave_up or (late and (state is None or member is self._servers[-1])):
-                    what = "cannot run" if member.gave_up else f"is not ready within {format_duration(timeout_s)}"
-                    raise ElectionStartError(
-                        f"election server {member.name} {what}:\n{_tail(member.process.log_path)}",
-                        hint=f"see the full log in {member.process.log_path}",
-                    )
-            await asyncio.sleep(_POLL_S)
-
-    async def _ask(self, member: _Member) -> dict[str, Any] | None:
-        """Return the server's status, or None until it reports a healthy database."""
-        try:
-            answer = await fetch("GET", parse_url(f"http://{member.address}/v1/ha/status"), timeout_s=_ASK_S)
-            said: dict[str, Any] = answer.json()
-        except HttpFailed:
-            return None
-        return said if said.get("quorum_health") == "healthy" else None
-
-    async def stop(self) -> None:
-        """Stop the servers, which resign, and then the database.
-
-        Takes bounded time and is safe to call at any point.
-        """
-        if self._watching is not None:
-            self._watching.cancel()
-            await asyncio.wait({self._watching})
-        await asyncio.gather(*(member.process.stop_async(_GRACE_S) for member in self._servers))
-        if not self._postgres.running:
-            return
-        try:
-            await self._postgres.stop(StopMode.FAST, timeout=_GRACE_S)
-        except PostgresError:
-            self._reporter.say("PostgreSQL did not stop in time; killing it", color="yellow")
-            await self._postgres.kill()
-
-    def kill(self) -> None:
-        """Kill all processes after a second stop signal. PostgreSQL recovers on its next start."""
-        for member in self._servers:
-            member.process.kill()
-        self._postgres.process.kill()
-
-    # -- watching --------------------------------------------------------------------------------------------------
-
-    async def _watch(self) -> None:
-        """Restart processes that have exited."""
-        while True:
-            now = asyncio.get_running_loop().time()
-            self._watch_postgres(now)
-            for member in self._servers:
-                if member.gave_up or member.process.running:
-                    continue
-                if member.restart_at is None:
-                    self._ended(member, now)
-                elif now >= member.restart_at:
-                    self._start(member)
-            await asyncio.sleep(_POLL_S)
-
-    def _ended(self, member: _Member, now: float) -> None:
-        code = member.process.returncode
-        assert code is not None
-        ending, wait_s = member.restarts.ended(code, now - member.started_at)
-        told = f"{member.name} {describe_ending(code)}"
-        if ending is Ending.GIVE_UP:
-            member.gave_up = True
-            self._reporter.say(f"{told} and will not be restarted; see {member.process.log_path}", color="red")
-        else:
-            member.restart_at = now + wait_s
-            self._reporter.say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
-
-    def _watch_postgres(self, now: float) -> None:
-        """Restart PostgreSQL if it has exited. The election servers reconnect automatically."""
-        if self._postgres.running:
-            return
-        if self._postgres_restart_at is None:
-            code = self._postgres.process.returncode
-            assert code is not None
-            _, wait_s = self._postgres_restarts.ended(code, now - self._postgres_started_at)
-            self._postgres_restart_at = now + wait_s
-            self._reporter.say(
-                f"PostgreSQL {describe_ending(code)}; restarting in {format_duration(wait_s)}", color="yellow"
-            )
-        elif now >= self._postgres_restart_at:
-            self._postgres.spawn()
-            self._postgres_started_at, self._postgres_restart_at = now, None
-
-    # -- output ----------------------------------------------------------------------------------------------------
+        self.stages: tuple[Stage, ...] = ([database], self._servers)
 
     def facts(self) -> dict[str, Any]:
         """Return the addresses, PIDs and log paths as plain values."""
@@ -291,12 +204,3 @@ def _find_binaries(made_by: Path) -> Binaries:
         confinement(found)
 
     return find_binaries(suits=suits)
-
-
-def _tail(log_path: Path) -> str:
-    try:
-        with log_path.open(errors="replace") as log:
-            lines = deque(log, maxlen=_LOG_LINES)
-    except OSError:
-        return "  (no log file)"
-    return "".join(f"  {line}" for line in lines).rstrip()

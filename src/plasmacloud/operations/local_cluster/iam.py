@@ -4,10 +4,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.operations.local_cluster.plan import DEFAULT_PORTS, HOST, check_port
+from plasmacloud.operations.local_cluster.plan import DEFAULT_PORTS, HOST, check_port, spare_port
 from plasmacloud.operations.local_cluster.reporter import Reporter
 from plasmacloud.operations.local_cluster.server_process import ServerProcess
 
@@ -27,7 +26,7 @@ def identity_server(
     """
     base = int(endpoints[0].rpartition(":")[2])
     port = _DEFAULT_PORT if base == DEFAULT_PORTS[0][0] else base + _BEHIND_BASE
-    port = free_ports(1)[0] if any_port else port
+    port = spare_port(endpoints) if any_port else port
     check_port(port, "the identity server", fixed=True)
     store = ["--endpoints", ",".join(endpoints)]
     if tls is not None:

@@ -1,113 +1,93 @@
-"""A simulated machine of `plasma up --vms`, with its power state and the programs that start when it boots."""
+"""A simulated machine of `plasma up --vms`. Its `plasma server` restarts the roles, and this module restores power."""
 
-from collections.abc import Mapping, Sequence
+import asyncio
+import os
+import time
 from pathlib import Path
+from typing import Final
 
-from plasmacloud.base.process import ManagedProcess
-from plasmacloud.base.restart_policy import Ending, Restarts, describe_ending
+from plasmacloud.base.restart_policy import PERMANENT_EXIT_CODES, Ending, describe_ending
 from plasmacloud.base.units import format_duration
+from plasmacloud.client import Client, ClientError
 from plasmacloud.operations.local_cluster.reporter import Reporter
+from plasmacloud.operations.local_cluster.supervised_process import SupervisedProcess
+from plasmacloud.sandbox.cloud.plan import MachinePlan
+from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.network.machines import Machines
+from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer, HostRecord, decode_record
 
-BOOT_S = 15.0
+BOOT_S: Final = 15.0
 """The reboot delay after a power loss, long enough for the machine's VMs to fail over."""
+_PERMANENT_PROBLEMS: Final = frozenset(describe_ending(int(code)) for code in PERMANENT_EXIT_CODES)
 
 
-class _Program:
-    def __init__(self, name: str, argv: Sequence[str], log_path: Path) -> None:
-        self.name = name
-        self.argv = argv
-        self.process = ManagedProcess(name, argv, log_path=log_path)
-        self.restarts = Restarts()
-        self.started_at = 0.0
-        self.restart_at: float | None = None  # None while running or after giving up
-        self.gave_up = False
-        self.ended_before = False  # seen dead on the last check; the cause may be a power loss
+class Machine(SupervisedProcess):
+    """One of the ``machines``, whose `plasma server` is kept running as systemd would keep it."""
 
+    stop_grace_s = 60.0
 
-class Machine:
-    """A simulated machine. ``programs`` maps names to command lines, and times are event loop times."""
-
-    def __init__(
-        self, name: str, machines: Machines, programs: Mapping[str, Sequence[str]], logs: Path, reporter: Reporter
-    ) -> None:
-        self.name = name
-        self.boots = 0
-        self.boots_at: float | None = None
+    def __init__(self, plan: MachinePlan, machines: Machines, client: Client, reporter: Reporter) -> None:
+        self.logs = plan.run_dir / "log"
+        self._server = Server(plan, machines, self.logs / "server.log")
         self._machines = machines
-        self._reporter = reporter
-        self._programs = [_Program(program, argv, logs / f"{program}.log") for program, argv in programs.items()]
+        self._client = client
+        self._booted_ns = time.time_ns()
+        self._ended_roles: set[str] = set()
+        super().__init__(plan.name, self._server.process, reporter)
 
     @property
     def pid(self) -> int:
         """The PID of the machine's init process. Killing it simulates a power cut."""
         return self._machines.pid(self.name)
 
-    @property
-    def logs(self) -> list[Path]:
-        return [program.process.log_path for program in self._programs]
-
-    @property
-    def gave_up(self) -> "Path | None":
-        """The log file of a program that has failed permanently, or None."""
-        return next((program.process.log_path for program in self._programs if program.gave_up), None)
-
-    def start(self, now: float) -> None:
-        self.boots += 1
-        for program in self._programs:
-            self._start(program, now)
-
-    def _start(self, program: _Program, now: float) -> None:
-        program.process.argv = [*self._machines.inside(self.name), *program.argv]
-        program.process.start()
-        program.started_at, program.restart_at, program.ended_before = now, None, False
-
-    async def watch(self, now: float) -> bool:
-        """Restart programs that have exited, and return whether the machine has just rebooted."""
+    async def spawn(self) -> None:
         if not self._machines.running(self.name):
-            return await self._without_power(now)
-        for program in self._programs:
-            if program.process.running or program.gave_up:
-                continue
-            if not program.ended_before:
-                program.ended_before = True
-            elif program.restart_at is None:
-                self._ended(program, now)
-            elif now >= program.restart_at:
-                self._start(program, now)
-        return False
-
-    async def _without_power(self, now: float) -> bool:
-        if self.boots_at is None:
-            self.boots_at = now + BOOT_S
-            self._reporter.say(f"{self.name} lost power; rebooting in {format_duration(BOOT_S)}", color="yellow")
-        elif now >= self.boots_at:
-            self.boots_at = None
             await self._machines.power_on(self.name)
-            for program in self._programs:
-                program.process.kill()
-            self.start(now)
-            return True
-        return False
+            self._booted_ns = time.time_ns()
+        self._server.start()
 
-    def _ended(self, program: _Program, now: float) -> None:
-        code = program.process.returncode
-        assert code is not None
-        ending, wait_s = program.restarts.ended(code, now - program.started_at)
-        told = f"{program.name} on {self.name} {describe_ending(code)}"
-        if ending is Ending.GIVE_UP:
-            program.gave_up = True
-            self._reporter.say(f"{told} and will not be restarted; see {program.process.log_path}", color="red")
+    async def probe(self) -> bool:
+        """Return whether all roles are ready, and the host or storage server has registered in the store."""
+        if self._server.problems():
+            return False
+        plan = self._server.plan
+        try:
+            if "host" in plan.roles:
+                record = (await self._client.get(HOSTS + self.name)).first
+                return record is not None and decode_record(record.value, HostRecord).started_ns >= self._booted_ns
+            servers = [decode_record(kv.value, DiskServer) for kv in await self._client.get(SERVERS, prefix=True)]
+        except ClientError:
+            return False
+        return any(server.address.startswith(f"{plan.address}:") for server in servers)
+
+    def ready_message(self, took: str) -> str:
+        return f"{self.name} ready after {took} (its first process is {self.pid})"
+
+    def progress(self) -> int:
+        return sum(role.state != "waiting" for role in self._server.roles().values())
+
+    def cannot_run(self) -> bool:
+        return self.gave_up or any(role.problem in _PERMANENT_PROBLEMS for role in self._server.roles().values())
+
+    def problem_log(self) -> Path:
+        roles = self._server.roles().values()
+        suspects = [role.name for state in ("ended", "starting") for role in roles if role.state == state]
+        return self._server.role_log(suspects[0]) if suspects else self.process.log_path
+
+    def report_changes(self) -> None:
+        ended = {role.name: role.problem for role in self._server.roles().values() if role.state == "ended"}
+        for role in ended.keys() - self._ended_roles:
+            log = self._server.role_log(role)
+            self.reporter.say(f"{role} on {self.name} {ended[role]} and will be restarted; see {log}", color="yellow")
+        self._ended_roles = set(ended)
+
+    async def handle_exit(self, code: int, ending: Ending, delay_s: float) -> None:
+        if self._has_power():
+            await super().handle_exit(code, ending, delay_s)
         else:
-            program.restart_at = now + wait_s
-            self._reporter.say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
+            self.reporter.say(f"{self.name} lost power; rebooting in {format_duration(BOOT_S)}", color="yellow")
+            await asyncio.sleep(BOOT_S)
 
-    async def stop(self, program: str, grace_s: float) -> None:
-        """Stop a program gracefully, if this machine has it."""
-        for each in self._programs:
-            if each.name == program:
-                await each.process.stop_async(grace_s)
-
-    def kill(self) -> None:
-        for program in self._programs:
-            program.process.kill()
+    def _has_power(self) -> bool:
+        """Return whether init is alive. It leaves its namespaces before the other processes die, but exits last."""
+        return self._machines.running(self.name) and os.path.exists(f"/proc/{self.pid}/ns/net")

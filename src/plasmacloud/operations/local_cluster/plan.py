@@ -7,17 +7,21 @@ every later run.
 import errno
 import os
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.directories import contents
+from plasmacloud.base.process import free_ports
 from plasmacloud.base.units import format_size
 
 HOST = "127.0.0.1"
 DEFAULT_PORTS = ((2379, 2380), (22379, 22380), (32379, 32380))
 PLAN_FILE = "cluster.json"
+_DERIVED_PORTS = 33
+"""How many ports from each store port on may be given to other servers."""
 _LEAST_FREE_BYTES = 200 << 20
 """The free space below which a slow start is blamed on the disk. Each member preallocates two WAL segments."""
 
@@ -119,6 +123,15 @@ def check_port(port: int, who: str, *, fixed: bool) -> None:
                 if fixed
                 else "choose other ports, for instance with --port-base 12379",
             ) from error
+
+
+def spare_port(endpoints: Sequence[str]) -> int:
+    """Return a free port that no server of the cluster with these store endpoints will need."""
+    bases = [int(endpoint.rpartition(":")[2]) for endpoint in endpoints]
+    while True:  # This ends, because `free_ports` does not repeat itself and raises when no port is left.
+        (port,) = free_ports(1)
+        if not any(base <= port < base + _DERIVED_PORTS for base in bases):
+            return port
 
 
 def late_hint(data_dir: Path, free_bytes: int) -> str:

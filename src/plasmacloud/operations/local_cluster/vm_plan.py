@@ -1,23 +1,24 @@
-"""The machines of `plasma up --vms` and the programs that run on them.
+"""The machines of `plasma up --vms` and their roles.
 
-Each host runs a store member and `plasma host run`, and two more machines serve the disks. The machines have fixed
+Each host has the roles store and host, and two more machines have the role pool. The machines have fixed
 addresses behind a bridge, and some loopback ports are forwarded to them.
 """
 
 import os
-import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.directories import contents
+from plasmacloud.cluster.roles import HOST_PORT, IMAGE_PORT, PEER_PORT, STORE_PORT
 from plasmacloud.operations.local_cluster.plan import DEFAULT_PORTS, HOST, PLAN_FILE, check_port
+from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
 
 MACHINES_FILE = "machines.json"
 STORAGE, SECOND_STORAGE = "storage", "storage2"
-CLIENT_PORT, PEER_PORT, CONSOLE_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 7390, 10809, 10810
 _STOP_GUESTS = "5s"
 
 
@@ -41,7 +42,7 @@ class HostPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def services(self) -> Mapping[int, int]:
         """The host's forwarded ports, by loopback port."""
-        return {self.client_port: CLIENT_PORT, self.console_port: CONSOLE_PORT}
+        return {self.client_port: STORE_PORT, self.console_port: HOST_PORT}
 
 
 class MachinesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -109,24 +110,27 @@ def check_machine_ports(plan: MachinesPlan) -> None:
     check_port(int(plan.console.rpartition(":")[2]), "the console", fixed=False)
 
 
-def programs(plan: MachinesPlan, addresses: Mapping[str, str], data_dir: Path) -> dict[str, dict[str, list[str]]]:
-    """Return the command lines by machine and program. ``addresses`` are the machines' addresses on the bridge."""
-    plasma = [sys.executable, "-m", "plasmacloud"]
-    members = {host.name: f"{addresses[host.name]}:{PEER_PORT}" for host in plan.hosts}
-    endpoints = ",".join(f"{addresses[host.name]}:{CLIENT_PORT}" for host in plan.hosts)
-    found: dict[str, dict[str, list[str]]] = {}
+def cloud_plan(
+    plan: MachinesPlan, addresses: Mapping[str, str], api_ports: Mapping[str, int], data_dir: Path
+) -> CloudPlan:
+    """Describe the cloud, given each machine's address on the bridge and the loopback port of its machine API.
+
+    Servers advertise their loopback ports, because users cannot reach the bridge. The roles connect to the store
+    directly, and not through these ports.
+    """
+    members = ",".join(f"{host.name}={addresses[host.name]}:{PEER_PORT}" for host in plan.hosts)
+    store = {"endpoints": ",".join(f"{addresses[host.name]}:{STORE_PORT}" for host in plan.hosts)}
+    roles: dict[str, dict[str, dict[str, Any]]] = {
+        name: {"cluster": {"advertise": f"{HOST}:{port}", **store}} for name, port in api_ports.items()
+    }
     for host in plan.hosts:
-        directory = data_dir / host.name
-        store = [*plasma, "chainfire", "serve", "--name", host.name, "--data-dir", str(directory / "store")]
-        store += ["--listen-client", f"0.0.0.0:{CLIENT_PORT}", "--advertise-client", host.client]
-        store += ["--listen-peer", members[host.name], "--insecure"]
-        store += ["--initial-cluster", ",".join(f"{name}={peer}" for name, peer in members.items())]
-        keeper = [*plasma, "host", "run", "--name", host.name, "--data-dir", str(directory / "host")]
-        keeper += ["--listen", f"0.0.0.0:{CONSOLE_PORT}", "--advertise", host.console, "--insecure"]
-        keeper += ["--stop-timeout", _STOP_GUESTS, "--endpoints", endpoints]
-        found[host.name] = {"store": store, "host": keeper}
-    for name, program in ((STORAGE, "pool"), (SECOND_STORAGE, "copy")):
-        pool = [*plasma, "pool", "serve", "--data-dir", str(data_dir / name / "pool"), "--endpoints", endpoints]
-        pool += ["--listen", f"{addresses[name]}:{DISK_PORT}", "--insecure", "--image-port", str(IMAGE_PORT)]
-        found[name] = {program: [*pool, "--advertise-images", f"{HOST}:{plan.image_ports[name]}"]}
-    return found
+        roles[host.name]["store"] = {"initial-cluster": members, "advertise-client": host.client}
+        roles[host.name]["host"] = {"advertise": host.console, "stop-timeout": _STOP_GUESTS, **store}
+    for name, port in plan.image_ports.items():
+        roles[name]["pool"] = {"advertise-images": f"{HOST}:{port}", "host": "", **store}
+    # The user's variables, such as PLASMA_HOST_RUN_LEASE, are the only way to change a role's other flags.
+    variables = {name: value for name, value in os.environ.items() if name.startswith("PLASMA_")}
+    machines = (
+        MachinePlan(name, addresses[name], data_dir / name, roles[name], environment=variables) for name in roles
+    )
+    return CloudPlan(tuple(machines), tls=False)

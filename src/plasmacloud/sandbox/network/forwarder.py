@@ -7,7 +7,8 @@ alive: the kernel removes it once this and all other processes in it have exited
 If the host also has a PID namespace, this is its first process: it sets the host name and reaps orphans.
 
 Usage: ``forwarder.py HOST ADDRESS FD:PORT …``. It uses only the standard library, and prints ``ready`` and its PID.
-Services may listen on all addresses, on loopback, or on the host's own ``ADDRESS``.
+Services may listen on all addresses, on loopback, or on the host's own ``ADDRESS``. An argument ``PORT=ADDRESS:PORT``
+adds a mirror: a loopback port inside the host that leads to a service of any host.
 """
 
 import asyncio
@@ -19,6 +20,8 @@ import sys
 from functools import partial
 
 _CHUNK_BYTES = 65_536
+_LOOPBACK = "127.0.0.1"
+_IP_FREEBIND = 15
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -29,18 +32,18 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     writer.write_eof()
 
 
-async def _connect(address: str, port: int) -> Streams:
-    try:
-        return await asyncio.open_connection("127.0.0.1", port)
-    except ConnectionRefusedError:
-        return await asyncio.open_connection(address, port)
+async def _connect(addresses: list[str], port: int) -> Streams:
+    for address in addresses[:-1]:
+        with contextlib.suppress(ConnectionRefusedError):
+            return await asyncio.open_connection(address, port)
+    return await asyncio.open_connection(addresses[-1], port)
 
 
-async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, address: str, port: int) -> None:
+async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, addresses: list[str], port: int) -> None:
     """Forward one connection until both sides have closed or one fails."""
     other: asyncio.StreamWriter | None = None
     try:
-        inner, other = await _connect(address, port)
+        inner, other = await _connect(addresses, port)
         await asyncio.gather(_pump(reader, other), _pump(inner, writer))
     except OSError:
         pass
@@ -57,17 +60,24 @@ def _reap() -> None:
             pass
 
 
-async def _serve(host: str, address: str, forwarded: list[tuple[int, int]]) -> None:
+async def _serve(host: str, address: str, arguments: list[str]) -> None:
     if os.getpid() == 1:
         socket.sethostname(host)
         asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
-    for fd, port in forwarded:
-        listener = socket.socket(fileno=fd)
-        await asyncio.start_server(partial(_carry, address=address, port=port), sock=listener)
+    mirrors = dict(argument.split("=") for argument in arguments if "=" in argument)
+    for fd, port in (argument.split(":") for argument in arguments if "=" not in argument):
+        addresses = [address] if port in mirrors else [_LOOPBACK, address]
+        listener = socket.socket(fileno=int(fd))
+        await asyncio.start_server(partial(_carry, addresses=addresses, port=int(port)), sock=listener)
+    for mirror_port, target in mirrors.items():
+        target_address, port = target.split(":")
+        listener = socket.socket()
+        listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The loopback interface is not up yet.
+        listener.bind((_LOOPBACK, int(mirror_port)))
+        await asyncio.start_server(partial(_carry, addresses=[target_address], port=int(port)), sock=listener)
     print(f"ready {os.getpid()}", flush=True)
     await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    words = (word.split(":") for word in sys.argv[3:])
-    asyncio.run(_serve(sys.argv[1], sys.argv[2], [(int(fd), int(port)) for fd, port in words]))
+    asyncio.run(_serve(sys.argv[1], sys.argv[2], sys.argv[3:]))

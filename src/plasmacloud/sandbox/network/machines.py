@@ -15,7 +15,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -110,6 +110,9 @@ class Machines(NamespaceNetwork):
 
     ``services`` maps, for each host, loopback ports to ports of the host. Methods that change a host must not be called
     concurrently. The results of `inside` and `pid` change with every `power_on`.
+
+    The loopback ports that lead to the hosts' ``mirrored`` ports also work inside every host. Such a service can
+    advertise one address to clients inside and outside, and must listen on its host's address only.
     """
 
     kind = "machines in namespaces"
@@ -121,9 +124,16 @@ class Machines(NamespaceNetwork):
         services: Mapping[str, Mapping[int, int]] | None = None,
         *,
         with_user: bool | None = None,
+        mirrored: Collection[int] = (),
     ) -> None:
         self._ports = {host: dict((services or {}).get(host, {})) for host in hosts}
         super().__init__({host: tuple(ports) for host, ports in self._ports.items()}, logs, with_user=with_user)
+        self._mirrors = {
+            loopback_port: f"{self.address(host)}:{port}"
+            for host, ports in self._ports.items()
+            for loopback_port, port in ports.items()
+            if port in mirrored
+        }
         self._boots = dict.fromkeys(hosts, 0)
         self._pids: dict[str, int] = {}
 
@@ -247,7 +257,9 @@ class Machines(NamespaceNetwork):
         boot = f"{host}-{self._boots[host]}"
         boot_id = str((self._logs / f"boot-id-{boot}").absolute())
         before = [*self._enter(SWITCH, net=False), *_OWN, "sh", "-e", "-c", _NEW_BOOT, boot_id]
-        process = FirstProcess(host, self.address(host), before, self._ports[host], self._log(boot), pid_inside=1)
+        process = FirstProcess(
+            host, self.address(host), before, self._ports[host], self._log(boot), pid_inside=1, mirrors=self._mirrors
+        )
         self._first[host] = process
         process.start()
 

@@ -40,6 +40,7 @@ class FirstProcess(ManagedProcess):
 
     ``before`` is the wrapper that creates the namespaces. ``ports`` maps loopback ports to ports of the host.
     ``pid_inside`` is the process's PID inside the namespaces, or None if it is the same as outside.
+    ``mirrors`` maps loopback ports inside the host to the ``address:port`` that they lead to.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class FirstProcess(ManagedProcess):
         log: Path,
         *,
         pid_inside: int | None = None,
+        mirrors: Mapping[int, str] | None = None,
     ) -> None:
         super().__init__(f"the first process of {host}", before, log_path=log, env=environment())
         self._host = host
@@ -58,6 +60,7 @@ class FirstProcess(ManagedProcess):
         self._before = list(before)
         self._ports = dict(ports)
         self._pid_inside = pid_inside
+        self._mirrors = dict(mirrors or {})
         self._deadline = 0.0
 
     def start(self) -> None:
@@ -65,6 +68,7 @@ class FirstProcess(ManagedProcess):
         listeners = [socket.create_server((LOOPBACK, port), backlog=_BACKLOG) for port in self._ports]
         try:
             words = [f"{each.fileno()}:{port}" for each, port in zip(listeners, self._ports.values(), strict=True)]
+            words += [f"{port}={target}" for port, target in self._mirrors.items()]
             self.argv = [*self._before, sys.executable, "-I", "-S", str(_PROGRAM), self._host, self._address, *words]
             self.pass_fds = tuple(each.fileno() for each in listeners)
             self._deadline = time.monotonic() + _READY_S
