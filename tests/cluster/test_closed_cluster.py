@@ -8,19 +8,16 @@ import shutil
 import socket
 import ssl
 import struct
-import sys
-import time
 import urllib.request
 
 import pytest
-from three_machines import Cloud, empty_cloud
 
 from plasmacloud.base import pki
-from plasmacloud.base.process import ManagedProcess
-from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.machine_file import render
+from plasmacloud.sandbox.cloud.installation import install
+from plasmacloud.sandbox.cloud.plan import roles
+from support.cloud import Cloud, cloud_timeout
+from support.wait import DEADLINE_S
 
-H1, H2 = "127.60.0.1", "127.60.0.2"
 PAGES = {
     7350: ["/metrics", "/v1/roles", "/schema/openapi.json"],
     7360: ["/metrics", "/v1/vms", "/v1/vms/t1/cloud-init"],
@@ -31,18 +28,18 @@ PAGES = {
 }
 MACHINE_PORTS = [2379, 2380, 7390, 7401, 9001, 10809, 10810]
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, cloud_timeout]
 
 
 def context(certificates, name):
-    made = ssl.create_default_context(cafile=certificates / "ca.crt")
+    tls = ssl.create_default_context(cafile=certificates / "ca.crt")
     if name:
-        made.load_cert_chain(certificates / f"{name}.crt", certificates / f"{name}.key")
-    return made
+        tls.load_cert_chain(certificates / f"{name}.crt", certificates / f"{name}.key")
+    return tls
 
 
-def get(certificates, port, path, name="", token="", method="GET"):
-    connection = http.client.HTTPSConnection(H1, port, context=context(certificates, name), timeout=30)
+def get(address, certificates, port, path, name="", token="", method="GET"):
+    connection = http.client.HTTPSConnection(address, port, context=context(certificates, name), timeout=DEADLINE_S)
     try:
         connection.request(method, path, headers={"Authorization": f"Bearer {token}"} if token else {})
         return connection.getresponse().status
@@ -50,140 +47,134 @@ def get(certificates, port, path, name="", token="", method="GET"):
         connection.close()
 
 
-def connect(certificates, port, name):
+def connect(address, certificates, port, name):
     """Open a TLS connection. TLS 1.2 has no handshake after which the client could still be refused."""
-    plain, tls = socket.create_connection((H1, port), timeout=30), context(certificates, name)
+    plain, tls = socket.create_connection((address, port), timeout=DEADLINE_S), context(certificates, name)
     if port == 10809:
         plain.recv(18, socket.MSG_WAITALL)
         plain.sendall(struct.pack(">I8sII", 1, b"IHAVEOPT", 5, 0))  # NBD_OPT_STARTTLS
         plain.recv(20, socket.MSG_WAITALL)
     tls.maximum_version = ssl.TLSVersion.TLSv1_2
-    return tls.wrap_socket(plain, server_hostname=H1)
+    return tls.wrap_socket(plain, server_hostname=address)
 
 
-def admitted(certificates, name):
+def admitted(address, certificates, name):
     """Return the machine ports that serve a certificate."""
-    found = []
+    ports = []
     for port in MACHINE_PORTS:
         try:
-            with connect(certificates, port, name) as connection:
+            with connect(address, certificates, port, name) as connection:
                 if port == 10809:  # This server finishes the handshake first, so ask for the list of exports.
                     connection.sendall(struct.pack(">8sII", b"IHAVEOPT", 3, 0))
                     if not connection.recv(1):
                         continue
-                found.append(port)
+                ports.append(port)
         except OSError:
             pass
-    return found
-
-
-def succeed(cloud, *command, host="h1"):
-    done = cloud.run(host, *command)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return ports
 
 
 @pytest.fixture
 def cloud(tmp_path):
-    with empty_cloud(tmp_path, loopback=True) as made:
-        yield made
+    first = roles("store", "pool", "host", "api", "identity", "console", "objects", "metrics")
+    with Cloud(tmp_path, {"h1": first, "h2": roles("store")}) as cloud:
+        yield cloud
 
 
-def test_a_new_cluster(cloud: Cloud, tmp_path):
-    cloud.start("h1", "init", "--roles", "store,pool,host,api,identity,console,objects,metrics")
-    cloud.until(lambda: "nothing is protected" in cloud.said("h1"), "first machine")
-    own = tmp_path / "h1" / "pki"
+@pytest.fixture
+def open_cloud(tmp_path):
+    """Return a machine that was configured by hand, with TLS but with no roster and no record in the store."""
+    with Cloud(tmp_path, {"h1": roles("store", "pool", "host", "api", "console")}, closed=False) as cloud:
+        install(cloud.plan, bootstrap=True)
+        cloud.servers["h1"].start()
+        cloud.wait_until(lambda: not cloud.servers["h1"].problems(), "the machine is ready")
+        yield cloud
 
-    assert {(port, path): get(own, port, path) for port, paths in PAGES.items() for path in paths} == {
+
+def test_a_new_cluster_admits_only_its_current_machines_and_authorized_users(cloud, tmp_path):
+    join_tokens = cloud.init("h1")
+    plasma, address, own = cloud.on("h1"), cloud.machines["h1"].address, cloud.machines["h1"].pki
+
+    assert {(port, path): get(address, own, port, path) for port, paths in PAGES.items() for path in paths} == {
         (port, path): 403 if port == 9000 else 401 for port, paths in PAGES.items() for path in paths
     }
-    assert {get(own, port, "/livez") for port in PAGES} == {200}
-    assert {get(own, port, "/metrics", "h1") for port in PAGES if port != 7360} == {200}
-    assert admitted(own, "") == []
-    assert admitted(own, "h1") == MACHINE_PORTS
+    assert {get(address, own, port, "/livez") for port in PAGES} == {200}
+    assert {get(address, own, port, "/metrics", "h1") for port in PAGES if port != 7360} == {200}
+    assert admitted(address, own, "") == []
+    assert admitted(address, own, "h1") == MACHINE_PORTS
 
     # Root needs no login, and the printed password works.
-    (tmp_path / "password").write_text(re.search(r"with the password (\S+)", cloud.said("h1"))[1])
-    succeed(cloud, "iam", "user", "add", "dan", "--new-password-file", str(tmp_path / "password"))
-    succeed(cloud, "pki", "issue", "dan", "--client", "--dir", str(own))
-    assert admitted(own, "dan") == []
+    (tmp_path / "password").write_text(re.search(r"with the password (\S+)", cloud.log("h1"))[1])
+    plasma.ok("iam", "user", "add", "dan", "--new-password-file", str(tmp_path / "password"))
+    plasma.ok("pki", "issue", "dan", "--client", "--dir", str(own))
+    assert admitted(address, own, "dan") == []
     as_dan = ("--cacert", f"{own}/ca.crt", "--cert", f"{own}/dan.crt", "--key", f"{own}/dan.key", "--timeout", "2s")
-    assert "admits only its machines" in cloud.run("h1", "--endpoints", f"{H1}:2379", *as_dan, "kv", "get", "x").stderr
+    assert "admits only its machines" in plasma("--endpoints", f"{address}:2379", *as_dan, "kv", "get", "x").stderr
     readable = [(7380, "/v1/vms/t1"), (7350, "/metrics"), (7400, "/metrics")]
 
     def dan_gets(*wanted):
-        deadline = time.monotonic() + 30  # Each service has its own copy of the IAM records.
-        while (got := tuple(get(own, port, path, "dan") for port, path in readable)) != wanted:
-            assert time.monotonic() < deadline, got
-            time.sleep(0.2)
+        """Wait for these statuses, because each service has its own copy of the IAM records."""
+        cloud.wait_until(lambda: tuple(get(address, own, *page, "dan") for page in readable) == wanted, str(wanted))
 
     dan_gets(403, 403, 403)
-    succeed(cloud, "iam", "bind", "dan", "viewer", "*")
+    plasma.ok("iam", "bind", "dan", "viewer", "*")
     dan_gets(404, 200, 200)
-    succeed(cloud, "--endpoints", f"{H1}:2379", *as_dan[:-2], "vm", "list")  # The command turns to the API.
-    assert get(own, 7380, "/v1/vms/t1", "dan", method="DELETE") == 403
-    assert get(own, 7350, "/v1/certificate", "dan", method="POST") == 401
-    token = succeed(cloud, "token", "create", "--user", "dan").strip()
-    cloud.until(lambda: get(own, 7350, "/metrics", token=token) == 200, "scrape with a token")
-    succeed(cloud, "iam", "user", "disable", "dan")
+    plasma.ok("--endpoints", f"{address}:2379", *as_dan[:-2], "vm", "list")  # The command turns to the API.
+    assert get(address, own, 7380, "/v1/vms/t1", "dan", method="DELETE") == 403
+    assert get(address, own, 7350, "/v1/certificate", "dan", method="POST") == 401
+    token = plasma.ok("token", "create", "--user", "dan").strip()
+    cloud.wait_until(lambda: get(address, own, 7350, "/metrics", token=token) == 200, "scrape with a token")
+    plasma.ok("iam", "user", "disable", "dan")
     dan_gets(401, 401, 401)
 
     # A machine has access from joining until leaving.
-    cloud.start("h2", "join", re.findall(r"plasma cluster join (\S+)", cloud.said("h1"))[0], "--roles", "store")
-    cloud.until(lambda: "has joined the cluster" in cloud.said("h2"), "second machine")
-    stolen = shutil.copytree(tmp_path / "h2" / "pki", tmp_path / "stolen")
-    assert admitted(stolen, "h2") == MACHINE_PORTS
-    assert get(stolen, 7380, "/v1/vms", "h2") == 200
-    store = http.client.HTTPSConnection(H1, 2379, context=context(stolen, "h2"), timeout=100)
+    cloud.join(h2=join_tokens[0])
+    former = shutil.copytree(cloud.machines["h2"].pki, tmp_path / "former")
+    assert admitted(address, former, "h2") == MACHINE_PORTS
+    assert get(address, former, 7380, "/v1/vms", "h2") == 200
+    store = http.client.HTTPSConnection(address, 2379, context=context(former, "h2"), timeout=100)
     with contextlib.closing(store):
         store.request("POST", "/v3/watch", json.dumps({"create_request": {"key": "eA=="}}))
         watch = store.getresponse()
         assert b"created" in watch.readline()
-        succeed(cloud, "cluster", "leave", host="h2")
-        cloud.until(lambda: admitted(stolen, "h2") == [], "refusal of the former machine")
-        succeed(cloud, "kv", "put", "x", "secret")
+        cloud.on("h2").ok("cluster", "leave")
+        cloud.wait_until(lambda: admitted(address, former, "h2") == [], "refusal of the former machine")
+        plasma.ok("kv", "put", "x", "secret")
         with pytest.raises((ConnectionError, ssl.SSLError, http.client.IncompleteRead)):
             watch.read(1)
-    assert get(stolen, 7380, "/v1/vms", "h2") == 401
-    assert not list((tmp_path / "h2").glob("*/ca.key"))
+    assert get(address, former, 7380, "/v1/vms", "h2") == 401
+    assert not list((tmp_path / "h2").rglob("ca.key"))
 
     def is_scraped():
-        with urllib.request.urlopen(f"https://{H1}:7350/metrics", context=context(own, "h1"), timeout=30) as page:
+        with urllib.request.urlopen(
+            f"https://{address}:7350/metrics", context=context(own, "h1"), timeout=DEADLINE_S
+        ) as page:
             samples = [line for line in page.read().decode().splitlines() if not line.startswith("plasma_role_")]
         return all(f'role="{role}"' in "".join(samples) for role in ("store", "api", "identity", "objects", "metrics"))
 
-    cloud.until(is_scraped, "metrics of all roles")
-    assert "cluster close" not in cloud.run("h1", "doctor").stdout
+    cloud.wait_until(is_scraped, "metrics of all roles")
+    assert "cluster close" not in plasma("doctor").stdout
 
 
-def test_a_cluster_without_a_roster_is_closed_while_its_guest_runs(cloud: Cloud, tmp_path):
-    own = tmp_path / "h1" / "pki"
-    pki.init_authority(own)
-    pki.issue(own, "h1", [H1])
+@pytest.mark.real_starts  # Closing reloads the configuration.
+def test_an_open_cluster_is_closed_while_its_guest_keeps_running(open_cloud):
+    plasma, address, own = open_cloud.on("h1"), open_cloud.machines["h1"].address, open_cloud.machines["h1"].pki
     pki.issue(own, "dan", client_only=True)
-    machine = MachineConfig(name="h1", address=H1, data_dir=str(tmp_path / "h1" / "data"), pki=str(own))
-    roles = {"store": {"bootstrap": True}, "pool": {}, "host": {}, "api": {}, "console": {}}
-    (tmp_path / "h1" / "server.toml").write_text(render(machine, roles))
-    argv = [sys.executable, "-m", "plasmacloud", "server"]
-    server = ManagedProcess("h1", argv, log_path=tmp_path / "h1.log", env=cloud.environment("h1"))
-    cloud.servers["h1"] = server
-    server.start()
-    cloud.until(lambda: cloud.said("h1").count("ready role=") == len(roles) + 1, "ready machine")
-    succeed(cloud, "vm", "launch", "ticker", "t1")
-    before = cloud.ask("h1", "vm", "show", "t1")
-    assert get(own, 7380, "/v1/vms") == 200
-    assert 2379 in admitted(own, "dan")
-    advice = next(each for each in json.loads(cloud.run("h1", "-o", "json", "doctor").stdout) if "open" in each["says"])
+    plasma.ok("vm", "launch", "ticker", "t1")
+    before = plasma.json("vm", "show", "t1")
+    assert get(address, own, 7380, "/v1/vms") == 200
+    assert 2379 in admitted(address, own, "dan")
+    advice = next(each for each in json.loads(plasma("-o", "json", "doctor").stdout) if "open" in each["says"])
     assert all(word in advice["says"] for word in ("console", "VM API", "/metrics", "store"))
 
-    done = cloud.run("h1", *advice["command"].split()[1:])
+    done = plasma(*advice["command"].split()[1:])
 
-    assert done.returncode == 0, done.stderr
+    assert done.exit_code == 0, done.stderr
     assert "with the password" in done.stderr
-    assert [get(own, port, path) for port, path in [(7380, "/v1/vms"), (7360, "/v1/vms"), (7350, "/metrics")]] == [
-        401
-    ] * 3
-    assert admitted(own, "dan") == []
-    assert "cluster close" not in cloud.run("h1", "doctor").stdout
-    after = cloud.ask("h1", "vm", "show", "t1")
+    assert [
+        get(address, own, port, path) for port, path in [(7380, "/v1/vms"), (7360, "/v1/vms"), (7350, "/metrics")]
+    ] == [401] * 3
+    assert admitted(address, own, "dan") == []
+    assert "cluster close" not in plasma("doctor").stdout
+    after = plasma.json("vm", "show", "t1")
     assert (after["state"], after["generation"]) == ("running", before["generation"])

@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from etcd_process import ChainFire
 
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
@@ -25,6 +24,8 @@ from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine, keep_certificate, keep_registered
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
+from support.store import ChainFire
+from support.wait import wait_until_async
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 GATE, NEW = "127.0.0.1", "127.0.0.1"
@@ -32,12 +33,8 @@ GATE, NEW = "127.0.0.1", "127.0.0.1"
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
-    server = ChainFire(tmp_path_factory.mktemp("store"), 1)
-    try:
-        server.start()
+    with ChainFire(tmp_path_factory.mktemp("store")) as server:
         yield server
-    finally:
-        server.stop()
 
 
 class Cluster:
@@ -198,9 +195,7 @@ def test_a_certificate_is_renewed_where_the_authority_is(
 
             monkeypatch.setattr("plasmacloud.cluster.registration.now", lambda: datetime.now(UTC) + timedelta(days=300))
             renewing = asyncio.ensure_future(keep_certificate(cluster.client, machine))
-            async with asyncio.timeout(30):
-                while pki.read_certificate(asked.pki / "n2.crt").serial == before.serial:
-                    await asyncio.sleep(0.05)
+            await wait_until_async(lambda: pki.read_certificate(asked.pki / "n2.crt").serial != before.serial)
             renewing.cancel()
             assert pki.verify_issued(asked.pki, pki.read_certificate(asked.pki / "n2.crt"))
 

@@ -2,7 +2,6 @@
 
 import signal
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,17 +10,11 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cluster.supervisor.log_files import rotate_log
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
+from support.wait import wait_until
 
 SLEEPS = (sys.executable, "-I", "-S", "-c", "import time; print('hello', flush=True); time.sleep(60)")
 SECRET = {"PLASMA_SECRET": "hush"}
 ENDS = (sys.executable, "-I", "-S", "-c", "raise SystemExit(6)")
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 @pytest.fixture
@@ -35,14 +28,14 @@ def make(tmp_path: Path) -> Iterator[Callable[[], RoleProcess]]:
     yield one
     for process in made:
         process.send(signal.SIGKILL)
-        until(lambda process=process: not process.running())  # type: ignore[misc]
+        wait_until(lambda process=process: not process.running())  # type: ignore[misc]
 
 
 def test_the_next_supervisor_finds_the_process_and_can_end_it(make: Callable[[], RoleProcess], tmp_path: Path) -> None:
     first, second = make(), make()
     assert not first.adopt()
     first.start(SLEEPS, SECRET)
-    until(lambda: "hello" in (tmp_path / "store.log").read_text())
+    wait_until(lambda: "hello" in (tmp_path / "store.log").read_text())
     assert second.adopt()
     assert second.pid == first.pid
     assert second.was_started_with(SLEEPS, SECRET)
@@ -50,7 +43,7 @@ def test_the_next_supervisor_finds_the_process_and_can_end_it(make: Callable[[],
     assert not second.was_started_with(ENDS, {})
     assert second.running()
     second.send(signal.SIGTERM)
-    until(lambda: not first.running())
+    wait_until(lambda: not first.running())
     assert first.returncode == -signal.SIGTERM
     assert not second.running()
     assert second.returncode is None  # only a parent is told
@@ -67,7 +60,7 @@ def test_a_second_process_of_a_role_does_not_start(make: Callable[[], RoleProces
 def test_one_that_ended_leaves_nothing_to_find(make: Callable[[], RoleProcess]) -> None:
     process = make()
     process.start(ENDS, {})
-    until(lambda: not process.running())
+    wait_until(lambda: not process.running())
     assert process.returncode == 6
     assert not make().adopt()
 

@@ -19,14 +19,13 @@ from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.releases import Release, accept
 from plasmacloud.cluster.supervisor.supervisor import Role, Supervisor
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
-
-WITHIN_S = 30.0
+from support.wait import DEADLINE_S, wait_until_async
 
 
 def role(name: str, directory: Path, *, says: str = "hello", has_guests: bool = False) -> Role:
     """Ready when it has written its file; ends politely."""
     file = directory / f"{name}.said"
-    code = f"import pathlib, time; pathlib.Path({str(file)!r}).write_text({says!r}); time.sleep(60)"
+    code = f"import pathlib, time; pathlib.Path({str(file)!r}).write_text({says!r}); time.sleep(600)"
 
     async def test() -> str:
         return "" if file.exists() else "it has said nothing yet"
@@ -43,10 +42,9 @@ class Story:
         self.supervisor = Supervisor("n1", roles, directory / "run", log_bytes=1 << 20)
 
     async def until(self, condition: Callable[[MachineState], bool]) -> MachineState:
-        async with asyncio.timeout(WITHIN_S):
-            while (state := read_state(self.directory / "run")) is None or not condition(state):
-                await asyncio.sleep(0.02)
-        return state
+        return await wait_until_async(
+            lambda: (state := read_state(self.directory / "run")) and condition(state) and state
+        )
 
     async def ready(self) -> dict[str, int]:
         """PIDs of the roles, when all are."""
@@ -97,7 +95,7 @@ def test_roles_start_again_take_up_changes_and_outlive_the_supervisor(tmp_path: 
         await story.until(lambda state: not state.problems)
         assert await story.ready() == before
         tell(signal.SIGTERM)
-        async with asyncio.timeout(WITHIN_S):
+        async with asyncio.timeout(DEADLINE_S):
             await running
         state = read_state(tmp_path / "run")
         assert state is not None
@@ -153,6 +151,6 @@ def test_a_release_on_trial_lasts_as_long_as_its_hold_unless_it_is_accepted(tmp_
             assert (accepted.release, accepted.roles[1].pid) == (new, tried.roles[1].pid)
         finally:
             tell(signal.SIGTERM)
-            await asyncio.wait_for(running, WITHIN_S)
+            await asyncio.wait_for(running, DEADLINE_S)
 
     asyncio.run(main())

@@ -9,14 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from plasmacloud.cli.main import cli
+from plasmacloud.base.process import launch
 from plasmacloud.cluster import systemd
 from plasmacloud.cluster.join.token import decode_token
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
-
-ADDRESS = "127.61.0.1"
+from support.cli import invoke
+from support.cloud import loopback_addresses
+from support.wait import DEADLINE_S
 
 
 class Systemctl:
@@ -24,16 +24,16 @@ class Systemctl:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.said: list[str] = []
+        self.commands: list[str] = []
         self.server: subprocess.Popen[bytes] | None = None
 
     def __call__(self, *words: str) -> None:
-        self.said.append(" ".join(words))
+        self.commands.append(" ".join(words))
         if words[0] == "enable":
             unit = (self.directory / systemd.UNIT).read_text()
             command = re.search(r"^ExecStart=(.*)$", unit, re.MULTILINE)
             assert command is not None
-            self.server = subprocess.Popen(shlex.split(command[1]), stderr=subprocess.DEVNULL)
+            self.server = launch(shlex.split(command[1]), stderr=subprocess.DEVNULL)
 
 
 @pytest.fixture
@@ -46,16 +46,16 @@ def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Syste
     yield made
     if made.server is not None:
         made.server.send_signal(signal.SIGTERM)
-        assert made.server.wait(60) == 0
+        assert made.server.wait(DEADLINE_S) == 0
 
 
 def test_the_command_returns_when_the_machine_is_ready(systemctl: Systemctl, tmp_path: Path) -> None:
-    data = tmp_path / "data"
-    words = ["cluster", "init", "--systemd", "--name", "n1", "--address", ADDRESS, "--roles", "store"]
+    data, (address,) = tmp_path / "data", loopback_addresses(1)
+    words = ["cluster", "init", "--systemd", "--name", "n1", "--address", address, "--roles", "store"]
     words += ["--config", str(tmp_path / "server.toml"), "--data-dir", str(data)]
-    done = CliRunner().invoke(cli, words)
+    done = invoke(*words)
     assert done.exit_code == 0, done.output
-    assert systemctl.said == ["daemon-reload", f"enable --now {systemd.UNIT}"]
+    assert systemctl.commands == ["daemon-reload", f"enable --now {systemd.UNIT}"]
     tokens = re.findall(r"plasma cluster join (\S+) --systemd\n", done.output)
-    assert [decode_token(token).ask for token in tokens] == [(f"{ADDRESS}:7350",)] * 2
+    assert [decode_token(token).ask for token in tokens] == [(f"{address}:7350",)] * 2
     assert running_supervisor(data / "server") != os.getpid()

@@ -1,29 +1,33 @@
 """Three empty machines, three commands, and a VM that outlives the one that runs it."""
 
-import pytest
-from three_machines import NAMES, Cloud
+from support.cloud import Cloud, cloud_timeout
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_a_machine_dies_whole_and_its_vm_runs_on_another_one(cloud: Cloud) -> None:
-    before = cloud.ask("h2", "vm", "show", "t1")
-    first, generation = before["host"], before["generation"]
-    other = next(name for name in NAMES if name != first)
-    cloud.kill_server(first)  # its death ends no guest
-    after = cloud.ask(other, "vm", "show", "t1")
-    assert (after["host"], after["generation"], after["state"]) == (first, generation, "running")
+@cloud_timeout
+def test_a_vm_fails_over_when_its_machine_loses_power(tmp_path):
+    with Cloud(tmp_path, namespaces=True) as cloud:
+        second_token, third_token = cloud.init("h1")
+        cloud.join(h2=second_token, h3=third_token)
+        cloud.on("h2").ok("vm", "launch", "ticker", "t1")
+        cloud.wait_until_protected("h2")
+        before = cloud.on("h2").json("vm", "show", "t1")
+        victim = before["host"]
+        survivors = cloud.machines.keys() - {victim}
+        plasma = cloud.on(min(survivors))
 
-    cloud.kill(first)
+        cloud.servers[victim].process.kill()  # The death of the supervisor alone stops no guest.
+        after = plasma.json("vm", "show", "t1")
+        assert (after["host"], after["generation"], after["state"]) == (victim, before["generation"], "running")
 
-    def runs_elsewhere() -> bool:
-        vm = cloud.ask(other, "vm", "show", "t1")
-        return vm is not None and vm["host"] not in ("", first) and vm["state"] == "running"
+        def runs_elsewhere():
+            vm = plasma.json("vm", "show", "t1")
+            return vm["host"] in survivors and vm["state"] == "running"
 
-    cloud.until(runs_elsewhere, "VM on another machine")
-    cloud.until(
-        lambda: {each["name"]: each["state"] for each in cloud.ask(other, "cluster", "members")}[first] == "silent",
-        "silence of the dead machine",
-    )
-    assert cloud.ask(other, "cluster", "leave", first) == {"name": first, "state": "left"}
-    assert {each["name"] for each in cloud.ask(other, "cluster", "members")} == {*NAMES} - {first}
+        def machine_states():
+            return {machine["name"]: machine["state"] for machine in plasma.json("cluster", "members")}
+
+        cloud.power_off(victim)
+        cloud.wait_until(runs_elsewhere, "the VM runs on another machine")
+        cloud.wait_until(lambda: machine_states()[victim] == "silent", "the dead machine is reported as silent")
+        assert plasma.json("cluster", "leave", victim) == {"name": victim, "state": "left"}
+        assert machine_states().keys() == survivors

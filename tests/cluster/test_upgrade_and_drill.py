@@ -5,12 +5,13 @@ import venv
 from pathlib import Path
 
 import pytest
-from three_machines import NAMES
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cluster.supervisor.machine_state import read_state
 from plasmacloud.cluster.supervisor.releases import Release
 from plasmacloud.operations.maintenance.installation import check_release, install
+from plasmacloud.sandbox.cloud.plan import roles
+from support.cloud import THREE_HOSTS, Cloud, cloud_timeout
 
 pytestmark = pytest.mark.extended
 
@@ -25,39 +26,47 @@ def release(path: Path, defect: str = "pass") -> str:
     return str(path)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_a_bad_release_is_taken_back_a_good_one_stays_and_survives_a_drill(cloud, tmp_path) -> None:
-    here = cloud.ask("h1", "vm", "show", "t1")["host"]
-    other = next(name for name in NAMES if name != here)
+@pytest.fixture
+def cloud(tmp_path):
+    """Return a cloud with the VM t1. The third machine only completes the store's quorum."""
+    with Cloud(tmp_path, THREE_HOSTS | {"h3": roles("store")}) as cloud:
+        cloud.start()
+        cloud.on("h1").ok("vm", "launch", "ticker", "t1")
+        yield cloud
 
-    def ends_with(code, host, *command):
-        cloud.until(lambda: cloud.ask(host, "status") is not None, "moment in which any machine may die")
-        done = cloud.run(host, *command)
-        print(done.stderr + done.stdout)
-        assert done.returncode == code, cloud.said(host)
-        return done.stderr + done.stdout
 
-    def runs():
-        return read_state(tmp_path / here / "data/server").release, cloud.ask(other, "vm", "show", "t1")["host"]
+@cloud_timeout
+@pytest.mark.real_starts
+def test_a_bad_release_is_rolled_back_and_a_good_one_survives_a_drill(cloud, tmp_path) -> None:
+    here = cloud.on("h1").json("vm", "show", "t1")["host"]
+    (other,) = {"h1", "h2"} - {here}
+
+    def run_expecting(code, host, *command):
+        cloud.wait_until_protected(host)
+        result = cloud.on(host)(*command)
+        assert result.exit_code == code, result.output + cloud.explain()
+        return result.output
+
+    def release_and_vm_host():
+        return read_state(cloud.machines[here].run_dir).release, cloud.on(other).json("vm", "show", "t1")["host"]
 
     bad = release(tmp_path / "bad", "'chainfire' in sys.orig_argv and os._exit(1)")
-    assert "t1 would move to" in ends_with(0, here, "upgrade", "--to", bad, "--dry-run")
-    assert "rolling back" in ends_with(ExitCode.FAILED, here, "upgrade", "--to", bad, "--within", "8s")
-    assert runs() == (Release(), here)
-    assert f"bad failed on {here}" in ends_with(ExitCode.NOT_EXECUTED, other, "upgrade", "--to", bad)
+    assert "t1 would move to" in run_expecting(0, here, "upgrade", "--to", bad, "--dry-run")
+    assert "rolling back" in run_expecting(ExitCode.FAILED, here, "upgrade", "--to", bad, "--within", "8s")
+    assert release_and_vm_host() == (Release(), here)
+    assert f"bad failed on {here}" in run_expecting(ExitCode.NOT_EXECUTED, other, "upgrade", "--to", bad)
 
     good = release(tmp_path / "good")
-    ends_with(0, here, "upgrade", "--to", good, "--steady", "1s")
-    assert runs() == (Release(good), here)
+    run_expecting(0, here, "upgrade", "--to", good, "--steady", "1s")
+    assert release_and_vm_host() == (Release(good), here)
 
     drill = ("lab", "drill", "host-death", "--within", "2m")
-    assert "would show nothing" in ends_with(ExitCode.NOT_EXECUTED, other, *drill, "--yes")
-    assert "pass --yes" in ends_with(ExitCode.USAGE, here, *drill)
-    assert "PASS" in ends_with(0, here, *drill, "--yes")
-    assert runs()[0] == Release(good)
-    assert runs()[1] != here
-    assert "last drill: " in ends_with(0, other, "top")
+    assert "would show nothing" in run_expecting(ExitCode.NOT_EXECUTED, other, *drill, "--yes")
+    assert "pass --yes" in run_expecting(ExitCode.USAGE, here, *drill)
+    assert "PASS" in run_expecting(0, here, *drill, "--yes")
+    assert release_and_vm_host()[0] == Release(good)
+    assert release_and_vm_host()[1] != here
+    assert "last drill: " in run_expecting(0, other, "top")
 
 
 def test_what_is_no_release_is_refused(tmp_path) -> None:

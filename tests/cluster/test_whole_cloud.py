@@ -1,46 +1,50 @@
-"""Three machines with objects and metrics, all over TLS, whose backups go to S3 and come back."""
+"""A closed cloud with every role but the network and notifications, whose backups go to its own S3 and come back.
+
+Its servers start as they do in production, without the fork server, so a missing import fails this test.
+"""
 
 import pytest
-from three_machines import NAMES, empty_cloud, found
 
 from plasmacloud.guests.ticker import read_disk
+from plasmacloud.sandbox.cloud.plan import DEFAULT_ROLES, roles
+from support.cloud import Cloud, cloud_timeout
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.real_starts, cloud_timeout]
+
+MACHINES = {
+    "h1": roles(*DEFAULT_ROLES, objects={"copies": 1}),
+    "h2": roles("pool", metrics={"copies": 1}),
+}
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_the_platform_keeps_its_metrics_and_backups_in_its_own_services(tmp_path):
-    with empty_cloud(tmp_path) as cloud:
+    def boots(vm):
+        return {tick.boot for disk in tmp_path.glob(f"*/pool/disks/{vm}-*.raw") for tick in read_disk(disk).ring}
 
-        def plasma(*words):
-            done = cloud.run("h2", *map(str, words))
-            assert done.returncode == 0, done.stdout + done.stderr
-            return done.stdout
-
-        found(cloud, "store,pool,host,objects,metrics")
-        (tmp_path / "keys").write_text(plasma("s3", "user", "add", "backup"))
-        plasma("s3", "bucket", "create", "safe", "--owner", "backup")
-        plasma("backup", "key", tmp_path / "key")
-        cloud.until(
-            lambda: len(cloud.ask("h2", "flaredb", "query", "plasma_s3_safe")["result"]) == len(NAMES), "scrape"
+    with Cloud(tmp_path, MACHINES) as cloud:
+        cloud.start()
+        plasma = cloud.on("h2")
+        (tmp_path / "keys").write_text(plasma.ok("s3", "user", "add", "backup"))
+        plasma.ok("s3", "bucket", "create", "safe", "--owner", "backup")
+        plasma.ok("backup", "key", tmp_path / "key")
+        cloud.wait_until(
+            lambda: 'instance="h1"' in plasma("flaredb", "query", "plasma_s3_safe").stdout, "h1 is scraped"
         )
+        cloud.wait_until(lambda: 'instance="h2"' in plasma("flaredb", "query", "up == 1").stdout, "h2 is scraped")
+        plasma.ok("vm", "launch", "ticker", "t1")
+        cloud.wait_until(lambda: boots("t1"), "the guest writes")
 
         place = "s3://safe/cloud", "--s3-credentials", tmp_path / "keys", "--key-file", tmp_path / "key"
-        assert plasma("backup", "run", *place, "--vms", "*", "--metrics", "default").count("restored in") == 4
-        assert "the oldest of 3 more" in cloud.run("h2", "status").stdout
-        assert "copied into itself" in cloud.run("h2", "backup", "run", *map(str, place), "--buckets", "*").stderr
-        plasma("backup", "fetch", *place, "--of", "metrics/default", "--to", tmp_path / "samples")
-        plasma("flaredb", "tenant", "create", "back")
-        plasma("flaredb", "import", tmp_path / "samples", "--tenant", "back")
-        assert 'instance="h3"' in plasma("flaredb", "query", "up[1h]", "--tenant", "back")
+        assert plasma.ok("backup", "run", *place, "--vms", "*", "--metrics", "default").count("restored in") == 4
+        assert "the oldest of 3 more" in plasma("status").stdout
+        plasma.ok("vm", "stop", "t1", "--force")
+        assert "copied into itself" in plasma("backup", "run", *place, "--buckets", "*").stderr
+        plasma.ok("backup", "fetch", *place, "--of", "metrics/default", "--to", tmp_path / "samples")
+        plasma.ok("flaredb", "tenant", "create", "back", "--copies", 1)
+        plasma.ok("flaredb", "import", tmp_path / "samples", "--tenant", "back")
+        assert 'instance="h2"' in plasma.ok("flaredb", "query", "up[1h]", "--tenant", "back")
 
-        assert "VM t1 already exists" in cloud.run("h2", "backup", "restore-vm", *map(str, place), "t1").stderr
-        plasma("backup", "restore-vm", *place, "t1", "--as", "t2", "--start")
-        cloud.until(lambda: cloud.ask("h2", "vm", "show", "t2")["state"] == "running", "restored VM")
-        cloud.until(
-            lambda: any(
-                any(tick.boot > 1 for tick in read_disk(disk).ring) for disk in tmp_path.glob("*/data/pool/*/t2-*.raw")
-            ),
-            "second boot of its guest",
-        )
+        assert "VM t1 already exists" in plasma.fails("backup", "restore-vm", *place, "t1")
+        plasma.ok("backup", "restore-vm", *place, "t1", "--as", "t2", "--start")
+        cloud.wait_until(lambda: plasma.json("vm", "show", "t2")["state"] == "running", "the restored VM runs")
+        cloud.wait_until(lambda: 2 in boots("t2"), "the restored guest continues from its first boot")

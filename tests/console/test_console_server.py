@@ -5,21 +5,19 @@ import http.client
 import json
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
-from console_cloud import Cloud
 from headless_chromium import Chromium, Navigated, chromium, find_chromium
+from scripted_cloud import ScriptedCloud
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.logging import kept_events
-from plasmacloud.cli.main import cli
+from support.cli import invoke
+from support.wait import DEADLINE_S, wait_until
 
-WITHIN_S = 60.0
 HEADLINE = "document.querySelector('#verdict h1')?.textContent"
 
 needs_chromium = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium here (Debian: chromium)")
@@ -27,8 +25,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
-def cloud(tmp_path: Path) -> Iterator[Cloud]:
-    with kept_events(), Cloud(tmp_path) as running:
+def cloud(tmp_path: Path) -> Iterator[ScriptedCloud]:
+    with kept_events(), ScriptedCloud(tmp_path) as running:
         yield running
 
 
@@ -49,13 +47,7 @@ def wait(browser: Chromium, expression: str) -> Any:
         with contextlib.suppress(Navigated):
             return browser.evaluate(f"document.readyState === 'complete' && ({expression})")
 
-    deadline_s = time.monotonic() + WITHIN_S
-    while not (found := evaluate()):
-        if time.monotonic() > deadline_s:
-            text = browser.evaluate("document.body?.innerText")
-            raise AssertionError(f"not within {WITHIN_S} s: {expression}\n{text}")
-        time.sleep(0.05)
-    return found
+    return wait_until(evaluate, expression, explain=lambda: browser.evaluate("document.body?.innerText"))
 
 
 def run(browser: Chromium, line: str) -> str:
@@ -67,7 +59,9 @@ def run(browser: Chromium, line: str) -> str:
 
 
 @needs_chromium
-def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud: Cloud, browser: Chromium) -> None:
+def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(
+    cloud: ScriptedCloud, browser: Chromium
+) -> None:
     for name in ("a", "b", "c"):
         cloud.plasma("vm", "launch", "ticker", name)
     url = cloud.serve("console", "serve")
@@ -95,7 +89,7 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
 
 
 @needs_chromium
-def test_the_command_bar_is_disabled_until_its_script_has_loaded(cloud: Cloud, browser: Chromium) -> None:
+def test_the_command_bar_is_disabled_until_its_script_has_loaded(cloud: ScriptedCloud, browser: Chromium) -> None:
     url = cloud.serve("console", "serve")
     disabled = "[...document.getElementById('bar').elements].map((control) => control.disabled)"
     browser.call("Network.setBlockedURLs", urls=["*/forms*.js*"])
@@ -107,7 +101,7 @@ def test_the_command_bar_is_disabled_until_its_script_has_loaded(cloud: Cloud, b
 
 
 @needs_chromium
-def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: Cloud, browser: Chromium) -> None:
+def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: ScriptedCloud, browser: Chromium) -> None:
     browser.open(cloud.serve("console", "serve"))
     wait(browser, "document.getElementById('silence').hidden")
     server = cloud.processes[-1]
@@ -129,7 +123,7 @@ def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: Cloud, b
 
 
 @needs_chromium
-def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser: Chromium) -> None:
+def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: ScriptedCloud, browser: Chromium) -> None:
     cloud.plasma("vm", "launch", "ticker", "a")
     cloud.plasma("iam", "init", "ann", "--new-password-file", "-", stdin="a long password\n")
     identities = cloud.serve("iam", "serve")
@@ -173,10 +167,7 @@ def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser:
     wait(browser, "location.pathname === '/login'")
 
     access = ["-H", f"Authorization: Bearer {cookies['plasma-access']['value']}"]
-    deadline_s = time.monotonic() + WITHIN_S
-    while "vm.resume" not in (audited := curl(identities + "/v1/audit/after?after=0", *access)):
-        assert time.monotonic() < deadline_s, audited
-        time.sleep(0.1)
+    wait_until(lambda: "vm.resume" in curl(identities + "/v1/audit/after?after=0", *access), "the action is audited")
     made = curl(identities + "/v1/api-tokens", *access, "--json", '{"description": "the wall"}')
     browser.open(f"{url}/wall#{json.loads(made)['token']}")
     wait(browser, "location.pathname === '/' && !!document.getElementById('verdict')")
@@ -195,12 +186,12 @@ def status(url: str, *options: str) -> int:
     return int(curl(url, "--output", "/dev/null", "--write-out", "%{http_code}", *options))
 
 
-def test_a_new_vm_has_a_page_even_if_the_console_has_not_heard_of_it_yet(cloud: Cloud) -> None:
+def test_a_new_vm_has_a_page_even_if_the_console_has_not_heard_of_it_yet(cloud: ScriptedCloud) -> None:
     url = cloud.serve("console", "serve")
     server = cloud.processes[-1]
     for name in ("a", "b", "c"):
         assert status(f"{url}/vms/{name}") == 404
-        with contextlib.closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=WITHIN_S)) as browser:
+        with contextlib.closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=DEADLINE_S)) as browser:
             server.signal(signal.SIGSTOP)
             try:
                 cloud.plasma("vm", "launch", "ticker", name)
@@ -212,6 +203,6 @@ def test_a_new_vm_has_a_page_even_if_the_console_has_not_heard_of_it_yet(cloud: 
 
 
 def test_without_identities_only_this_machine_is_let_in() -> None:
-    refused = CliRunner().invoke(cli, ["console", "serve", "--listen", "10.0.0.1:7360", "--insecure"])
+    refused = invoke("console", "serve", "--listen", "10.0.0.1:7360", "--insecure")
     assert refused.exit_code == ExitCode.CONFIG
     assert "would allow remote access without sign-in" in refused.output

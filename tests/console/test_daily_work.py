@@ -15,10 +15,11 @@ from vi_step import edit_in_vi, expect_line, run, wait_for_shell
 
 from plasmacloud.console.web.navigation import SECTIONS
 from plasmacloud.guests.linux import ensure_image, recipes
+from support.cloud import cloud_timeout
 
 pytestmark = [
     pytest.mark.extended,
-    pytest.mark.timeout(900),
+    cloud_timeout,
     pytest.mark.skipif(not AXE.exists(), reason="axe-core is missing (run tools/bring_axe)"),
 ]
 HOSTILE = "<img src=x onerror=alert(1)>"
@@ -78,6 +79,7 @@ def web(cloud: BrowserCloud, signed_in: Page) -> str:
     assert problems_of(page, "create-vm") == []
     submit(dialog, "Created web")
     wait_for_shell(page)
+    page.goto("about:blank")  # An open terminal and screen would keep using the CPU.
     viewer_steps.add_users(cloud, "web")
     return "web"
 
@@ -97,11 +99,12 @@ def idle(cloud: BrowserCloud) -> str:
         viewer_steps.graphs_show_usage_to_the_project_only,
     ],
 )
-def test_viewers(cloud: BrowserCloud, web: str, page: Page, step: Callable[[BrowserCloud, str], None]) -> None:
+def test_viewers(cloud: BrowserCloud, web: str, step: Callable[[BrowserCloud, str], None]) -> None:
     step(cloud, web)
+    assert cloud.script_errors == []
 
 
-def test_the_query_box_draws_and_lists_alerts(cloud: BrowserCloud, web: str, page: Page) -> None:
+def test_the_query_box_draws_and_lists_alerts(cloud: BrowserCloud, web: str) -> None:
     viewer_steps.query_box_draws_and_lists_alerts(cloud)
 
 
@@ -119,7 +122,7 @@ def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
     expect(page.locator(".serial .xterm-rows")).not_to_contain_text("#")
     host = cloud.host_of("web")
     page.evaluate("window.sameDocument = true")
-    cloud.kill_host(host)
+    cloud.power_off(host)
     expect(page.locator("#moves")).to_contain_text(f"{host} → ")
     expect(page.locator("#verdict .count")).to_have_text(re.compile(rf"Running on (?!{host}$)"))
     wait_for_shell(page)
@@ -132,6 +135,8 @@ def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
     page.locator("#incidents a").first.click()
     expect(page.locator("#race")).to_contain_text("web")
     assert problems_of(page, "incident") == []
+    cloud.servers[host].start()
+    cloud.wait_until(lambda: not cloud.servers[host].problems(), "the host is back")
 
 
 def test_creating_a_vm_never_overwrites_one(cloud: BrowserCloud, idle: str, page: Page) -> None:

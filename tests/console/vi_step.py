@@ -4,8 +4,10 @@ import re
 
 from playwright.sync_api import Page, expect
 
-BOOT_MS = 180_000
-ANSWER_MS = 60_000
+from support.wait import DEADLINE_S
+
+BOOT_MS = 2000 * DEADLINE_S
+ANSWER_MS = 1000 * DEADLINE_S
 _ECHOED_REPORT = r"(\^\[\[\d+;\d+R)?"
 """The shell asks for the cursor position at each prompt. The guest echoes an answer that comes after the command."""
 

@@ -17,7 +17,8 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection, connect
 
 from plasmacloud.common.authorization.projects import project_of
-from served_cluster import eventually, http
+from served_cluster import http
+from support.wait import wait_until
 
 OPERATOR, READER, OUTSIDER = "olga", "rita", "otto"
 MARKUP_KEY = "<img src=x onerror=alert(1)> 100%+ü?#.html"
@@ -58,7 +59,7 @@ def _expect_picture(page: Page, host: str) -> None:
           const pixels = canvas?.getContext("2d").getImageData(0, 0, 200, 32).data;
           return pixels?.some((value, at) => at % 4 < 3 && value > 0);
         }"""
-    eventually("the screen shows text", lambda: page.evaluate(drawn))
+    wait_until(lambda: page.evaluate(drawn), "the screen shows text")
 
 
 def viewers_share_a_vm_and_follow_it(cloud: BrowserCloud, vm: str) -> None:
@@ -76,7 +77,7 @@ def viewers_share_a_vm_and_follow_it(cloud: BrowserCloud, vm: str) -> None:
         expect_line(page, "alone 48")
 
         cloud.plasma("vm", "migrate", vm)
-        after = eventually("the VM has moved", lambda: (host := cloud.host_of(vm)) != before and host)
+        after = wait_until(lambda: (host := cloud.host_of(vm)) != before and host, "the VM has moved")
         expect(page.locator(".viewer:has(.serial) [role=status]")).to_have_text(f"Connected to {after}")
         _expect_picture(page, after)
         run(page, "echo moved $((6 * 9))")
@@ -140,11 +141,9 @@ def graphs_show_usage_to_the_project_only(cloud: BrowserCloud, vm: str) -> None:
     sent, host = "plasma_vmc_vm_network_sent_bytes_total", cloud.host_of(vm)
     with cloud.page(ADMIN, _path(vm)) as page:
         wait_for_shell(page)
-        before = eventually(
-            "the VM's counters", lambda: (found := _usage(page, cloud.url)).get(sent) is not None and found
-        )
+        before = wait_until(lambda: sent in (usage := _usage(page, cloud.url)) and usage, "the VM's counters")
         run(page, "ping -I eth0 -c 200 -i 0.01 -s 1000 -W 1 -q 255.255.255.255")
-        eventually("200 kB more", lambda: _usage(page, cloud.url)[sent] >= before[sent] + 200_000)
+        wait_until(lambda: _usage(page, cloud.url)[sent] >= before[sent] + 200_000, "200 kB more")
         assert before["plasma_vmc_vm_cpu_seconds_total"] > 0
         assert before["plasma_vmc_vm_memory_used_bytes"] > 16 << 20
         assert "plasma_vmc_vm_disk_read_bytes_total" in before
@@ -162,7 +161,7 @@ def graphs_show_usage_to_the_project_only(cloud: BrowserCloud, vm: str) -> None:
             answer = page.request.get(f"{cloud.url}/graphs{_path(vm)}?period=6h").json()
             return answer if answer["to_s"] - answer["from_s"] > 3601 else None
 
-        eventually("FlareDB has the VM's history", day, 240)
+        wait_until(day, "FlareDB has the VM's history")
         assert "plasma_vmc_host_cpu_seconds_total" not in _usage(page, cloud.url)
         for path in (f"/graphs/hosts/{host}", "/graphs/pools", "/series/query?tenant=plasma.usage&promql=up"):
             assert page.request.get(cloud.url + path).status == 403, path
@@ -250,6 +249,6 @@ def buckets_follow_the_users_rights(cloud: BrowserCloud, vm: str) -> None:
         assert [http(each, None, outsider)[0] for each in (address, f"{cloud.url}/buckets/files")] == [403, 403]
         assert http(f"{objects}?key=x", b"x", outsider, "PUT")[0] == 403
     cloud.plasma("iam", "unbind", OPERATOR, project_of(vm))
-    eventually("the link ends with its owner's role", lambda: http(shared)[0] == 403)
+    wait_until(lambda: http(shared)[0] == 403, "the link ends with its owner's role")
     cloud.plasma("iam", "bind", OPERATOR, "operator", project_of(vm))
     assert cloud.script_errors == []

@@ -4,14 +4,14 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from console_cloud import Cloud
+from scripted_cloud import ScriptedCloud
 
 from support.wait import DEADLINE_S
 
 PASSWORD = "correct horse"
 
 
-class TeamSite(Cloud):
+class TeamSite(ScriptedCloud):
     """``iam`` is the identity server's URL, and ``admin`` an API token of ann."""
 
     def __init__(self, directory: Path) -> None:

@@ -4,21 +4,20 @@ import json
 import os
 import signal
 import socket
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_runner import Plasma
-from test_up import TIMEOUT_S, Up, gone, running
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.cli.up.commands import TerminalReporter
 from plasmacloud.operations.local_cluster.election import PLAN_FILE, ElectionPlan, ElectionServices, load_election_plan
-from plasmacloud.operations.local_cluster.plan import check_port, check_ports, new_plan, save_plan
+from plasmacloud.operations.local_cluster.plan import new_plan, save_plan
 from plasmacloud.postgres import find_usable
 from reachable_directories import open_to_other_users
+from support.up import Up, free_port_base, has_exited
+from support.wait import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -58,71 +57,50 @@ def test_a_database_of_another_version_is_not_opened(tmp_path: Path) -> None:
         ElectionServices(tmp_path, None, TerminalReporter("table"))
 
 
-def _free_base() -> int:
-    """A base whose nine ports are free."""
-    for base in free_ports(50):
-        try:
-            check_ports(new_plan(base), fixed=False)
-            for step in (30, 31, 32):
-                check_port(base + step, "the test", fixed=False)
-        except (ConfigError, OverflowError):
-            continue
-        return base
-    pytest.fail("no nine free ports")
-
-
-def _asked(plasma: Plasma, facts: dict[str, Any]) -> list[dict[str, Any]]:
+def _server_states(plasma, facts: dict[str, Any]) -> list[dict[str, Any]]:
     servers = [word for server in facts["servers"] for word in ("--server", server["url"])]
-    said = plasma("ha", "status", *servers, "-o", "json")
-    return json.loads(said.stdout) if said.exit_code == 0 else []
-
-
-def _election(up: Up) -> dict[str, Any]:
-    found: dict[str, Any] = up.ready()["election"]
-    return found
+    result = plasma("ha", "status", *servers, "-o", "json")
+    return json.loads(result.stdout) if result.exit_code == 0 else []
 
 
 def _pids(facts: dict[str, Any]) -> list[int]:
     return [facts["postgres"]["pid"], *(server["pid"] for server in facts["servers"])]
 
 
-def _newest_epoch(plasma: Plasma, facts: dict[str, Any]) -> int:
-    return max((node["epoch_number"] or 0 for node in _asked(plasma, facts)), default=0)
+def _newest_epoch(plasma, facts: dict[str, Any]) -> int:
+    return max((node["epoch_number"] or 0 for node in _server_states(plasma, facts)), default=0)
 
 
 @pytest.mark.slow
-def test_the_election_survives_kills_and_goes_on_in_the_next_run(plasma: Plasma, tmp_path: Path) -> None:
+def test_the_election_survives_kills_and_goes_on_in_the_next_run(plasma, tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (data / "postgres.new").mkdir()  # what a run that was killed while it made the database left
     (data / "postgres.new" / "half").touch()
     open_to_other_users(data)
-    argv = [sys.executable, "-m", "plasmacloud", "up", "--election", "--data-dir", str(data), "-o", "json"]
-    plan = new_plan(_free_base())
+    plan = new_plan(free_port_base())
     save_plan(plan, data)
     base = plan.nodes[0].client_port
-    with running([*argv, "--port-base", str(base)], tmp_path) as up:
-        first = _election(up)
-        assert f"plasma ha status --server 127.0.0.1:{base + 31}" in up.told
-        states = up.wait_for(lambda: _asked(plasma, first), "healthy election")
+    with Up(tmp_path, "--election", "--port-base", base) as up:
+        first = up.ready()["election"]
+        assert f"plasma ha status --server 127.0.0.1:{base + 31}" in up.messages
+        states = wait_until(lambda: _server_states(plasma, first), "healthy election")
         (leader,) = [state["node_id"] for state in states if state["role"] == "leader"]
         (victim,) = [server for server in first["servers"] if server["name"] == leader]
         os.kill(victim["pid"], signal.SIGKILL)
-        up.wait_told(f"{leader} was ended by SIGKILL; restarting")
-        up.wait_for(lambda: _newest_epoch(plasma, first) >= 2, "new leader")
+        up.wait_for_message(f"{leader} was ended by SIGKILL; restarting")
+        wait_until(lambda: _newest_epoch(plasma, first) >= 2, "new leader")
         os.kill(first["postgres"]["pid"], signal.SIGKILL)
-        up.wait_told("PostgreSQL was ended by SIGKILL; restarting")
-        epoch = up.wait_for(lambda: max(_newest_epoch(plasma, first) - 2, 0), "leader after the database's crash") + 2
-        up.child.send_signal(signal.SIGINT)
-        assert up.child.wait(TIMEOUT_S) == 0
+        up.wait_for_message("PostgreSQL was ended by SIGKILL; restarting")
+        epoch = wait_until(lambda: max(_newest_epoch(plasma, first) - 2, 0), "leader after the database's crash") + 2
+        up.stop()
         assert "database system is shut down" in (data / "postgres.log").read_text()
-        assert all(gone(pid) for pid in _pids(first))
+        assert all(has_exited(pid) for pid in _pids(first))
         assert not (data / "postgres.new").exists()
 
-    with running(argv, tmp_path) as up:
-        second = _election(up)
+    with Up(tmp_path, "--election") as up:
+        second = up.ready()["election"]
         assert second["backend"] == first["backend"]
-        assert up.wait_for(lambda: _newest_epoch(plasma, second), "leader") > epoch
-        up.child.kill()  # nobody is left behind
-        up.child.wait()
-        up.wait_for(lambda: all(gone(pid) for pid in _pids(second)), "end of all processes")
+        assert wait_until(lambda: _newest_epoch(plasma, second), "leader") > epoch
+        up.kill()
+        wait_until(lambda: all(has_exited(pid) for pid in _pids(second)), "end of all processes")

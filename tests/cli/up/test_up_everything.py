@@ -3,17 +3,15 @@
 import asyncio
 import json
 import os
-import signal
-import sys
 
 import pytest
 from headless_chromium import chromium, find_chromium
-from test_up import TIMEOUT_S, free_port_base, running
-from test_up_vms import ready, skip_unless_possible
 
 from plasmacloud.common.s3_protocol.accounts import S3Path, find_account
 from plasmacloud.common.s3_protocol.client import S3Client
-from served_cluster import eventually
+from support.cloud import cloud_timeout, require_namespaces, require_qemu
+from support.up import Up
+from support.wait import wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -21,30 +19,11 @@ PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c60 f3aa e
 """A guest that fills its screen with the colour of each key: a is blue, b green."""
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
+@cloud_timeout
 @pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium here (Debian: chromium)")
-def test_from_an_object_to_a_screen(plasma, tmp_path, monkeypatch):
-    skip_unless_possible()
-    argv = [
-        sys.executable,
-        "-m",
-        "plasmacloud",
-        "up",
-        "--vms",
-        "--s3",
-        "--flaredb",
-        "-o",
-        "json",
-        "--ready-timeout",
-        "2m",
-    ]
-    argv += ["--data-dir", str(tmp_path / "data"), "--port-base", str(free_port_base())]
-
-    def run(*words):
-        done = plasma(*words, "--endpoints", facts["endpoints"], "--timeout", "30s")
-        assert done.exit_code == 0, done.output
-        return done.stdout
+def test_from_an_object_to_a_screen(tmp_path, monkeypatch):
+    require_qemu()
+    require_namespaces()
 
     async def upload():
         async with S3Client(find_account()) as s3:
@@ -52,17 +31,16 @@ def test_from_an_object_to_a_screen(plasma, tmp_path, monkeypatch):
             await s3.ask("PUT", S3Path("images", "painter"), PAINTER.ljust(1 << 20, b"\0"))
 
     def shows(expression):
-        eventually(expression, lambda: browser.evaluate(expression))
+        wait_until(lambda: browser.evaluate(expression), expression)
 
-    with running(argv, tmp_path) as up, chromium(tmp_path / "profile") as browser:
-        eventually("all is started", lambda: "Ctrl-C stops" in up.told or up.child.poll() is not None, 300)
-        facts = ready(up, tmp_path)
-        for name, value in json.loads(run("s3", "user", "add", "ann", "-o", "json")).items():
+    with Up(tmp_path, "--vms", "--s3", "--flaredb") as up, chromium(tmp_path / "profile") as browser:
+        facts = up.ready()
+        for name, value in json.loads(up.plasma.ok("s3", "user", "add", "ann", "-o", "json")).items():
             monkeypatch.setenv(f"AWS_{name.upper()}", value)
         monkeypatch.delenv("AWS_ENDPOINT_URL_S3", raising=False)
         asyncio.run(upload())
-        run("image", "import", "s3://images/painter", "--as", "painter")
-        run("vm", "launch", "painter", "p", "--screen")
+        up.plasma.ok("image", "import", "s3://images/painter", "--as", "painter")
+        up.plasma.ok("vm", "launch", "painter", "p", "--screen")
         browser.look(width=1440, height=900)
         browser.open(facts["page"] + "/vms/p")
         screen = "document.querySelector('.screen canvas')"
@@ -74,6 +52,7 @@ def test_from_an_object_to_a_screen(plasma, tmp_path, monkeypatch):
             shows(f"{screen}.getContext('2d').getImageData(9, 9, 1, 1).data.slice(0, 3).map(Math.sign) == '{colour}'")
         browser.screenshot(tmp_path / "screen.png")
         browser.open(facts["page"] + "/objects")
+        up.plasma.ok("vm", "stop", "p", "--force")
         key_form = "document.querySelector('[data-part=key]')"
         shows(f"{key_form}?.hidden === false")  # Without IAM, the console asks for an access key.
         for field, variable in (("access_key", "AWS_ACCESS_KEY_ID"), ("secret_key", "AWS_SECRET_ACCESS_KEY")):
@@ -84,5 +63,8 @@ def test_from_an_object_to_a_screen(plasma, tmp_path, monkeypatch):
             browser.open(f"{facts['page']}/{page}")
             shows("document.querySelector('#verdict h1').textContent.endsWith('any one machine may die')")
             browser.screenshot(tmp_path / f"{page}.png")
-        up.child.send_signal(signal.SIGINT)
-        assert up.child.wait(TIMEOUT_S) == 0
+        wait_until(
+            lambda: len(up.plasma.json("flaredb", "query", "count by (instance) (plasma_role_ready)")["result"]) == 5,
+            "FlareDB scrapes the five machines",
+        )
+        up.stop()

@@ -5,7 +5,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from cli_runner import Plasma
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.pki import issue, read_certificate
@@ -110,7 +109,7 @@ def test_a_cluster_that_is_not_ready_in_time_may_lack_space_and_not_time() -> No
     assert late_hint(Path("data"), 24 << 20).startswith("data has only 24.0 MiB free")
 
 
-def test_the_command_reports_a_taken_port_and_exits_6(plasma: Plasma, tmp_path: Path) -> None:
+def test_the_command_reports_a_taken_port_and_exits_6(plasma, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         result = plasma("up", "--data-dir", str(tmp_path / "new"), "--port-base", str(port))
