@@ -116,7 +116,7 @@ def _interrupt(*_: object) -> None:
     raise InterruptedError
 
 
-def test_of_machines_that_come_together_three_keep_the_store(store: ChainFire, tmp_path: Path) -> None:
+def test_only_three_of_several_concurrent_joiners_get_the_store_role(store: ChainFire, tmp_path: Path) -> None:
     async def story() -> None:
         async with a_cluster(store, tmp_path) as cluster:
             names = ("n2", "n3", "n4", "n5")
@@ -128,7 +128,7 @@ def test_of_machines_that_come_together_three_keep_the_store(store: ChainFire, t
     asyncio.run(story())
 
 
-def test_what_is_refused_leaves_nothing_behind(store: ChainFire, tmp_path: Path) -> None:
+def test_a_refused_join_leaves_no_files_or_records(store: ChainFire, tmp_path: Path) -> None:
     async def story() -> None:
         async with a_cluster(store, tmp_path) as cluster:
             token = await cluster.token()
@@ -153,7 +153,7 @@ def test_what_is_refused_leaves_nothing_behind(store: ChainFire, tmp_path: Path)
     asyncio.run(story())
 
 
-def test_a_newcomer_that_the_others_do_not_reach_is_refused() -> None:
+def test_an_unreachable_machine_cannot_join() -> None:
     """It says where it waits; the gate looks."""
     closed, open_port = free_ports(2)
     asked = JoinRequest(
@@ -182,7 +182,7 @@ def test_a_newcomer_that_the_others_do_not_reach_is_refused() -> None:
         asyncio.run(story(b"somebody else"))
 
 
-def test_a_certificate_is_renewed_where_the_authority_is(
+def test_a_certificate_is_renewed_by_a_machine_with_the_ca_key(
     store: ChainFire, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story() -> None:

@@ -38,14 +38,14 @@ def admit(
     return decide(asked, key=key, token=token, machines=known, members=["n1", "old"], now_s=NOW_S)
 
 
-def test_the_first_three_machines_keep_the_store() -> None:
+def test_the_first_three_machines_get_the_store_role() -> None:
     stores = [machine(number, STORE, *USUAL_ROLES) for number in (1, 2, 3)]
     assert admit(request(), *stores[:2]).roles == ALL_ROLES
     assert admit(request(), *stores).roles == USUAL_ROLES
     assert admit(request(roles=("host",)), *stores).roles == ("host",)
 
 
-def test_a_machine_that_has_not_heard_the_answer_asks_again_and_gets_the_same() -> None:
+def test_a_repeated_join_request_gets_the_same_answer() -> None:
     before = machine(4, "host")
     used = TokenRecord(name="n4", key="key4")
     assert admit(request(), before, token=used) == before
@@ -65,13 +65,15 @@ def test_a_machine_that_has_not_heard_the_answer_asks_again_and_gets_the_same() 
         (request(protocol=2), [], NEW, "an incompatible PlasmaCloud release"),
     ],
 )
-def test_refusals(asked: JoinRequest, others: list[MachineRecord], token: TokenRecord | None, message: str) -> None:
+def test_an_invalid_join_request_is_refused_with_its_reason(
+    asked: JoinRequest, others: list[MachineRecord], token: TokenRecord | None, message: str
+) -> None:
     with pytest.raises(Refused, match=message) as caught:
         admit(asked, *others, token=token)
     assert caught.value.hint
 
 
-def test_a_token_is_one_word_that_notices_when_it_was_damaged() -> None:
+def test_a_join_token_is_one_word_and_detects_corruption() -> None:
     token = JoinToken(("10.0.0.1:7350", "[fd00::1]:7350"), new_secret(), b"f" * 32, 1_800_000_000)
     word = encode_token(token)
     assert decode_token(f" {word[:40]}\n{word[40:]} ") == token

@@ -18,7 +18,7 @@ from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.systemd import unit_text
 
 
-def test_a_cluster_is_founded_once_and_what_an_operator_has_written_stays(tmp_path: Path) -> None:
+def test_bootstrap_is_disabled_without_losing_manual_edits(tmp_path: Path) -> None:
     file = tmp_path / "server.toml"
     pki, store = str(tmp_path / "pki"), ("10.0.0.1:2379",)
     machine = MachineConfig(name="n1", address="10.0.0.1", data_dir="/data", pki=pki, insecure=True, endpoints=store)
@@ -53,7 +53,7 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     assert "TimeoutStopSec=100\n" in text
 
 
-def test_one_page_has_the_numbers_of_all_roles() -> None:
+def test_one_metrics_page_covers_all_roles() -> None:
     state = MachineState(
         name="n1",
         supervisor=1,
@@ -72,7 +72,7 @@ def test_one_page_has_the_numbers_of_all_roles() -> None:
     assert 'plasma_role_restarts{role="store"} 2.0' in page
 
 
-def test_what_would_fail_later_is_said_before_anything_is_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setup_problems_are_reported_before_anything_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plasmacloud.cluster.systemd.shutil.which", lambda _name: None)
     with pytest.raises(ConfigError, match="systemd is not running on this machine"):
         check_machine(["store"], [tmp_path], systemd=True)

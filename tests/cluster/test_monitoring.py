@@ -13,7 +13,7 @@ METRIC = re.compile(r"\b((?:plasma|etcd)_[a-z0-9_]+)")
 PARTS = ("_total", "_bucket", "_sum", "_count")
 
 
-def test_every_metric_is_one_that_a_page_has() -> None:
+def test_monitoring_uses_only_exported_metrics() -> None:
     root = Path(plasmacloud.__file__).parent
     sources = "\n".join(path.read_text() for path in root.rglob("*.py") if path.name != "monitoring.py")
     for name in {name for query in queries() for name in METRIC.findall(query)}:
@@ -22,7 +22,7 @@ def test_every_metric_is_one_that_a_page_has() -> None:
         assert f'"{plain}"' in sources or f'"{own}"' in sources, f"nobody counts {name}"
 
 
-def test_every_state_is_one_that_there_is() -> None:
+def test_monitoring_uses_only_existing_states() -> None:
     for alert in ALERTS:
         for kind, states in re.findall(r'plasma_vmc_(\w+)\{state=~?"([\w|]+)"', alert.when):
             assert set(states.split("|")) <= set(HOST_STATES if kind == "hosts" else VM_STATES), alert.name

@@ -57,7 +57,7 @@ def test_a_second_process_of_a_role_does_not_start(make: Callable[[], RoleProces
     assert first.running()
 
 
-def test_one_that_ended_leaves_nothing_to_find(make: Callable[[], RoleProcess]) -> None:
+def test_an_exited_process_is_not_adopted(make: Callable[[], RoleProcess]) -> None:
     process = make()
     process.start(ENDS, {})
     wait_until(lambda: not process.running())
@@ -65,7 +65,7 @@ def test_one_that_ended_leaves_nothing_to_find(make: Callable[[], RoleProcess]) 
     assert not make().adopt()
 
 
-def test_a_log_is_moved_while_it_is_written_to(tmp_path: Path) -> None:
+def test_a_log_is_rotated_while_it_is_being_written(tmp_path: Path) -> None:
     log = tmp_path / "store.log"
     rotate_log(log, 100)
     with log.open("ab", buffering=0) as writer:

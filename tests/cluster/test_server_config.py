@@ -18,7 +18,7 @@ def written(tmp_path: Path, text: str) -> Path:
     return tmp_path / "server.toml"
 
 
-def test_the_example_has_everything_and_is_right(tmp_path: Path) -> None:
+def test_the_example_configuration_is_complete_and_valid(tmp_path: Path) -> None:
     machine, roles = read_server(written(tmp_path, EXAMPLE.replace("#[", "[")))
     assert [role.name for role in roles] == [*KINDS]
     for field in MachineConfig.__struct_fields__:
@@ -56,12 +56,12 @@ iam = "yes"
         ('pki = "pki"\n[store]', ":1: pki"),
     ],
 )
-def test_what_is_no_configuration(tmp_path: Path, text: str, message: str) -> None:
+def test_an_invalid_configuration_file_is_refused(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         read_server(written(tmp_path, text))
 
 
-def test_flags_follow_from_the_machine_and_what_the_file_says_goes_before(tmp_path: Path) -> None:
+def test_role_tables_override_the_derived_flags(tmp_path: Path) -> None:
     text = """name = "n2"
 address = "10.0.0.2"
 data-dir = "/data"
@@ -81,7 +81,7 @@ stop-timeout = "1m"
     assert host.stops_within_s == 70.0
 
 
-def test_no_list_of_processes_shows_a_secret(tmp_path: Path) -> None:
+def test_secrets_stay_out_of_command_lines(tmp_path: Path) -> None:
     text = 'name = "n1"\n[notify]\nwebhook = ["https://a.example/SECRET", "https://b.example/SECRET"]\n'
     notify = read_server(written(tmp_path, text))[1][-1]
     assert "SECRET" not in " ".join(notify.argv)

@@ -26,7 +26,7 @@ def test_each_role_waits_until_the_one_before_it_is_ready() -> None:
     assert machine.next_step(3.0) == Start("pool")
 
 
-def test_nobody_waits_for_ever() -> None:
+def test_a_role_that_never_becomes_ready_does_not_block_later_roles() -> None:
     machine = three()
     machine.started("store", 0.0)
     machine.tested("store", "no majority")
@@ -35,7 +35,7 @@ def test_nobody_waits_for_ever() -> None:
     assert not machine.ready
 
 
-def test_one_that_ends_starts_again_alone_and_later_each_time() -> None:
+def test_an_exited_role_restarts_alone_with_growing_backoff() -> None:
     machine = three("store", "pool", "host")
     assert machine.ready
     assert machine.ended("store", -9, "was ended by SIGKILL", 100.0) == 0.5
@@ -51,7 +51,7 @@ def test_one_that_ends_starts_again_alone_and_later_each_time() -> None:
     assert machine.restarts("store") == 2
 
 
-def test_a_refused_configuration_is_tried_again_and_keeps_nobody_waiting() -> None:
+def test_a_misconfigured_role_is_retried_without_blocking_others() -> None:
     machine = three("store")
     machine.started("pool", 1.0)
     assert machine.ended("pool", ExitCode.CONFIG, "exited with status 6", 2.0) == REFUSED_S
@@ -78,7 +78,7 @@ def test_roles_stop_in_reverse_order_and_one_that_hangs_is_killed() -> None:
     assert machine.next_step(500.0) is None
 
 
-def test_a_role_that_waits_to_start_again_does_not_when_the_machine_stops() -> None:
+def test_stopping_the_machine_cancels_a_pending_restart() -> None:
     machine = three("store")
     machine.ended("store", 1, "exited with status 1", 5.0)
     machine.stop()

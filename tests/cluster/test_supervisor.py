@@ -57,7 +57,7 @@ def tell(signum: signal.Signals) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")  # that is what this is about
-def test_roles_start_again_take_up_changes_and_outlive_the_supervisor(tmp_path: Path) -> None:
+def test_roles_restart_follow_a_reload_and_outlive_the_supervisor(tmp_path: Path) -> None:
     roles = [role("store", tmp_path), role("host", tmp_path, has_guests=True), role("api", tmp_path)]
 
     async def first() -> dict[str, int]:

@@ -69,7 +69,7 @@ def test_a_bad_release_is_rolled_back_and_a_good_one_survives_a_drill(cloud, tmp
     assert "last drill: " in run_expecting(0, other, "top")
 
 
-def test_what_is_no_release_is_refused(tmp_path) -> None:
+def test_a_path_without_a_release_is_refused(tmp_path) -> None:
     (tmp_path / "other-1.0-py3-none-any.whl").touch()
     for source in (tmp_path, tmp_path / "other-1.0-py3-none-any.whl"):
         with pytest.raises(ConfigError, match="neither a wheel of plasmacloud nor"):

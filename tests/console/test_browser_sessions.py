@@ -37,18 +37,18 @@ def test_reading_needs_the_cookie_only_so_that_links_from_elsewhere_work() -> No
         ({**OURS, "sec-fetch-site": "cross-site"}, False),
     ],
 )
-def test_changing_needs_a_page_of_ours_as_well(headers: dict[str, str], counts: bool) -> None:
+def test_a_cookie_authorizes_writes_only_from_the_same_origin(headers: dict[str, str], counts: bool) -> None:
     for method in ("POST", "PUT", "DELETE"):
         assert token(method, cookie=SIGNED_IN, **headers) == ("Bearer AAA" if counts else None)
 
 
-def test_a_screen_on_the_wall_reads_and_changes_nothing() -> None:
+def test_a_wall_display_cookie_is_read_only() -> None:
     assert token("GET", cookie="plasma-wall=WWW") == "Bearer WWW"
     assert token("POST", cookie="plasma-wall=WWW", **OURS) is None
     assert token("GET", cookie=f"plasma-wall=WWW; {SIGNED_IN}") == "Bearer AAA"
 
 
-def test_a_program_says_by_itself_who_it_is() -> None:
+def test_the_authorization_header_overrides_the_cookie() -> None:
     assert token("POST", authorization="Bearer BBB", cookie=SIGNED_IN) == "Bearer BBB"
 
 
@@ -56,5 +56,5 @@ def test_a_program_says_by_itself_who_it_is() -> None:
     ("to", "goes"),
     [("/vms/web1", "/vms/web1"), ("//elsewhere", "/"), ("/\\elsewhere", "/"), ("https://x", "/"), ("/\n", "/")],
 )
-def test_after_signing_in_one_stays_here(to: str, goes: str) -> None:
+def test_sign_in_redirects_only_to_local_paths(to: str, goes: str) -> None:
     assert own_path(to) == goes

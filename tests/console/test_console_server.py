@@ -101,7 +101,7 @@ def test_the_command_bar_is_disabled_until_its_script_has_loaded(cloud: Scripted
 
 
 @needs_chromium
-def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: ScriptedCloud, browser: Chromium) -> None:
+def test_a_page_reports_missing_updates_and_reconnects(cloud: ScriptedCloud, browser: Chromium) -> None:
     browser.open(cloud.serve("console", "serve"))
     wait(browser, "document.getElementById('silence').hidden")
     server = cloud.processes[-1]
@@ -123,7 +123,7 @@ def test_a_page_that_hears_nothing_says_so_and_goes_on_by_itself(cloud: Scripted
 
 
 @needs_chromium
-def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: ScriptedCloud, browser: Chromium) -> None:
+def test_users_must_sign_in_and_are_limited_by_their_roles(cloud: ScriptedCloud, browser: Chromium) -> None:
     cloud.plasma("vm", "launch", "ticker", "a")
     cloud.plasma("iam", "init", "ann", "--new-password-file", "-", stdin="a long password\n")
     identities = cloud.serve("iam", "serve")
@@ -202,7 +202,7 @@ def test_a_new_vm_has_a_page_even_if_the_console_has_not_heard_of_it_yet(cloud: 
                 assert found.status == 200
 
 
-def test_without_identities_only_this_machine_is_let_in() -> None:
+def test_remote_access_is_refused_without_iam() -> None:
     refused = invoke("console", "serve", "--listen", "10.0.0.1:7360", "--insecure")
     assert refused.exit_code == ExitCode.CONFIG
     assert "would allow remote access without sign-in" in refused.output

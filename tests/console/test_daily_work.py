@@ -99,7 +99,9 @@ def idle(cloud: BrowserCloud) -> str:
         viewer_steps.graphs_show_usage_to_the_project_only,
     ],
 )
-def test_viewers(cloud: BrowserCloud, web: str, step: Callable[[BrowserCloud, str], None]) -> None:
+def test_terminals_buckets_and_graphs_work_for_each_role(
+    cloud: BrowserCloud, web: str, step: Callable[[BrowserCloud, str], None]
+) -> None:
     step(cloud, web)
     assert cloud.script_errors == []
 

@@ -70,11 +70,11 @@ def test_every_link_of_every_page_leads_to_a_page() -> None:
 @pytest.mark.parametrize(
     "path", ["/nothing", "/vms/nobody", "/vms/", "/incidents/h3-x", "/incidents/h3-1", "/hosts/h9", "//"]
 )
-def test_elsewhere_is_nothing(path: str) -> None:
+def test_an_unknown_path_has_no_page(path: str) -> None:
     assert draw(path, scene(failed_over())) is None
 
 
-def test_names_logs_and_reasons_stay_text(tmp_path: Path) -> None:
+def test_names_logs_and_reasons_are_html_escaped(tmp_path: Path) -> None:
     story = Story()
     story.run(web=1)
     host = msgspec.structs.replace(story.snapshot().inventory.hosts["h1"].record, name=HOSTILE, qemu=HOSTILE)
@@ -106,7 +106,7 @@ def test_names_logs_and_reasons_stay_text(tmp_path: Path) -> None:
     assert page_file(tmp_path, story).exists()
 
 
-def test_a_screen_on_the_wall_has_no_command_bar() -> None:
+def test_a_wall_display_has_no_command_bar() -> None:
     now = scene(failed_over())
     page = draw("/", now)
     assert page is not None
@@ -126,7 +126,7 @@ def test_the_overview_says_how_the_last_drill_went() -> None:
     assert story.look().last_tried == {"drill": "12 days ago, db is late"}
 
 
-def test_networks_that_nobody_serves_are_shown_and_told_of() -> None:
+def test_networks_without_a_host_are_shown_and_reported() -> None:
     story = Story()
     story.run(web=1)
     story.cluster.put(TOPOLOGY, Topology(network={"lan": Network("10.7.0.0/24", "ovn")}))

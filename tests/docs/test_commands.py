@@ -56,7 +56,7 @@ def complaint(command: str) -> str:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_commands_can_be_typed_as_they_stand(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_commands_are_accepted_by_the_cli(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Context, "invoke", lambda *_args, **_options: None)  # parse, and do nothing
     refused = [
         f"plasma {command}: {why}"
@@ -66,12 +66,12 @@ def test_commands_can_be_typed_as_they_stand(page: Path, monkeypatch: pytest.Mon
     assert not refused, "\n".join(refused)
 
 
-def test_commands_are_found_wherever_they_stand() -> None:
+def test_commands_are_extracted_from_all_kinds_of_markup() -> None:
     found = {" ".join(words_of(command)) for page in PAGES for command, _whole in commands(page)}
     assert {"vm launch ticker web1", "host drain h1 --dry-run", "token show", "iam policy put keep-prod -"} <= found
 
 
-def test_a_mistake_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_command_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Context, "invoke", lambda *_args, **_options: None)
     assert not complaint("vm launch ticker web1 --memory 1GiB  # a remark")
     assert "lanch" in complaint("vm lanch ticker web1")

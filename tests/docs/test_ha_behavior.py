@@ -12,7 +12,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "measured-failures.md"
 FACTS = PAGE.with_suffix(".json")
 
 
-def test_the_page_is_made_of_the_kept_report() -> None:
+def test_the_page_matches_the_committed_report() -> None:
     assert render_page(read_report(FACTS)) == PAGE.read_text(), f"plasma lab docs {FACTS} > {PAGE}"
 
 
@@ -32,7 +32,7 @@ def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
     assert "**FAIL**" in row
 
 
-def test_the_table_of_the_networks_is_made_of_it_too() -> None:
+def test_the_network_table_matches_the_committed_report() -> None:
     assert render_faults(read_report(FACTS)) in PAGE.with_name("network-failures.md").read_text(), (
         f"plasma lab docs {FACTS} --faults"
     )

@@ -7,6 +7,6 @@ from pathlib import Path
 TOOL = Path(__file__).parents[2] / "tools" / "iam_states.py"
 
 
-def test_the_page_is_made_of_the_kept_evidence() -> None:
+def test_the_page_matches_the_committed_evidence() -> None:
     done = subprocess.run([sys.executable, str(TOOL), "--check"], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

@@ -85,14 +85,14 @@ def test_etcd_under_the_supervisor(etcd_driver: list[str], plasma, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_stopped_while_starting_leaves_nothing(etcd_driver: list[str], tmp_path: Path) -> None:
+def test_an_interrupted_start_leaves_no_process(etcd_driver: list[str], tmp_path: Path) -> None:
     with Up(tmp_path, argv=[*etcd_driver, sys.executable, "-c", "import time; time.sleep(1000)"]) as up:
         up.wait_for_message("n1 ready at")
         up.stop()
         assert all(has_exited(pid) for pid in up.reported_pids)
 
 
-def test_a_node_that_refuses_its_configuration_ends_the_start_with_its_own_words(etcd_driver: list[str]) -> None:
+def test_a_misconfigured_node_fails_the_start_with_its_log(etcd_driver: list[str]) -> None:
     refuse = [sys.executable, "-c", "import sys; print('the directory is of another cluster'); sys.exit(6)"]
     done = subprocess.run([*etcd_driver, *refuse], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 1

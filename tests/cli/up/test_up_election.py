@@ -72,7 +72,7 @@ def _newest_epoch(plasma, facts: dict[str, Any]) -> int:
 
 
 @pytest.mark.slow
-def test_the_election_survives_kills_and_goes_on_in_the_next_run(plasma, tmp_path: Path) -> None:
+def test_the_election_survives_crashes_and_a_second_run(plasma, tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (data / "postgres.new").mkdir()  # what a run that was killed while it made the database left

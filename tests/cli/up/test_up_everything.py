@@ -21,7 +21,7 @@ PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c60 f3aa e
 
 @cloud_timeout
 @pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium here (Debian: chromium)")
-def test_from_an_object_to_a_screen(tmp_path, monkeypatch):
+def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, monkeypatch):
     require_qemu()
     require_namespaces()
 

@@ -47,7 +47,7 @@ def test_a_second_run_finds_the_plan_of_the_first(tmp_path: Path) -> None:
     assert "--data-dir" in (caught.value.hint or "")
 
 
-def test_a_cluster_takes_tls_up_and_keeps_to_it(tmp_path: Path) -> None:
+def test_tls_can_be_enabled_later_and_stays_enabled(tmp_path: Path) -> None:
     plan, _ = load_plan(tmp_path, 12000)
     assert not plan.tls
     save_plan(plan, tmp_path)
@@ -72,7 +72,7 @@ def test_certificates_are_made_once_and_renewed_before_they_expire(tmp_path: Pat
     assert (tmp_path / "pki" / "ca.crt").read_bytes() == made["ca.crt"]
 
 
-def test_a_directory_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
+def test_a_directory_with_unrelated_files_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
     with pytest.raises(ConfigError, match="not created by `plasma up`"):
         load_plan(tmp_path, None)
@@ -93,7 +93,7 @@ def test_a_damaged_plan_is_refused(tmp_path: Path, text: str) -> None:
         load_plan(tmp_path, None)
 
 
-def test_a_taken_port_is_named_with_a_way_out() -> None:
+def test_a_taken_port_is_reported_with_a_hint() -> None:
     free, peer = free_ports(2)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -104,7 +104,7 @@ def test_a_taken_port_is_named_with_a_way_out() -> None:
     check_ports(ClusterPlan((NodePlan("n1", free, peer),)), fixed=False)
 
 
-def test_a_cluster_that_is_not_ready_in_time_may_lack_space_and_not_time() -> None:
+def test_the_timeout_hint_mentions_low_disk_space() -> None:
     assert late_hint(Path("data"), 1 << 30) == "allow more time with --ready-timeout"
     assert late_hint(Path("data"), 24 << 20).startswith("data has only 24.0 MiB free")
 

@@ -37,7 +37,7 @@ def ticks_of_boot(data: Path, boot: int) -> bool:
 
 
 @cloud_timeout
-def test_a_vm_goes_on_when_its_host_loses_power_and_after_a_second_start(plasma, tmp_path: Path) -> None:
+def test_a_vm_survives_power_cuts_and_a_second_run(plasma, tmp_path: Path) -> None:
     require_qemu()
     require_namespaces()
     data = tmp_path / "data"
@@ -107,7 +107,9 @@ def test_a_role_that_rejects_its_configuration_fails_the_start_with_its_log(tmp_
         assert "plenty" in up.messages
 
 
-def test_what_is_missing_is_said_at_once(plasma, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_namespaces_or_qemu_are_reported_before_the_start(
+    plasma, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("plasmacloud.operations.local_cluster.vm_hosts.machines_problem", lambda: "no user namespaces")
     monkeypatch.setattr("plasmacloud.operations.local_cluster.vm_hosts.find_qemu", lambda: "QEMU")
     refused = plasma("up", "--vms", "--data-dir", str(tmp_path / "data"))
@@ -121,11 +123,11 @@ def test_what_is_missing_is_said_at_once(plasma, tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize("flag", ["--tls", "--election"])
-def test_what_does_not_go_together_is_refused(plasma, tmp_path: Path, flag: str) -> None:
+def test_incompatible_flags_are_refused(plasma, tmp_path: Path, flag: str) -> None:
     assert plasma("up", "--vms", flag, "--data-dir", str(tmp_path)).exit_code == ExitCode.USAGE
 
 
-def test_a_directory_is_of_one_kind(plasma, tmp_path: Path) -> None:
+def test_a_data_directory_cannot_switch_to_or_from_vms(plasma, tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text("{}")
     with pytest.raises(ConfigError, match="has no virtual machines"):
         load_machines(tmp_path, None)
@@ -139,7 +141,7 @@ def test_a_directory_is_of_one_kind(plasma, tmp_path: Path) -> None:
     assert "add --vms" in refused.output
 
 
-def test_ports_of_loopback_lead_to_the_machines(tmp_path: Path) -> None:
+def test_the_generated_configuration_keeps_the_ports_and_data_paths(tmp_path: Path) -> None:
     plan, _ = load_machines(tmp_path, None)
     assert plan.endpoints == ("127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379")
     machines = ("h1", "h2", "h3", STORAGE, SECOND_STORAGE)

@@ -13,7 +13,7 @@ MS = 1_000_000
 
 
 @pytest.mark.parametrize(("echoes", "silence"), [([], 100), ([90], 110), ([90, 150, 190], 60), ([0, 99, 120, 500], 80)])
-def test_a_silence_counts_whether_or_not_it_ends(echoes, silence):
+def test_an_interruption_is_measured_even_if_it_never_ends(echoes, silence):
     assert longest_silence_ms([each * MS for each in echoes], 100 * MS, 200 * MS) == silence
 
 
@@ -24,7 +24,7 @@ def test_one_flow_is_not_hidden_by_the_others():
     assert (found.times_ms, found.early) == ({"interruption": 800, "change": 800}, ["open"])
 
 
-def test_a_host_without_management_has_to_forward_all_the_same():
+def test_a_host_without_its_management_link_must_keep_forwarding():
     assert len(expect(1, Cut("management", "both", "sb"), "h1", "h1", 7).steady) == 9
     cut = Expectation(1, ["b>c", "c>b"], ["b>outside", "c>outside"], ["b>c:7", "c>b:7"])
     assert expect(1, Cut("data", "in", "gateway"), "h1", "h1", 7) == cut
@@ -40,7 +40,7 @@ def test_a_host_without_management_has_to_forward_all_the_same():
         pytest.param("prismnet-migration", 1, marks=pytest.mark.extended),
     ],
 )
-def test_a_run_passes_and_its_evidence_says_the_same(tmp_path, name, trials):
+def test_a_run_passes_and_its_evidence_gives_the_same_report(tmp_path, name, trials):
     require(name)
     run = run_lab(tmp_path / "evidence", name, "--trials", trials)
     run.reevaluate()
