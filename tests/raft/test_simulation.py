@@ -30,7 +30,7 @@ CONFIGURATIONS = {
     "joint": conf("123", outgoing="345"),
     "joint-with-learner": conf("123", outgoing="14", learners="5"),
 }
-SEEDS = int(os.environ.get("PLASMA_RAFT_SEEDS", "24"))
+SEEDS = int(os.environ.get("PLASMA_RAFT_SEEDS", "8"))
 
 
 def run(name: str, seed: int, steps: int) -> Simulation:

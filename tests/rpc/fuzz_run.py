@@ -6,11 +6,12 @@ that breaks a promise is written to the corpus, where the tests replay it from t
 """
 
 import argparse
+import itertools
 import random
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
@@ -89,24 +90,27 @@ def mutated(pool: list[bytes], chance: random.Random) -> bytes:
     return bytes(data[:MAX_BYTES])
 
 
-def fuzz(
-    target: Target, start: list[bytes], *, seconds: float, seed: int, tell: Callable[[str], None] = str
-) -> Iterator[tuple[int, bytes, Exception]]:
-    """Yields (number of the run, input, what went wrong) of each broken promise.
+def for_cpu_time(seconds: float) -> Iterator[int]:
+    """Count from 1 until this process has used that much more CPU time."""
+    end = time.process_time() + seconds
+    yield from itertools.takewhile(lambda _: time.process_time() < end, itertools.count(1))
 
-    ``seconds`` is CPU time, so that a busy machine tries as many inputs as an idle one. ``tell`` receives a summary
-    line at the end.
+
+def fuzz(
+    target: Target, start: list[bytes], *, budget: Iterable[int], seed: int, tell: Callable[[str], None] = str
+) -> Iterator[tuple[int, bytes, Exception]]:
+    """Try one input for each number in ``budget``, and yield (number, input, exception) for each failure.
+
+    ``tell`` receives a summary line at the end.
     """
     chance = random.Random(seed)
     coverage = Coverage()
     pool = list(start) or [b""]
     for data in pool:
         coverage.watch(lambda data=data: target(data))  # type: ignore[misc]
-    until = time.process_time() + seconds
     runs = 0
-    while time.process_time() < until:
+    for runs in budget:
         data = mutated(pool, chance)
-        runs += 1
         try:
             if coverage.watch(lambda data=data: target(data)):  # type: ignore[misc]
                 pool.append(data)
@@ -149,15 +153,15 @@ def main() -> None:
     broken = 0
     for name in names:
         share = arguments.seconds / len(names)
-        said: list[str] = []
-        run = fuzz(TARGETS[name], seeds(name), seconds=share, seed=arguments.seed, tell=said.append)
+        summary: list[str] = []
+        run = fuzz(TARGETS[name], seeds(name), budget=for_cpu_time(share), seed=arguments.seed, tell=summary.append)
         for number, data, error in run:
             broken += 1
             traceback.print_exception(error)
             print(f"{name}: input {number} (seed {arguments.seed}) kept as {keep(name, data)}", flush=True)
             if broken >= 10:
                 sys.exit("ten broken promises are enough for one run")
-        print(f"{name}: {' '.join(said)}", flush=True)
+        print(f"{name}: {' '.join(summary)}", flush=True)
     sys.exit(1 if broken else 0)
 
 

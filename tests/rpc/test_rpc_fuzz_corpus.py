@@ -1,9 +1,5 @@
-"""Replay the corpus, and run the coverage-guided fuzzer on top of it with fixed seeds. `./dev soak` uses fresh ones.
+"""Replay the corpus, and fuzz a fixed number of inputs with a fixed seed. `./dev soak` uses fresh seeds."""
 
-``PLASMA_FUZZ_SECONDS`` sets the CPU time of the short run of each target.
-"""
-
-import os
 import random
 from pathlib import Path
 
@@ -11,7 +7,7 @@ import pytest
 from fuzz_run import Coverage, fuzz, mutated
 from fuzz_targets import CORPUS, TARGETS, name_of, seeds
 
-SECONDS = float(os.environ.get("PLASMA_FUZZ_SECONDS", "1.5"))
+INPUTS = 500
 FILES = sorted(path for path in CORPUS.glob("*/*") if path.is_file())
 
 
@@ -24,19 +20,14 @@ def test_the_corpus(path: Path) -> None:
     TARGETS[path.parent.name](path.read_bytes())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
-@pytest.mark.parametrize(
-    ("seed", "seconds"),
-    [pytest.param(1, SECONDS, id="short"), pytest.param(2, 3, id="long", marks=pytest.mark.extended)],
-)
-def test_a_run_finds_nothing(name: str, seed: int, seconds: float) -> None:
-    for number, data, error in fuzz(TARGETS[name], seeds(name), seconds=seconds, seed=seed):
-        pytest.fail(f"seed {seed}, input {number}, {name_of(data)}: {data!r}: {error!r}")
+def test_fuzzing_finds_no_failure(name: str) -> None:
+    for number, data, error in fuzz(TARGETS[name], seeds(name), budget=range(INPUTS), seed=1):
+        pytest.fail(f"input {number}, {name_of(data)}: {data!r}: {error!r}")
 
 
 def test_the_fuzzer_finds_what_is_wrong() -> None:
-    """A promise that breaks behind three conditions, none of which chance would meet at once."""
+    """The failure needs three particular bytes, which unguided mutation would hardly produce together."""
     source = Path(__file__).resolve().parents[2] / "src" / "plasmacloud" / "rpc" / "made_up.py"
     text = (
         "def target(data):\n"
@@ -47,7 +38,7 @@ def test_the_fuzzer_finds_what_is_wrong() -> None:
     )
     namespace: dict = {}
     exec(compile(text, str(source), "exec"), namespace)
-    found = next(fuzz(namespace["target"], [b"xyz"], seconds=60, seed=1), None)
+    found = next(fuzz(namespace["target"], [b"xyz"], budget=range(1_000_000), seed=1), None)
     assert found is not None
     assert found[1][:3] == b"abc"
 

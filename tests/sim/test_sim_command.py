@@ -1,26 +1,26 @@
 """`plasma sim run`: what it prints and how it exits."""
 
-import importlib.util
 import os
 import select
 import signal
 import subprocess
+import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
-from plasmacloud.cli.main import cli
 from plasmacloud.sim.case import Case
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.runtime.network import NetworkOptions
 from plasmacloud.sim.schedule import draw_schedule
-from served_cluster import PLASMA, eventually
+from support.cli import PLASMA, invoke
+from support.wait import DEADLINE_S, wait_until
 
 
 def sim(*arguments: str) -> Result:
-    return CliRunner().invoke(cli, ["sim", "run", *arguments])
+    return invoke("sim", "run", *arguments)
 
 
 def write_case(path: Path, options: Options) -> Path:
@@ -54,11 +54,11 @@ def test_one_seed_prints_its_trace_hash() -> None:
 
 @pytest.mark.extended
 def test_a_range_of_seeds_has_one_hash_whatever_the_number_of_processes() -> None:
-    one, two = sim("--seeds", "4..6", "--jobs", "1"), sim("--seeds", "4..6", "--jobs", "2")
+    one, two = sim("--seeds", "5..6", "--jobs", "1"), sim("--seeds", "5..6", "--jobs", "2")
     assert one.exit_code == two.exit_code == 0
     hashes = [[line for line in result.output.splitlines() if "trace hash" in line] for result in (one, two)]
     assert hashes[0] == hashes[1]
-    assert "(3 seeds)" in hashes[0][0]
+    assert "(2 seeds)" in hashes[0][0]
 
 
 def test_workers_exit_when_the_command_is_killed() -> None:
@@ -67,13 +67,13 @@ def test_workers_exit_when_the_command_is_killed() -> None:
         parent = cleanup.enter_context(subprocess.Popen(command))
         cleanup.callback(parent.kill)
         children = Path(f"/proc/{parent.pid}/task/{parent.pid}/children")
-        eventually("both workers have started", lambda: len(children.read_text().split()) == 2)
+        wait_until(lambda: len(children.read_text().split()) == 2, "both workers have started")
         workers = [os.pidfd_open(int(pid)) for pid in children.read_text().split()]
         for pidfd in workers:
             cleanup.callback(kill_and_close, pidfd)
         parent.kill()
         for pidfd in workers:
-            exited, _, _ = select.select([pidfd], [], [], 30.0)
+            exited, _, _ = select.select([pidfd], [], [], DEADLINE_S)
             assert exited, "a worker outlived the command"
 
 
@@ -103,17 +103,17 @@ def test_a_failure_is_made_smaller(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (("--seed", "1", "--seeds", "1..2"), "are mutually exclusive"),
         (("--seeds", "2..1"), "not a range of seeds"),
         (("--seeds", "x"), "not a range of seeds"),
     ],
 )
-def test_wrong_arguments_are_refused(arguments: tuple[str, ...], said: str) -> None:
+def test_wrong_arguments_are_refused(arguments: tuple[str, ...], message: str) -> None:
     result = sim(*arguments)
     assert result.exit_code == 2
-    assert said in result.output
+    assert message in result.output
 
 
 def test_a_case_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
@@ -122,9 +122,8 @@ def test_a_case_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
     assert sim("--case", str(tmp_path / "none.json")).exit_code == 6
 
 
-def test_dask_is_optional() -> None:
-    if importlib.util.find_spec("distributed") is not None:
-        pytest.skip("the package distributed is installed here")
+def test_dask_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "distributed", None)
     result = sim("--seeds", "1..2", "--dask", "tcp://127.0.0.1:1")
     assert result.exit_code == 6
     assert "distributed" in result.output

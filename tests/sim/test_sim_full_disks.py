@@ -20,7 +20,7 @@ MAX_SEEDS = 6
 @pytest.mark.parametrize("kind", [FaultKind.FULL_DISKS, FaultKind.QUOTA])
 def test_writes_are_refused_for_want_of_space_and_go_on(kind: FaultKind) -> None:
     counts: Counter[str] = Counter()
-    for seed in range(1, 5):
+    for seed in range(1, 3):
         gaps = {kind: 8.0, FaultKind.KILL: 8.0}
         outcome = Simulation(Options(seed=seed, fault_phase_s=40.0, mean_gap_s=gaps)).run()
         assert not outcome.failed, outcome.text

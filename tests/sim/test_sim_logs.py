@@ -14,7 +14,8 @@ from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_format import LogMark
 from plasmacloud.storage.wal_writer import AppendRequest
 
-SEEDS = range(1, 7)
+SEEDS = range(1, 25)
+FAULT_PHASE_S = 12.0
 MARKS = msgspec.structs.replace(SMALL, segment_bytes=4096, keep_entries=1, max_entries=12, unsaved_bytes=1)
 """A log that is marked and shortened all the time."""
 SHORT = msgspec.structs.replace(SMALL, keep_entries=1, max_entries=12)
@@ -38,7 +39,9 @@ class ForgetsSegments(RunningMember):
 def on_slow_disks(member_class: type[RunningMember], seed: int) -> str:
     """The rule that is broken."""
     workload = WorkloadOptions(clients=6, think_s=0.02, value_bytes=1500)
-    options = Options(seed=seed, tuning=MARKS, mean_gap_s={FaultKind.SLOW_DISK: 4.0}, workload=workload)
+    options = Options(
+        seed=seed, tuning=MARKS, mean_gap_s={FaultKind.SLOW_DISK: 4.0}, workload=workload, fault_phase_s=FAULT_PHASE_S
+    )
     return Simulation(options, member_class=member_class).run().rule
 
 
@@ -62,7 +65,11 @@ class KeepsWhatContradicts(Wal):
 def with_snapshots_for_deposed_leaders(seed: int) -> str:
     gaps = {FaultKind.ISOLATE_EACH_LEADER: 3.0, FaultKind.PARTITION: 5.0}
     workload = WorkloadOptions(clients=6, think_s=0.02)
-    return Simulation(Options(seed=seed, tuning=SHORT, mean_gap_s=gaps, workload=workload)).run().rule
+    return (
+        Simulation(Options(seed=seed, tuning=SHORT, mean_gap_s=gaps, workload=workload, fault_phase_s=FAULT_PHASE_S))
+        .run()
+        .rule
+    )
 
 
 @pytest.mark.extended

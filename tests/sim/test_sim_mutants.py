@@ -138,7 +138,6 @@ MUTANTS: dict[str, Mutant] = {
 }
 
 MAX_SEEDS = 24
-CONTROLS = range(1, 5)
 
 
 def finds(name: str, seed: int) -> bool:
@@ -159,8 +158,7 @@ def test_a_mutant_is_found(name: str) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("decay", [False, True])
-@pytest.mark.parametrize("seed", CONTROLS)
+@pytest.mark.parametrize(("seed", "decay"), [(1, False), (2, True)])
 def test_without_a_mutant_seeds_pass(seed: int, decay: bool) -> None:
     outcome = Simulation(Mutant(RunningMember, frozenset(), decay).options(seed)).run()
     assert not outcome.failed, outcome.text

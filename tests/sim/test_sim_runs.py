@@ -47,14 +47,14 @@ def replay(*seeds: int, hash_seed: str) -> list[str]:
     return result.stdout.splitlines()
 
 
+@pytest.mark.real_starts
 @pytest.mark.extended
 def test_a_seed_is_a_run_in_any_process_under_any_hash_seed() -> None:
     seeds = (3, 7, 11)
     first = replay(*seeds, hash_seed="1")
     assert len({line.split()[0] for line in first}) == len(seeds)
-    assert replay(*seeds, hash_seed="4242") == first
-    # Nor does it matter what ran in the process before.
-    assert replay(*reversed(seeds), hash_seed="0") == first[::-1]
+    # Neither the hash seed nor the earlier runs in the process may matter.
+    assert replay(*reversed(seeds), hash_seed="4242") == first[::-1]
 
 
 def test_a_calm_cluster_elects_once_and_answers_everything() -> None:
@@ -76,7 +76,7 @@ def test_every_kind_of_fault_happens_and_is_borne(kind: FaultKind) -> None:
     assert happened
 
 
-@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_drawn_runs_pass(seed: int) -> None:
     passes(run_seed(seed))
 

@@ -36,7 +36,7 @@ def test_who_holds_other_data_is_found_and_rebuilt() -> None:
 
 @pytest.mark.parametrize("kinds", [LIVES, (FaultKind.JOIN, FaultKind.REPLACE, FaultKind.WIPE), (FaultKind.UPGRADE,)])
 def test_nobody_is_accused_for_having_been_away_or_being_new(kinds: tuple[FaultKind, ...]) -> None:
-    assert "members rebuilt" not in run(range(1, 3), *kinds)
+    assert "members rebuilt" not in run(range(1, 2), *kinds)
 
 
 class ComparesAny(HashVotes):

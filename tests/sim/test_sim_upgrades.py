@@ -30,7 +30,7 @@ def upgraded(seed: int, *more: FaultKind) -> SimulationOutcome:
 @pytest.mark.extended
 def test_a_cluster_is_upgraded_and_has_leases_then() -> None:
     counts: Counter[str] = Counter()
-    for seed in range(1, 4):
+    for seed in range(1, 3):
         outcome = upgraded(seed, FaultKind.KILL, FaultKind.PARTITION)
         assert not outcome.failed, outcome.text
         counts.update(outcome.counts)

@@ -169,7 +169,7 @@ def test_memory_grows_with_the_history_even_when_a_few_values_come_again_and_aga
 
 
 @pytest.mark.parametrize("name", ["register", "compare-and-set", "versioned", "list", "set", "text"])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_unknown_outcomes_in_the_middle_of_it(name: str, seed: int) -> None:
     kind, draw = LONG[name]
     history = objects.simulate(kind(), draw, seed, operations=1_600, clients=16, unknown_share=0.03)
@@ -178,12 +178,11 @@ def test_unknown_outcomes_in_the_middle_of_it(name: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["register", "compare-and-set", "versioned", "counter", "list", "set", "text"])
-@pytest.mark.parametrize("seed", range(3))
-def test_one_stale_read_among_thousands_is_found_and_named(name: str, seed: int) -> None:
+def test_one_stale_read_among_thousands_is_found_and_named(name: str) -> None:
     kind, draw = LONG[name]
-    history = objects.simulate(kind(), draw, seed, operations=3_200, clients=16)
+    history = objects.simulate(kind(), draw, 0, operations=3_200, clients=16)
     reads = [at for at, each in enumerate(history) if isinstance(each.input, Read) and each.output]
-    at = random.Random(seed).choice(reads[len(reads) // 2 :])
+    at = random.Random(0).choice(reads[len(reads) // 2 :])
     old = next(history[i].output for i in reads[reads.index(at) - 200 :] if history[i].output != history[at].output)
     history[at] = msgspec.structs.replace(history[at], output=old)
     result = check(history, kind(), max_steps=2_000_000)

@@ -56,8 +56,6 @@ TESTS = (
     "tests/rpc/server/test_read_scheduler.py",
     "tests/rpc/server/test_web_turns.py",
 )
-LONG_FUZZING = "tests/rpc/test_rpc_fuzz_corpus.py::test_a_run_finds_nothing[long"
-"""Compiled code cannot be traced, so coverage cannot guide these runs. The short runs remain."""
 PARTS = 4
 RUN = """
 import sys
@@ -69,7 +67,7 @@ assert not raft.__file__.endswith(".py")
 sys.exit(pytest.main(["-x", *sys.argv[1:]]))
 """
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.release("compiled"), pytest.mark.real_starts, pytest.mark.timeout(1200)]
 
 
 def run(*argv: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -100,7 +98,7 @@ def compiled() -> None:
 @pytest.mark.usefixtures("compiled")
 @pytest.mark.parametrize("part", range(PARTS))
 def test_compiled_modules_pass_the_tests_of_their_sources(part: int) -> None:
-    done = run("-c", RUN, f"--deselect={LONG_FUZZING}", *TESTS[part::PARTS])
+    done = run("-c", RUN, *TESTS[part::PARTS])
     assert done.returncode == 0, done.stdout[-4000:]
     assert " failed" not in done.stdout
 
