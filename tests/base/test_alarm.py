@@ -10,8 +10,8 @@ import pytest
 import uvloop
 
 from plasmacloud.base.precise_timer import Alarm, AlarmFactory, KernelAlarm, LoopAlarm, best_alarm
+from support.wait import DEADLINE_S, wait_until_async
 
-DEADLINE_S = 20.0
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
@@ -66,8 +66,7 @@ def test_it_rings_once(run: Run, make: AlarmFactory) -> None:
         async with asyncio.timeout(DEADLINE_S):
             for count in range(1, 4):
                 other.set(0.005)
-                while rung.count("other") < count:
-                    await asyncio.sleep(0.001)
+                await wait_until_async(lambda count=count: rung.count("other") >= count)
         assert rung.count("one") == 1
         one.close()
         other.close()
@@ -84,9 +83,7 @@ def test_a_cancelled_one_is_silent_also_when_it_was_due(run: Run, make: AlarmFac
         time.sleep(0.01)  # it is due, and the loop has not looked
         one.cancel()
         other.set(0.001)
-        async with asyncio.timeout(DEADLINE_S):
-            while not rung:
-                await asyncio.sleep(0.001)
+        await wait_until_async(lambda: rung)
         assert rung == ["other"]
         one.close()
         other.close()

@@ -13,6 +13,7 @@ import plasmacloud
 import plasmacloud.chainfire.replica.frames  # one of those that can be compiled; here it is not
 from plasmacloud.base.compiled import MODULES, PACKAGES, VARIABLE, binary_directory, find_binaries, use_compiled
 from plasmacloud.base.errors import ConfigError
+from support.wait import DEADLINE_S
 
 REPOSITORY = Path(__file__).parents[2]
 SOURCES = Path(plasmacloud.__file__).parent
@@ -104,7 +105,7 @@ def test_asking_for_what_was_never_built_says_what_to_do(tmp_path: Path) -> None
     root = a_tree(tmp_path)
     (root / "base" / "constants.py").write_text("")
     done = subprocess.run(
-        [sys.executable, "-c", code, str(root)], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", code, str(root)], capture_output=True, text=True, timeout=DEADLINE_S, check=True
     )
     assert done.stdout == "run ./dev compile\n"
 
@@ -129,7 +130,7 @@ def test_without_a_compiler_the_command_says_so(tmp_path: Path) -> None:
         env={**os.environ, "CC": "no-such-compiler", "PYTHONPATH": str(SOURCES.parent), VARIABLE: "0"},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 1

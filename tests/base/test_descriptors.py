@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from plasmacloud.base.descriptors import connections_within
+from support.wait import DEADLINE_S
 
 PRINT = "from plasmacloud.base.descriptors import raise_descriptor_limit as limit; print(limit(), limit())"
 
@@ -13,7 +14,7 @@ PRINT = "from plasmacloud.base.descriptors import raise_descriptor_limit as limi
 @pytest.mark.parametrize(("soft", "hard"), [(50, 300), (300, 300)])
 def test_the_limit_is_raised_as_far_as_that_is_allowed(soft: int, hard: int) -> None:
     argv = ["prlimit", f"--nofile={soft}:{hard}", sys.executable, "-c", PRINT]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=True)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert done.stdout.split() == [str(hard), str(hard)]
 
 

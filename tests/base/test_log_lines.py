@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-DEADLINE_S = 60.0
+from support.wait import DEADLINE_S
+
 LOGS = """
 import logging, sys
 from plasmacloud.base.logging import configure_logging, get_logger

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from support.wait import DEADLINE_S
+
 SERVER = """
 import asyncio, uvloop
 from plasmacloud.base.logging import get_logger
@@ -37,5 +39,5 @@ uvloop.run(main())
 @pytest.mark.parametrize(("defect", "status", "said"), [("bytes(2**62)", 1, "out of memory"), ("1 / 0", 0, "ZeroDiv")])
 def test_only_a_lack_of_memory_ends_it(where, defect, status, said) -> None:
     program = SERVER.format(defect=defect, where=where)
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S)
     assert (done.returncode, said in done.stderr) == (status, True), done.stderr

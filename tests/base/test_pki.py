@@ -10,6 +10,7 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.pki import init_authority, issue, list_certificates, read_certificate, verify_issued
+from support.wait import DEADLINE_S
 
 
 @pytest.fixture
@@ -33,7 +34,7 @@ def test_openssl_accepts_the_chain_for_its_hosts_and_no_others(pki: Path) -> Non
 
     def accepts(name: str, *extra: str) -> bool:
         argv = ["openssl", "verify", "-x509_strict", "-CAfile", str(pki / "ca.crt"), *extra, str(pki / f"{name}.crt")]
-        return subprocess.run(argv, capture_output=True, timeout=20, check=False).returncode == 0
+        return subprocess.run(argv, capture_output=True, timeout=DEADLINE_S, check=False).returncode == 0
 
     assert accepts("n1", "-purpose", "sslserver", "-verify_ip", "127.0.0.1")
     assert accepts("n1", "-purpose", "sslclient", "-verify_hostname", "n1.example")

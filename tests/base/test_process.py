@@ -11,6 +11,7 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import PORT_RANGE, ManagedProcess, ProcessError, free_ports
+from support.wait import DEADLINE_S, wait_until
 
 SLEEPER = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(60)"]
 STUBBORN = [
@@ -21,10 +22,7 @@ STUBBORN = [
 
 
 def wait_for_log(path: Path, text: str) -> None:
-    deadline = time.monotonic() + 20
-    while text not in (path.read_text() if path.exists() else ""):
-        assert time.monotonic() < deadline, f"{text!r} never appeared in {path}"
-        time.sleep(0.01)
+    wait_until(lambda: text in (path.read_text() if path.exists() else ""))
 
 
 @pytest.mark.parametrize(("earlier", "expected"), [("", "up\n"), ("old\n", "old\nup\n"), ("ol", "ol\nup\n")])
@@ -33,7 +31,7 @@ def test_a_restarted_process_starts_on_a_new_log_line(tmp_path: Path, earlier: s
     log.write_text(earlier)
     child = ManagedProcess("child", ["echo", "up"], log_path=log)
     child.start()
-    assert child.wait(20) == 0
+    assert child.wait(DEADLINE_S) == 0
     assert log.read_text() == expected
 
 
@@ -58,9 +56,7 @@ def test_a_frozen_child_can_still_be_stopped(tmp_path: Path) -> None:
     child.start()
     wait_for_log(child.log_path, "up")
     child.signal(signal.SIGSTOP)
-    deadline = time.monotonic() + 20
-    while child.proc_state() != "T":
-        assert time.monotonic() < deadline
+    wait_until(lambda: child.proc_state() == "T")
     assert child.stop() == -signal.SIGTERM
 
 
@@ -73,7 +69,7 @@ def test_a_missing_program_is_named(tmp_path: Path) -> None:
 def test_a_dead_child_is_never_signalled(tmp_path: Path) -> None:
     child = ManagedProcess("brief", [sys.executable, "-c", "pass"], log_path=tmp_path / "log")
     child.start()
-    assert child.wait(30) == 0
+    assert child.wait(DEADLINE_S) == 0
     with pytest.raises(ProcessError, match="is not running"):
         child.signal(signal.SIGTERM)
 
@@ -86,12 +82,9 @@ def test_a_child_dies_with_its_parent(tmp_path: Path) -> None:
         "child.start(); print(child.pid, flush=True)\n"
         "os._exit(1)\n"
     )
-    parent = subprocess.run([sys.executable, "-c", script], stdout=subprocess.PIPE, timeout=60, check=False)
+    parent = subprocess.run([sys.executable, "-c", script], stdout=subprocess.PIPE, timeout=DEADLINE_S, check=False)
     orphan = int(parent.stdout)
-    deadline = time.monotonic() + 20
-    while _alive(orphan):
-        assert time.monotonic() < deadline, f"process {orphan} outlived its parent"
-        time.sleep(0.01)
+    wait_until(lambda: not _alive(orphan))
 
 
 def _alive(pid: int) -> bool:

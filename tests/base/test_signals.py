@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from plasmacloud.base.errors import ExitCode
+from support.wait import DEADLINE_S
 
 _SERVER = """
 import asyncio
@@ -39,7 +40,7 @@ class _Server:
         return self._process.stdout.readline().strip()
 
     def status(self) -> int:
-        return self._process.wait(30)
+        return self._process.wait(DEADLINE_S)
 
 
 @pytest.fixture

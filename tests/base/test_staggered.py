@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from plasmacloud.base.staggered_race import AllFailed, first_of
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 30.0
 Attempt = Callable[[], Awaitable[str]]
 
 

@@ -16,6 +16,7 @@ from plasmacloud.cli.common.settings import Settings
 from plasmacloud.cli.main import cli
 from plasmacloud.common.http_api.token_file import read_token
 from plasmacloud.operations.backup.encryption import read_key
+from support.cli import invoke
 
 SECRET = "ab" * 32
 
@@ -50,9 +51,9 @@ def test_weeks_and_years() -> None:
 
 def test_a_tilde_is_expanded_or_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert CliRunner().invoke(cli, ["backup", "key", "~/key"]).exit_code == 0
+    assert invoke("backup", "key", "~/key").exit_code == 0
     assert (tmp_path / "key").exists()
-    assert "unknown home directory" in CliRunner().invoke(cli, ["backup", "key", "~no-such-user/key"]).stderr
+    assert "unknown home directory" in invoke("backup", "key", "~no-such-user/key").stderr
 
 
 @pytest.mark.parametrize(("flag", "expected"), [(False, "ann:typed"), (True, "ann")])

@@ -1,21 +1,32 @@
-"""Clusters for the tests of this room."""
+"""Clusters for the tests of this folder."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import Cluster, running_cluster
+from growing_cluster import Growing
+
+from support.store import ChainFire
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[ChainFire]:
     """Three members that serve; a test may break them as it likes."""
-    with running_cluster(tmp_path) as running:
+    with ChainFire(tmp_path, members=3) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def calm_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def calm_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
     """Three members shared by the tests of a module, which leave them running."""
-    with running_cluster(tmp_path_factory.mktemp("calm")) as running:
+    with ChainFire(tmp_path_factory.mktemp("calm"), members=3) as running:
         yield running
+
+
+@pytest.fixture
+def growing(tmp_path: Path) -> Iterator[Growing]:
+    made = Growing(tmp_path)
+    try:
+        yield made
+    finally:
+        made.stop()

@@ -20,6 +20,7 @@ from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import RangeRequest, TxnRequest
+from support.wait import DEADLINE_S
 
 METHODS: dict[str, tuple[type[Message], type[Message]]] = {
     "Range": (rpc_pb2.RangeRequest, rpc_pb2.RangeResponse),
@@ -111,7 +112,7 @@ class GrpcExecutor:
 
     def call(self, method: str, body: bytes) -> Answer:
         try:
-            return Answer(0, "", self._calls[method](body, timeout=20.0, wait_for_ready=True))
+            return Answer(0, "", self._calls[method](body, timeout=DEADLINE_S, wait_for_ready=True))
         except grpc.RpcError as error:
             return Answer(error.code().value[0], error.details(), b"")
 

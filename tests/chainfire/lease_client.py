@@ -6,7 +6,6 @@ import urllib.request
 from typing import Any
 
 import grpc
-from chainfire_cluster import DEADLINE_S
 from google.protobuf.message import Message
 
 from plasmacloud.rpc.proto import rpc_pb2
@@ -20,6 +19,7 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
+from support.wait import DEADLINE_S
 
 LEASE, KV = "/etcdserverpb.Lease/Lease", "/etcdserverpb.KV/"
 CALLS: dict[type[Message], tuple[str, type[Message]]] = {
@@ -33,7 +33,7 @@ CALLS: dict[type[Message], tuple[str, type[Message]]] = {
 }
 
 
-class Store:
+class LeaseClient:
     """A client that speaks plain gRPC."""
 
     def __init__(self, address: str) -> None:

@@ -5,11 +5,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import grpc
-from chainfire_cluster import DEADLINE_S, wait_until
 from google.protobuf.message import Message
 from lease_client import neutral
 
 from plasmacloud.rpc.proto import election_pb2, lock_pb2, rpc_pb2
+from support.wait import DEADLINE_S, wait_until
 
 Outcome = Message | tuple[str, str]
 """A reply without what differs between clusters; a refusal as its code and text."""
@@ -98,7 +98,7 @@ class LockClient:
 
     def until_keys(self, prefix: bytes, count: int) -> list[bytes]:
         """Wait until so many stand in the queue."""
-        wait_until(f"{count} keys under {prefix!r}", lambda: len(self.keys(prefix)) == count)
+        wait_until(lambda: len(self.keys(prefix)) == count, f"{count} keys under {prefix!r}")
         return self.keys(prefix)
 
     def close(self) -> None:

@@ -19,8 +19,8 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.storage.disk import DirectoryLock, DiskFile, OsDisk
 from plasmacloud.storage.workers import Work, Worker
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 60.0
 NOW_NS = 1_000_000
 
 

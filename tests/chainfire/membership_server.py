@@ -30,6 +30,7 @@ from plasmacloud.raft.state import ProgressStatus, StateRole, Status
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
+from support.wait import DEADLINE_S
 
 TERM = 2
 
@@ -197,10 +198,10 @@ def running_membership_server(founders: str = "n1=127.0.0.1:2380") -> Iterator[M
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
     try:
-        server = asyncio.run_coroutine_threadsafe(start(), loop).result(20.0)
+        server = asyncio.run_coroutine_threadsafe(start(), loop).result(DEADLINE_S)
         yield host
-        asyncio.run_coroutine_threadsafe(server.close(0.0), loop).result(20.0)
+        asyncio.run_coroutine_threadsafe(server.close(0.0), loop).result(DEADLINE_S)
     finally:
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(20.0)
+        thread.join(DEADLINE_S)
         loop.close()

@@ -37,6 +37,7 @@ from plasmacloud.storage.install import prepare_state
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal_errors import WriteFailed
 from plasmacloud.storage.wal_pool import SegmentPool
+from support.wait import DEADLINE_S
 
 
 def test_a_member_lives_and_leaves_in_the_environment_it_was_given(tmp_path: Path) -> None:
@@ -140,7 +141,7 @@ class Gated(StateStore):
 
     def commit(self, puts: Sequence[tuple[bytes, bytes]], deletes: Sequence[bytes], meta: Mapping[str, bytes]) -> None:
         self.begun.set()
-        assert self.gate.wait(30)
+        assert self.gate.wait(DEADLINE_S)
         if self.failure is not None:
             raise self.failure
         super().commit(puts, deletes, meta)
@@ -280,7 +281,7 @@ def test_a_defect_in_announcing_the_member_stops_it(tmp_path: Path, monkeypatch:
     async def main() -> None:
         member, _ = await started(settings(tmp_path / "n1"), environment())
         with pytest.raises(ReplicaFailed, match="a bug"):
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 await member.run(asyncio.Event())
         await member.close()
 

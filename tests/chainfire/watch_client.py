@@ -2,7 +2,6 @@
 
 import queue
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -15,8 +14,7 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-
-DEADLINE_S = 20.0
+from support.wait import DEADLINE_S, wait_until
 
 
 class WatchCall:
@@ -73,18 +71,8 @@ class WatchCall:
 
     def until(self, condition: Callable[[list[WatchResponse]], Any]) -> list[WatchResponse]:
         """Wait until the answers are as they should be; returns them."""
-        end = time.monotonic() + DEADLINE_S
-        while not condition(self.answers):
-            assert time.monotonic() < end, f"{len(self.answers)} answers, the last: {self.answers[-3:]}, {self.error}"
-            time.sleep(0.005)
+        wait_until(lambda: condition(self.answers), "watch responses", explain=lambda: (self.answers[-3:], self.error))
         return self.answers
-
-    def wait_for(self, condition: Callable[[], Any]) -> None:
-        """Wait for anything."""
-        end = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert time.monotonic() < end
-            time.sleep(0.005)
 
     def until_ended(self) -> grpc.RpcError:
         """Wait until the server has ended the call; returns its status."""

@@ -14,9 +14,9 @@ from plasmacloud.chainfire.services.watch import WatchService
 from plasmacloud.rpc.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
+from support.wait import DEADLINE_S
 
 T = TypeVar("T")
-DEADLINE_S = 20.0
 
 
 class WatchServer:

@@ -1,40 +1,26 @@
-"""The command line in this process (`plasma`), and real clusters to point it at."""
-
-from collections.abc import Iterator
+"""The command line in this process, and real stores to point it at."""
 
 import pytest
-from cli_runner import ChainFire, Etcd, Plasma, Store
-from click.testing import CliRunner, Result
 
-from plasmacloud.cli.main import cli
+from support.cli import Cli
+from support.store import Store
+from support.store_fixtures import cluster, shared_cluster, store
+from support.wait import DEADLINE_S
 
-
-@pytest.fixture(scope="module", params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    """Three members: enough for a leader to move."""
-    cluster: Store = request.param(tmp_path_factory.mktemp("cluster"), members=3)
-    try:
-        cluster.start()
-        yield cluster
-    finally:
-        cluster.stop()
+__all__ = ["cluster", "shared_cluster", "store"]
 
 
 @pytest.fixture
-def plasma(monkeypatch: pytest.MonkeyPatch) -> Plasma:
-    """Run a command line without a cluster."""
+def plasma(monkeypatch: pytest.MonkeyPatch) -> Cli:
+    """Run commands without a store."""
     for name in ("PLASMA_ENDPOINTS", "PLASMA_CONFIG", "PLASMA_OUTPUT", "NO_COLOR"):
         monkeypatch.delenv(name, raising=False)
-
-    def run(*args: str, input: str | bytes | None = None, **env: str) -> Result:
-        return CliRunner().invoke(cli, args, input=input, env=env)
-
-    return run
+    return Cli()
 
 
 @pytest.fixture
-def kv(plasma: Plasma, cluster: Store, monkeypatch: pytest.MonkeyPatch) -> Plasma:
-    """Run a command line against the cluster."""
-    monkeypatch.setenv("PLASMA_ENDPOINTS", ",".join(cluster.endpoints))
-    monkeypatch.setenv("PLASMA_TIMEOUT", "20s")
+def kv(plasma: Cli, store: Store, monkeypatch: pytest.MonkeyPatch) -> Cli:
+    """Run commands against the store."""
+    monkeypatch.setenv("PLASMA_ENDPOINTS", store.address)
+    monkeypatch.setenv("PLASMA_TIMEOUT", f"{DEADLINE_S:.0f}s")
     return plasma

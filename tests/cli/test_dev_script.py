@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from support.wait import DEADLINE_S
+
 DEV = Path(__file__).parents[2] / "dev"
 
 
@@ -15,7 +17,7 @@ def find_python(path: str, python: str = "") -> subprocess.CompletedProcess[str]
         env={"PATH": "/usr/bin:/bin", "PYTHON": python},
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=DEADLINE_S,
     )
 
 
@@ -74,6 +76,6 @@ def test_two_at_once_set_up_once(tmp_path: Path) -> None:
 is_set_up() {{ [ -f ready ]; }}
 make_environment() {{ echo made >>made; sleep 0.3; touch ready; }}
 set_up & set_up & wait"""
-    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, timeout=30)
+    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, timeout=DEADLINE_S)
     assert (done.returncode, (tmp_path / "made").read_text()) == (0, "made\n")
     assert done.stderr == "waiting for another ./dev, which is setting up\n"

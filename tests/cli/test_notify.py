@@ -9,7 +9,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from queue import Queue
 
 import pytest
-from cli_runner import Plasma, Store
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
@@ -17,8 +16,9 @@ from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.operations.notifications import rules
 from plasmacloud.operations.notifications.notifier import TOLD, run_notifier
 from plasmacloud.operations.notifications.sinks import Webhook
-
-WAIT_S = 20.0
+from support.cli import Cli
+from support.store import Store
+from support.wait import DEADLINE_S
 
 
 class Hook(ThreadingHTTPServer):
@@ -70,7 +70,7 @@ def hook() -> Iterator[Hook]:
         server.shutdown()
 
 
-def test_a_test_says_whether_it_was_taken(plasma: Plasma, hook: Hook) -> None:
+def test_a_test_says_whether_it_was_taken(plasma: Cli, hook: Hook) -> None:
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), _MailRequest) as post:
         post.mails = Queue()
         threading.Thread(target=post.serve_forever, daemon=True).start()
@@ -78,8 +78,8 @@ def test_a_test_says_whether_it_was_taken(plasma: Plasma, hook: Hook) -> None:
         done = plasma("notify", "--test", "--webhook", hook.url, "--mail", "ops@example.org", "--smtp", address)
         assert done.exit_code == 0, done.output
         assert "secret" not in done.output
-        assert "all is well" in hook.heard.get(timeout=WAIT_S)["text"]
-        mail = post.mails.get(timeout=WAIT_S)
+        assert "all is well" in hook.heard.get(timeout=DEADLINE_S)["text"]
+        mail = post.mails.get(timeout=DEADLINE_S)
         assert "Subject: PlasmaCloud: A test of plasma notify" in mail
         assert "To: ops@example.org" in mail
         post.shutdown()
@@ -89,21 +89,21 @@ def test_a_test_says_whether_it_was_taken(plasma: Plasma, hook: Hook) -> None:
 
 
 def test_what_lasts_arrives_once_although_the_hook_was_away(
-    cluster: Store, hook: Hook, monkeypatch: pytest.MonkeyPatch
+    store: Store, hook: Hook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rules, "LASTS_S", 0.1)
     hook.refuses = 1
 
     async def life() -> set[str]:
-        async with Client(cluster.endpoints) as client:
+        async with Client(store.endpoints) as client:
             await client.delete(TOLD)
             tasks = [
                 asyncio.create_task(run_notifier(client, None, [Webhook(parse_url(hook.url))], f"n{number}"))
                 for number in (1, 2)
             ]
-            heard = [await asyncio.to_thread(hook.heard.get, timeout=WAIT_S)]
+            heard = [await asyncio.to_thread(hook.heard.get, timeout=DEADLINE_S)]
             tasks[0].cancel()
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(DEADLINE_S):
                 async for leader in client.election("plasma-notices").observe():
                     if leader is not None and leader.value == b"n2":
                         break

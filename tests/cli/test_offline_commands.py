@@ -6,7 +6,6 @@ import socket
 from pathlib import Path
 
 import pytest
-from cli_runner import Plasma
 from survivor import SEGMENT_BYTES, make_survivor
 
 from plasmacloud.base.errors import ExitCode
@@ -16,6 +15,7 @@ from plasmacloud.storage.log_copy import create_log
 from plasmacloud.storage.snapshot import write_snapshot
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal import Wal
+from support.cli import Cli
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +43,7 @@ def saved(tmp_path: Path) -> Path:
 # --- recover ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_dry_run_shows_everything_and_changes_nothing(plasma: Plasma, survivor: Path) -> None:
+def test_a_dry_run_shows_everything_and_changes_nothing(plasma: Cli, survivor: Path) -> None:
     before = (survivor / "member.json").read_bytes()
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--dry-run")
     assert result.exit_code == 0, result.output
@@ -60,7 +60,7 @@ def test_a_dry_run_shows_everything_and_changes_nothing(plasma: Plasma, survivor
     assert len(body["commands"]) == 5
 
 
-def test_without_a_terminal_it_refuses_to_go_on_unasked(plasma: Plasma, survivor: Path) -> None:
+def test_without_a_terminal_it_refuses_to_go_on_unasked(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), input="n1\n")
     assert result.exit_code == ExitCode.CONFIG
     assert "--yes" in result.stderr
@@ -70,7 +70,7 @@ def test_without_a_terminal_it_refuses_to_go_on_unasked(plasma: Plasma, survivor
 
 @pytest.mark.parametrize(("answer", "done"), [("n1\n", True), ("yes\n", False), ("", False)])
 def test_it_asks_for_the_name_of_the_member(
-    plasma: Plasma, survivor: Path, monkeypatch: pytest.MonkeyPatch, answer: str, done: bool
+    plasma: Cli, survivor: Path, monkeypatch: pytest.MonkeyPatch, answer: str, done: bool
 ) -> None:
     import click.testing
 
@@ -81,7 +81,7 @@ def test_it_asks_for_the_name_of_the_member(
     assert (read_owner(survivor) != old) is done
 
 
-def test_recover_says_what_to_type_next_and_can_be_repeated(plasma: Plasma, survivor: Path) -> None:
+def test_recover_says_what_to_type_next_and_can_be_repeated(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--yes")
     assert result.exit_code == 0, result.output
     owner = read_owner(survivor)
@@ -95,7 +95,7 @@ def test_recover_says_what_to_type_next_and_can_be_repeated(plasma: Plasma, surv
     assert read_owner(survivor) == owner
 
 
-def test_recover_in_json(plasma: Plasma, survivor: Path) -> None:
+def test_recover_in_json(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--yes", "-o", "json")
     body = json.loads(result.stdout)
     owner = read_owner(survivor)
@@ -105,9 +105,7 @@ def test_recover_in_json(plasma: Plasma, survivor: Path) -> None:
     assert "state.before-1" in body["kept_aside"]
 
 
-def test_recover_refuses_a_running_member_and_foreign_directories(
-    plasma: Plasma, survivor: Path, tmp_path: Path
-) -> None:
+def test_recover_refuses_a_running_member_and_foreign_directories(plasma: Cli, survivor: Path, tmp_path: Path) -> None:
     wal = Wal.open(survivor / "wal", identity=read_owner(survivor).identity)
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--yes")
     assert result.exit_code == ExitCode.CONFIG
@@ -117,7 +115,7 @@ def test_recover_refuses_a_running_member_and_foreign_directories(
     assert plasma("chainfire", "recover", "--data-dir", str(tmp_path / "empty")).exit_code == ExitCode.CONFIG
 
 
-def test_recover_says_whom_it_asked(plasma: Plasma, survivor: Path) -> None:
+def test_recover_says_whom_it_asked(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--dry-run")
     assert "probed n2  no answer at 127.0.0.1:12 within 1.50s" in result.stdout
     assert "probed n3  no answer at 127.0.0.1:13" in result.stdout
@@ -125,7 +123,7 @@ def test_recover_says_whom_it_asked(plasma: Plasma, survivor: Path) -> None:
     assert [(other["name"], other["alive"]) for other in body["others"]] == [("n2", False), ("n3", False)]
 
 
-def test_recover_refuses_while_a_majority_could_serve(plasma: Plasma, tmp_path: Path) -> None:
+def test_recover_refuses_while_a_majority_could_serve(plasma: Cli, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as alive:
         members = f"n1=127.0.0.1:11,n2=127.0.0.1:{alive.getsockname()[1]},n3=127.0.0.1:13"
         make_survivor(tmp_path / "n1", saved=30, commit=40, last=55, members=members)
@@ -145,7 +143,7 @@ def test_recover_refuses_while_a_majority_could_serve(plasma: Plasma, tmp_path: 
         assert (tmp_path / "n1" / "member.json").read_bytes() != before
 
 
-def test_one_of_five_that_answers_is_no_majority(plasma: Plasma, tmp_path: Path) -> None:
+def test_one_of_five_that_answers_is_no_majority(plasma: Cli, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as alive:
         port = alive.getsockname()[1]
         members = ",".join(f"n{n}=127.0.0.1:{port if n == 2 else 10 + n}" for n in range(1, 6))
@@ -158,7 +156,7 @@ def test_one_of_five_that_answers_is_no_majority(plasma: Plasma, tmp_path: Path)
 # --- snapshots -------------------------------------------------------------------------------------------------------
 
 
-def test_snapshot_status(plasma: Plasma, saved: Path) -> None:
+def test_snapshot_status(plasma: Cli, saved: Path) -> None:
     result = plasma("chainfire", "snapshot", "status", str(saved))
     assert result.exit_code == 0, result.output
     head, row = result.stdout.splitlines()
@@ -169,7 +167,7 @@ def test_snapshot_status(plasma: Plasma, saved: Path) -> None:
     assert body["size_bytes"] == saved.stat().st_size
 
 
-def test_a_damaged_snapshot_exits_7(plasma: Plasma, saved: Path) -> None:
+def test_a_damaged_snapshot_exits_7(plasma: Cli, saved: Path) -> None:
     data = bytearray(saved.read_bytes())
     data[len(data) // 2] ^= 1
     saved.write_bytes(data)
@@ -178,7 +176,7 @@ def test_a_damaged_snapshot_exits_7(plasma: Plasma, saved: Path) -> None:
     assert "snapshot" in result.stderr
 
 
-def test_the_command_that_restore_prints_can_be_pasted(plasma: Plasma, saved: Path, tmp_path: Path) -> None:
+def test_the_command_that_restore_prints_can_be_pasted(plasma: Cli, saved: Path, tmp_path: Path) -> None:
     directory = str(tmp_path / "new data; touch x")
     flags = ["--name", "a", "--cluster-token", "t 2", "-o", "json"]
     result = plasma("chainfire", "snapshot", "restore", str(saved), "--data-dir", directory, *flags)
@@ -187,7 +185,7 @@ def test_the_command_that_restore_prints_can_be_pasted(plasma: Plasma, saved: Pa
     assert words[words.index("--cluster-token") + 1] == "t 2"
 
 
-def test_snapshot_restore_says_how_to_start(plasma: Plasma, saved: Path, tmp_path: Path) -> None:
+def test_snapshot_restore_says_how_to_start(plasma: Cli, saved: Path, tmp_path: Path) -> None:
     members = "a=127.0.0.1:31,b=127.0.0.1:32"
     flags = ("--initial-cluster", members, "--cluster-token", "fresh")
     ids = set()

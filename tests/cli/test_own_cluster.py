@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from cli_runner import Plasma
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.cli.main import cli
+from support.cli import Cli
 
 
 @pytest.fixture
@@ -21,12 +21,12 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-def test_the_cluster_of_this_machine_is_asked(plasma: Plasma, machine: Path) -> None:
+def test_the_cluster_of_this_machine_is_asked(plasma: Cli, machine: Path) -> None:
     own = (machine.parent / "server" / "endpoints").read_text().strip()
     assert f"{own} cannot be reached" in plasma("kv", "get", "x").output
 
 
-def test_another_one_is_asked_when_it_is_named(plasma: Plasma, machine: Path) -> None:
+def test_another_one_is_asked_when_it_is_named(plasma: Cli, machine: Path) -> None:
     """Without the certificates of this machine."""
     machine.write_text(machine.read_text().replace("[store]", 'pki = "/nowhere"\n[store]'))
     other = f"127.0.0.1:{free_ports(1)[0]}"
@@ -35,7 +35,7 @@ def test_another_one_is_asked_when_it_is_named(plasma: Plasma, machine: Path) ->
     assert f"{other} cannot be reached" in plasma("kv", "get", "x", "--endpoints", other).output
 
 
-def test_a_machine_that_has_never_run_says_so(plasma: Plasma, machine: Path) -> None:
+def test_a_machine_that_has_never_run_says_so(plasma: Cli, machine: Path) -> None:
     (machine.parent / "server" / "endpoints").unlink()
     output = plasma("kv", "get", "x").output
     assert "cannot read the endpoints" in output
@@ -50,15 +50,13 @@ def default_endpoint(machine: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return endpoint
 
 
-def hint_of(plasma: Plasma, *args: str) -> str:
+def hint_of(plasma: Cli, *args: str) -> str:
     output = plasma(*args).output
     assert "cannot be reached" in output
     return output.partition("hint: ")[2]
 
 
-def test_an_installed_cluster_is_not_told_to_run_plasma_up(
-    plasma: Plasma, machine: Path, default_endpoint: str
-) -> None:
+def test_an_installed_cluster_is_not_told_to_run_plasma_up(plasma: Cli, machine: Path, default_endpoint: str) -> None:
     hint = hint_of(plasma, "kv", "get", "x")
     assert "systemctl status plasma" in hint
     assert "plasma up" not in hint
@@ -69,7 +67,7 @@ def test_an_installed_cluster_is_not_told_to_run_plasma_up(
 
 
 def test_plasma_up_is_suggested_only_without_endpoints(
-    plasma: Plasma, machine: Path, default_endpoint: str, monkeypatch: pytest.MonkeyPatch
+    plasma: Cli, machine: Path, default_endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.unlink()
     get, flag = ("kv", "get", "x"), ("--endpoints", default_endpoint)

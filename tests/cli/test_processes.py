@@ -8,25 +8,24 @@ import sys
 from pathlib import Path
 
 import pytest
-from cli_runner import Store
+
+from support.cli import run_process
+from support.store import Store
+from support.wait import DEADLINE_S
 
 PYTHON = sys.executable
 PLASMA = [PYTHON, "-m", "plasmacloud"]
-TIMEOUT_S = 60.0
 
 
-def run(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [*PLASMA, *args], env={**os.environ, **env}, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
-    )
+pytestmark = pytest.mark.real_starts
 
 
 def test_the_console_script_and_the_module_are_the_same() -> None:
     script = Path(PYTHON).with_name("plasma")
     if not script.exists():
         pytest.skip("the plasma script is not installed beside this Python")
-    by_script = subprocess.run([script, "--help"], capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
-    assert by_script.stdout == run("--help").stdout
+    by_script = subprocess.run([script, "--help"], capture_output=True, text=True, timeout=DEADLINE_S, check=True)
+    assert by_script.stdout == run_process("--help").stdout
 
 
 @pytest.mark.parametrize(
@@ -39,7 +38,7 @@ def test_the_console_script_and_the_module_are_the_same() -> None:
     ],
 )
 def test_exit_codes(args: list[str], code: int) -> None:
-    result = run(*args)
+    result = run_process(*args)
     assert result.returncode == code
     assert "Traceback" not in result.stderr
 
@@ -48,7 +47,7 @@ def test_a_message_that_cannot_be_written_changes_no_exit_code() -> None:
     buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
     with Path("/dev/full").open("w") as full:
         for args, code in ((["kv", "get"], 2), (["kv", "get", "a", "--endpoints", "127.0.0.1:1"], 5)):
-            ended = subprocess.run([*PLASMA, *args], stderr=full, env=buffered, timeout=TIMEOUT_S, check=False)
+            ended = subprocess.run([*PLASMA, *args], stderr=full, env=buffered, timeout=DEADLINE_S, check=False)
             assert ended.returncode == code
 
 
@@ -63,15 +62,15 @@ def test_a_write_whose_outcome_is_unknown_exits_4() -> None:
             stderr=subprocess.PIPE,
             text=True,
         )
-        server.settimeout(TIMEOUT_S)
+        server.settimeout(DEADLINE_S)
         connection, _ = server.accept()
         with connection:
-            connection.settimeout(TIMEOUT_S)
+            connection.settimeout(DEADLINE_S)
             connection.sendall(settings)
             received = b""
             while b"\x0a\x01a\x12\x01b" not in received:  # the put itself
                 received += connection.recv(4096)
-        out, err = child.communicate(timeout=TIMEOUT_S)
+        out, err = child.communicate(timeout=DEADLINE_S)
     assert child.returncode == 4, err
     assert out == ""
     assert "may or may not have been executed" in err
@@ -87,22 +86,22 @@ def test_ctrl_c_exits_130_without_a_traceback() -> None:
             stderr=subprocess.PIPE,
             text=True,
         )
-        server.settimeout(TIMEOUT_S)
+        server.settimeout(DEADLINE_S)
         connection, _ = server.accept()
         with connection:
             child.send_signal(signal.SIGINT)
-            out, err = child.communicate(timeout=TIMEOUT_S)
+            out, err = child.communicate(timeout=DEADLINE_S)
     assert (child.returncode, out) == (130, "")
     assert "Traceback" not in err
 
 
-def test_a_reader_that_goes_away_is_no_drama(cluster: Store) -> None:
-    endpoints = ",".join(cluster.endpoints)
+def test_a_reader_that_goes_away_is_no_drama(store: Store) -> None:
+    endpoints = store.address
     put = subprocess.run(
         [*PLASMA, "kv", "put", "pipe", "-", "--endpoints", endpoints],
         input=b"x" * 1_000_000,
         capture_output=True,
-        timeout=TIMEOUT_S,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert put.returncode == 0, put.stderr
@@ -115,7 +114,7 @@ def test_a_reader_that_goes_away_is_no_drama(cluster: Store) -> None:
     child.stdout.close()
     err = child.stderr.read()
     child.stderr.close()
-    assert child.wait(TIMEOUT_S) == 141
+    assert child.wait(DEADLINE_S) == 141
     assert err == b""
 
 
@@ -133,14 +132,16 @@ def test_a_reader_that_goes_away_is_no_drama(cluster: Store) -> None:
     ],
 )
 def test_completion_completes(words: list[str], expected: str) -> None:
-    done = run(_PLASMA_COMPLETE="bash_complete", COMP_WORDS=" ".join(words), COMP_CWORD=str(len(words) - 1))
+    done = run_process(
+        env={"_PLASMA_COMPLETE": "bash_complete", "COMP_WORDS": " ".join(words), "COMP_CWORD": str(len(words) - 1)}
+    )
     assert done.returncode == 0, done.stderr
     assert expected in [line.partition(",")[2] for line in done.stdout.splitlines()]
 
 
 def test_the_bash_script_is_valid_bash() -> None:
-    script = run("completion", "bash").stdout
-    subprocess.run(["bash", "-n"], input=script, text=True, check=True, timeout=TIMEOUT_S)
+    script = run_process("completion", "bash").stdout
+    subprocess.run(["bash", "-n"], input=script, text=True, check=True, timeout=DEADLINE_S)
 
 
 HEAVY = ("asyncio", "google.protobuf", "rich", "yaml", "plasmacloud.client", "plasmacloud.chainfire")
@@ -149,7 +150,7 @@ HEAVY = ("asyncio", "google.protobuf", "rich", "yaml", "plasmacloud.client", "pl
 def imported(code: str) -> set[str]:
     """Names of the modules that a process has loaded after running ``code``."""
     code = f"{code}\nimport sys; print(*sys.modules, file=sys.stderr)"
-    done = subprocess.run([PYTHON, "-c", code], capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+    done = subprocess.run([PYTHON, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     return set(done.stderr.splitlines()[-1].split())
 
 
@@ -183,5 +184,5 @@ def test_help_imports_nothing_heavy(args: list[str], allowed: tuple[str, ...]) -
         "except SystemExit as e: assert not e.code, e.code\n"
         f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)\n"
     )
-    done = subprocess.run([PYTHON, "-c", code], capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+    done = subprocess.run([PYTHON, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert done.stderr.strip() == str(list(allowed))

@@ -7,11 +7,11 @@ from pathlib import Path
 import click
 import pytest
 import yaml
-from cli_runner import Plasma
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.main import cli
+from support.cli import Cli
 
 DEAD = "127.0.0.1:1"
 
@@ -33,7 +33,7 @@ ALL = dict(commands())
 
 
 @pytest.mark.parametrize("path", ALL, ids=lambda path: " ".join(("plasma", *path)))
-def test_every_help_renders_with_an_example_there_or_in_its_group(plasma: Plasma, path: tuple[str, ...]) -> None:
+def test_every_help_renders_with_an_example_there_or_in_its_group(plasma: Cli, path: tuple[str, ...]) -> None:
     shown = ""
     for part in (path, path[:-1]):
         result = plasma(*part, "--help")
@@ -71,7 +71,7 @@ def test_every_flag_and_command_is_explained(path: tuple[str, ...]) -> None:
         (["completion", "tcsh"], "tcsh"),
     ],
 )
-def test_wrong_usage_exits_2_with_the_reason_on_stderr(plasma: Plasma, args: list[str], message: str) -> None:
+def test_wrong_usage_exits_2_with_the_reason_on_stderr(plasma: Cli, args: list[str], message: str) -> None:
     result = plasma(*args)
     assert result.exit_code == ExitCode.USAGE
     assert message in result.stderr
@@ -79,47 +79,47 @@ def test_wrong_usage_exits_2_with_the_reason_on_stderr(plasma: Plasma, args: lis
 
 
 @pytest.mark.parametrize("args", [(), ("kv",), ("chainfire",)])
-def test_no_command_shows_the_help_and_exits_2(plasma: Plasma, args: tuple[str, ...]) -> None:
+def test_no_command_shows_the_help_and_exits_2(plasma: Cli, args: tuple[str, ...]) -> None:
     result = plasma(*args)
     assert result.exit_code == ExitCode.USAGE
     assert "Commands:" in result.stderr
     assert result.stdout == ""
 
 
-def test_nobody_there_exits_5(plasma: Plasma) -> None:
+def test_nobody_there_exits_5(plasma: Cli) -> None:
     result = plasma("--endpoints", DEAD, "kv", "put", "a", "b")
     assert result.exit_code == ExitCode.UNAVAILABLE
     assert result.stdout == ""
     assert result.stderr.startswith(f"error: {DEAD} cannot be reached: connection refused\nhint: ")
 
 
-def test_an_unusable_endpoint_exits_6(plasma: Plasma) -> None:
+def test_an_unusable_endpoint_exits_6(plasma: Cli) -> None:
     result = plasma("kv", "get", "a", "--endpoints", "ftp://a:1")
     assert result.exit_code == ExitCode.CONFIG
     assert "unknown scheme" in result.stderr
 
 
-def test_the_version_as_every_command_line_tells_it(plasma: Plasma, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_version_as_every_command_line_tells_it(plasma: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     assert plasma("--version").stdout == f"plasma {__version__}\n"
     monkeypatch.setenv("PLASMA_VERSION", "1")  # somebody's own variable
     assert "Commands:" in plasma("--help").stdout
 
 
-def test_version_in_all_forms(plasma: Plasma) -> None:
+def test_version_in_all_forms(plasma: Cli) -> None:
     assert plasma("version").stdout.startswith("plasma ")
     as_json = json.loads(plasma("-o", "json", "version").stdout)
     assert as_json == yaml.safe_load(plasma("version", "-o", "yaml").stdout)
     assert set(as_json) == {"version", "python", "modules"}
 
 
-def endpoints_used(plasma: Plasma, *args: str, **env: str) -> str:
+def endpoints_used(plasma: Cli, *args: str, **env: str) -> str:
     """Which endpoint a command line asks: the one it complains about."""
-    result = plasma(*args, **env)
+    result = plasma(*args, env=env)
     assert result.exit_code == ExitCode.UNAVAILABLE, result.output
     return result.stderr.split()[1]
 
 
-def test_a_flag_wins_over_the_environment_which_wins_over_the_file(plasma: Plasma, tmp_path: Path) -> None:
+def test_a_flag_wins_over_the_environment_which_wins_over_the_file(plasma: Cli, tmp_path: Path) -> None:
     config = tmp_path / "plasma.toml"
     config.write_text('endpoints = ["127.0.0.1:3"]\ntimeout = "2s"\n')
     file = ["--config", str(config)]
@@ -131,13 +131,13 @@ def test_a_flag_wins_over_the_environment_which_wins_over_the_file(plasma: Plasm
     assert endpoints_used(plasma, "kv", "get", "a", PLASMA_CONFIG=str(config)) == "127.0.0.1:3"
 
 
-def test_the_flags_of_a_command_come_from_file_and_environment_too(plasma: Plasma, tmp_path: Path) -> None:
+def test_the_flags_of_a_command_come_from_file_and_environment_too(plasma: Cli, tmp_path: Path) -> None:
     config = tmp_path / "plasma.toml"
     config.write_text("[kv.get]\nkeys-only = true\ncount-only = true\n")
     assert "mutually exclusive" in plasma("--config", str(config), "kv", "get", "a").stderr
     assert (
         "mutually exclusive"
-        in plasma("kv", "get", "a", PLASMA_KV_GET_KEYS_ONLY="1", PLASMA_KV_GET_COUNT_ONLY="1").stderr
+        in plasma("kv", "get", "a", env={"PLASMA_KV_GET_KEYS_ONLY": "1", "PLASMA_KV_GET_COUNT_ONLY": "1"}).stderr
     )
 
 
@@ -152,7 +152,7 @@ def test_the_flags_of_a_command_come_from_file_and_environment_too(plasma: Plasm
         ("config = 'b.toml'", "unknown flag --config"),
     ],
 )
-def test_a_mistake_in_the_file_is_named_and_exits_6(plasma: Plasma, tmp_path: Path, text: str, message: str) -> None:
+def test_a_mistake_in_the_file_is_named_and_exits_6(plasma: Cli, tmp_path: Path, text: str, message: str) -> None:
     config = tmp_path / "plasma.toml"
     config.write_text(text)
     result = plasma("--config", str(config), "version")
@@ -161,14 +161,14 @@ def test_a_mistake_in_the_file_is_named_and_exits_6(plasma: Plasma, tmp_path: Pa
     assert str(config) in result.stderr
 
 
-def test_a_missing_file_exits_6(plasma: Plasma, tmp_path: Path) -> None:
+def test_a_missing_file_exits_6(plasma: Cli, tmp_path: Path) -> None:
     result = plasma("--config", str(tmp_path / "none.toml"), "version")
     assert result.exit_code == ExitCode.CONFIG
     assert "No such file" in result.stderr
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_scripts_name_the_command(plasma: Plasma, shell: str) -> None:
+def test_completion_scripts_name_the_command(plasma: Cli, shell: str) -> None:
     result = plasma("completion", shell)
     assert result.exit_code == 0
     assert "_PLASMA_COMPLETE" in result.stdout
@@ -183,7 +183,7 @@ def test_completion_scripts_name_the_command(plasma: Plasma, shell: str) -> None
         (["-o", "json", "lab", "run"], ExitCode.USAGE, " lab run prints text only: leave out -o json"),
     ],
 )
-def test_errors_have_one_shape_in_json(plasma: Plasma, args: list[str], exit_code: ExitCode, message: str) -> None:
+def test_errors_have_one_shape_in_json(plasma: Cli, args: list[str], exit_code: ExitCode, message: str) -> None:
     result = plasma(*args)
     assert (result.exit_code, result.stdout) == (exit_code, "")
     error = json.loads(result.stderr)["error"]
@@ -193,13 +193,13 @@ def test_errors_have_one_shape_in_json(plasma: Plasma, args: list[str], exit_cod
 
 
 @pytest.mark.parametrize("path", [path for path, command in ALL.items() if not isinstance(command, click.Group)])
-def test_a_form_of_output_is_taken_or_refused(plasma: Plasma, path: tuple[str, ...]) -> None:
+def test_a_form_of_output_is_taken_or_refused(plasma: Cli, path: tuple[str, ...]) -> None:
     result = plasma("-o", "json", *path, "--help")
     takes_it = any(param.name == "output" for param in ALL[path].params)
     assert result.exit_code == (ExitCode.OK if takes_it else ExitCode.USAGE), result.output
 
 
-def test_the_lab_lists_as_json(plasma: Plasma) -> None:
+def test_the_lab_lists_as_json(plasma: Cli) -> None:
     listed = json.loads(plasma("lab", "list", "-o", "json").stdout)
     assert "leader-kill" in {scenario["name"] for scenario in listed["scenarios"]}
     assert "chainfire" in {target["name"] for target in listed["targets"]}

@@ -4,6 +4,7 @@ import asyncio
 import socket
 
 from plasmacloud.cli.vm.port_forwarder import forward_connections
+from support.wait import DEADLINE_S
 
 
 def test_it_ends_while_somebody_is_connected():
@@ -15,9 +16,9 @@ def test_it_ends_while_somebody_is_connected():
             await asyncio.Event().wait()
 
         leading = asyncio.create_task(forward_connections(listener, reach))
-        await asyncio.wait_for(asked.wait(), 30)
+        await asyncio.wait_for(asked.wait(), DEADLINE_S)
         leading.cancel()
-        ended, _ = await asyncio.wait([leading], timeout=30)
+        ended, _ = await asyncio.wait([leading], timeout=DEADLINE_S)
         return ended == {leading}
 
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname(), 30):

@@ -1,19 +1,5 @@
-"""The stores that the tests of this folder share: each test runs with both, and uses keys of its own."""
+"""The tests of this folder run against both etcd and ChainFire."""
 
-from collections.abc import Iterator
+from support.store_fixtures import cluster, shared_cluster, store
 
-import pytest
-from cluster_fixtures import cluster, member_faults
-from etcd_process import ChainFire, Etcd, Store
-
-__all__ = ["cluster", "member_faults", "store"]
-
-
-@pytest.fixture(scope="module", params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
-def store(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    server: Store = request.param(tmp_path_factory.mktemp("store"))
-    try:
-        server.start()
-        yield server
-    finally:
-        server.stop()
+__all__ = ["cluster", "shared_cluster", "store"]

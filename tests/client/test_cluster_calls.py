@@ -4,16 +4,17 @@ import hashlib
 from pathlib import Path
 
 import pytest
-from etcd_process import Etcd, Store
 from scripted import closed_endpoint
 
 from plasmacloud.client import RequestRefused, SyncClient, Unavailable
 from plasmacloud.rpc.status import StatusCode
+from support.store import Etcd, Store
+from support.wait import DEADLINE_S
 
 
 def test_hash_kv_follows_the_data(store: Store) -> None:
     (endpoint,) = store.endpoints
-    with SyncClient([endpoint], timeout=20.0) as client:
+    with SyncClient([endpoint], timeout=DEADLINE_S) as client:
         before = client.hash_kv(endpoint)
         client.put("hash-kv/a", "1")
         after = client.hash_kv(endpoint)
@@ -26,18 +27,16 @@ def test_hash_kv_follows_the_data(store: Store) -> None:
 
 def test_addresses_that_are_none_are_refused(store: Store) -> None:
     with (
-        SyncClient(store.endpoints, timeout=20.0) as client,
+        SyncClient(store.endpoints, timeout=DEADLINE_S) as client,
         pytest.raises(RequestRefused, match="given member URLs are invalid"),
     ):
         client.member_add(["nonsense"])
 
 
 def test_a_snapshot_comes_whole_and_in_order(tmp_path: Path) -> None:
-    etcd = Etcd(tmp_path)
-    try:
-        etcd.start()
+    with Etcd(tmp_path) as etcd:
         (endpoint,) = etcd.endpoints
-        with SyncClient([endpoint], timeout=20.0) as client:
+        with SyncClient([endpoint], timeout=DEADLINE_S) as client:
             for n in range(50):
                 client.put(f"snapshot/{n}", b"x" * 10_000)
             chunks = list(client.snapshot(endpoint))
@@ -51,8 +50,6 @@ def test_a_snapshot_comes_whole_and_in_order(tmp_path: Path) -> None:
             next(early)
             early.close()  # type: ignore[attr-defined]  # giving up in the middle is fine
             assert client.put("snapshot/after", "1").header.revision
-    finally:
-        etcd.stop()
 
 
 def test_a_snapshot_from_nobody() -> None:

@@ -6,12 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from etcd_process import Store
 
 from plasmacloud.base.pki import init_authority, issue
-from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.base.tls import ClientTls, TlsFiles
-from plasmacloud.client import RetryPolicy, SyncClient
+from support.store import ChainFire, Store
+from support.wait import DEADLINE_S
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "use-the-python-client.md"
 ENDPOINT = '"127.0.0.1:2379"'
@@ -25,7 +23,7 @@ def check(program: str, endpoints: list[str], directory: Path) -> None:
     path = directory / "program.py"
     path.write_text(program.replace(ENDPOINT, repr(",".join(endpoints))))
     done = subprocess.run(
-        [sys.executable, path], cwd=directory, capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, path], cwd=directory, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == re.findall(r"^ *print\(.*\)  # (.*)$", program, re.MULTILINE)
@@ -36,8 +34,8 @@ def test_there_are_ten() -> None:
 
 
 @pytest.mark.parametrize("title", [title for title in PROGRAMS if title != WITH_TLS])
-def test_a_program_does_what_it_says(cluster: Store, title: str, tmp_path: Path) -> None:
-    check(PROGRAMS[title], cluster.endpoints, tmp_path)
+def test_a_program_does_what_it_says(store: Store, title: str, tmp_path: Path) -> None:
+    check(PROGRAMS[title], store.endpoints, tmp_path)
 
 
 def test_the_program_with_certificates(tmp_path: Path) -> None:
@@ -45,25 +43,5 @@ def test_the_program_with_certificates(tmp_path: Path) -> None:
     init_authority(pki)
     issue(pki, "n1", ["127.0.0.1"])
     issue(pki, "operator", client_only=True)
-    endpoint, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-    argv = [
-        sys.executable,
-        "-m",
-        "plasmacloud",
-        "chainfire",
-        "serve",
-        "--name",
-        "n1",
-        "--data-dir",
-        str(tmp_path / "n1"),
-    ]
-    argv += ["--listen-client", endpoint, "--listen-peer", peer, "--bootstrap", "--tls", str(pki), "--client-auth"]
-    member = ManagedProcess("n1", argv, log_path=tmp_path / "n1.log")
-    member.start()
-    try:
-        tls, persistent = ClientTls(TlsFiles.of(pki, "operator")), RetryPolicy(unreachable_rounds=0)
-        with SyncClient(endpoint, tls=tls, retry=persistent, timeout=30) as client:
-            client.put("ready")
-        check(PROGRAMS[WITH_TLS], [endpoint], tmp_path)
-    finally:
-        member.stop()
+    with ChainFire(tmp_path, flags=["--tls", pki, "--client-auth"]) as store:
+        check(PROGRAMS[WITH_TLS], store.endpoints, tmp_path)

@@ -7,16 +7,18 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
-from etcd_process import MemberFaults, Store
-from waiting import eventually, on
+from client_calls import run_with_client
 
 from plasmacloud.client import Client, LeadershipLost, Txn, boottime_s, put
 from reference_etcd import etcd_binary
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until_async
 
-TTL_S = 2
+TTL_S = 600
+EXPIRING_TTL_S = 4
 
 
-def test_one_after_the_other_in_the_order_of_their_coming(cluster: Store) -> None:
+def test_one_after_the_other_in_the_order_of_their_coming(store: Store) -> None:
     async def work(client: Client) -> None:
         election = client.election("turns")
         order: list[tuple[bytes, int]] = []
@@ -35,16 +37,16 @@ def test_one_after_the_other_in_the_order_of_their_coming(cluster: Store) -> Non
                 async def entered(count: int = len(waiting) + 1) -> bool:
                     return (await client.get("turns/", prefix=True)).count == count
 
-                await eventually(entered, f"{name} stands for election")
-        await asyncio.wait_for(asyncio.gather(*waiting), 20)
+                await wait_until_async(entered, f"{name} stands for election")
+        await asyncio.wait_for(asyncio.gather(*waiting), DEADLINE_S)
         assert [name for name, _ in order] == [b"second", b"third"]
         assert order[0][1] < order[1][1]
         assert await election.leader() is None
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_the_fence_holds_only_during_the_leadership(cluster: Store) -> None:
+def test_the_fence_holds_only_during_the_leadership(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.election("fence").lead("me", TTL_S) as leadership:
             old = leadership.fence
@@ -57,19 +59,19 @@ def test_the_fence_holds_only_during_the_leadership(cluster: Store) -> None:
         with pytest.raises(LeadershipLost):
             await leadership.change_fence()
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_leader_whose_key_is_deleted_knows_it(cluster: Store) -> None:
+def test_a_leader_whose_key_is_deleted_knows_it(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.election("deposed").lead("me", TTL_S) as leadership:
             await client.delete("deposed/", prefix=True)
-            await asyncio.wait_for(leadership.lost.wait(), 10)
+            await asyncio.wait_for(leadership.lost.wait(), DEADLINE_S)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_cancelled_candidate_leaves_no_key(cluster: Store) -> None:
+def test_a_cancelled_candidate_leaves_no_key(store: Store) -> None:
     async def work(client: Client) -> None:
         election = client.election("cancelled")
 
@@ -83,15 +85,15 @@ def test_a_cancelled_candidate_leaves_no_key(cluster: Store) -> None:
             async def entered() -> bool:
                 return (await client.get("cancelled/", prefix=True)).count == 2
 
-            await eventually(entered, "the other stands for election")
+            await wait_until_async(entered, "the other stands for election")
             waiting.cancel()
             await asyncio.wait([waiting])
             assert (await client.get("cancelled/", prefix=True)).count == 1
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_observers_see_every_leader_and_the_time_without_one(cluster: Store) -> None:
+def test_observers_see_every_leader_and_the_time_without_one(store: Store) -> None:
     async def work(client: Client) -> None:
         election = client.election("observed")
         seen: list[bytes | None] = []
@@ -102,30 +104,31 @@ def test_observers_see_every_leader_and_the_time_without_one(cluster: Store) -> 
                 seen.append(value)
 
         observing = asyncio.create_task(observe())
+        await wait_until_async(lambda: seen, "the observer has started")
         for number, name in enumerate((b"one", b"two"), 1):
             async with election.lead(name, TTL_S):
 
                 async def saw(name: bytes = name) -> bool:
                     return seen[-1:] == [name]
 
-                await eventually(saw, f"{name!r} is seen")
+                await wait_until_async(saw, f"{name!r} is seen")
 
             async def saw_nobody(count: int = 2 * number + 1) -> bool:
                 return len(seen) == count
 
-            await eventually(saw_nobody, "that nobody leads is seen")
+            await wait_until_async(saw_nobody, "that nobody leads is seen")
         observing.cancel()
         assert seen == [None, b"one", None, b"two", None]
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
 @asynccontextmanager
-async def etcdctl_elect(cluster: Store, name: str, value: str) -> AsyncIterator[Process]:
+async def etcdctl_elect(store: Store, name: str, value: str) -> AsyncIterator[Process]:
     """`etcdctl elect`, which leads until it is told to stop, and prints its key and value when it does."""
     program = etcd_binary().with_name("etcdctl")
     process = await asyncio.create_subprocess_exec(
-        program, "--endpoints", ",".join(cluster.endpoints), "elect", name, value, stdout=PIPE, env={**os.environ}
+        program, "--endpoints", store.address, "elect", name, value, stdout=PIPE, env={**os.environ}
     )
     try:
         yield process
@@ -135,14 +138,14 @@ async def etcdctl_elect(cluster: Store, name: str, value: str) -> AsyncIterator[
         await process.wait()
 
 
-async def said(process: Process, line: str) -> None:
+async def wait_for_line(process: Process, line: str) -> None:
     assert process.stdout is not None
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(DEADLINE_S):
         while (await process.stdout.readline()).decode().strip() != line:
             pass
 
 
-def test_etcdctl_takes_part(cluster: Store) -> None:
+def test_etcdctl_takes_part(store: Store) -> None:
     """It waits for us, leads after us, and we wait for it."""
 
     async def work(client: Client) -> None:
@@ -157,27 +160,25 @@ def test_etcdctl_takes_part(cluster: Store) -> None:
 
         async with AsyncExitStack() as ours:
             first = await ours.enter_async_context(election.lead("ours", TTL_S))
-            async with etcdctl_elect(cluster, "mixed", "theirs") as theirs:
-                await eventually(both_stand, "etcdctl stands for election")
+            async with etcdctl_elect(store, "mixed", "theirs") as theirs:
+                await wait_until_async(both_stand, "etcdctl stands for election")
                 assert await election.leader() == (b"ours", first.token)
                 await ours.aclose()
-                await said(theirs, "theirs")
+                await wait_for_line(theirs, "theirs")
 
                 second = await election.leader()
                 again = asyncio.create_task(lead_again())
-                await eventually(both_stand, "we stand for election")
+                await wait_until_async(both_stand, "we stand for election")
                 assert await election.leader() == second
                 theirs.terminate()
-                third = await asyncio.wait_for(again, 30)
+                third = await asyncio.wait_for(again, DEADLINE_S)
         assert second is not None
         assert first.token < second.token < third
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_leader_that_is_cut_off_gives_up_before_the_next_one_leads(
-    cluster: Store, member_faults: MemberFaults
-) -> None:
+def test_a_leader_that_is_cut_off_gives_up_before_the_next_one_leads(cluster: Store) -> None:
     """It knows one member only, and that one freezes."""
     its_member, *others = cluster.endpoints
 
@@ -188,16 +189,16 @@ def test_a_leader_that_is_cut_off_gives_up_before_the_next_one_leads(
                 async with next_client.election("cut-off").lead("next", TTL_S):
                     return boottime_s()
 
-            async with client.election("cut-off").lead("first", TTL_S) as leadership:
+            async with client.election("cut-off").lead("first", EXPIRING_TTL_S) as leadership:
                 succeeding = asyncio.create_task(succeed())
 
                 async def both_stand() -> bool:
                     return (await next_client.get("cut-off/", prefix=True)).count == 2
 
-                await eventually(both_stand, "the next one stands for election")
-                member_faults.freeze(its_member)
-                await asyncio.wait_for(leadership.lost.wait(), 30)
+                await wait_until_async(both_stand, "the next one stands for election")
+                cluster.freeze(cluster.node_at(its_member))
+                await asyncio.wait_for(leadership.lost.wait(), DEADLINE_S)
                 over = leadership.valid_until()
-                assert await asyncio.wait_for(succeeding, 60) >= over
+                assert await asyncio.wait_for(succeeding, DEADLINE_S) >= over
 
-    on(cluster, work, endpoints=[its_member])
+    run_with_client(cluster, work, endpoints=[its_member])

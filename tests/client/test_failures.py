@@ -26,9 +26,10 @@ from plasmacloud.client import (
 )
 from plasmacloud.rpc.server.service import UnaryCall
 from plasmacloud.rpc.status import StatusCode
+from support.wait import wait_until_async
 
 LONG = 30.0  # a deadline that a passing test never reaches
-SHORT = 0.4  # one that a test waits for
+SHORT = 1.0  # one that a test waits for
 
 
 class First(random.Random):
@@ -142,7 +143,7 @@ def test_a_server_that_never_answers_a_write_leaves_the_outcome_unknown() -> Non
                 await c.put("k", "v")
             assert caught.value.exit_code is ExitCode.OUTCOME_UNKNOWN
             assert good.calls == []
-            await c.put("k", "v")  # the next one goes elsewhere
+            await c.put("k", "v", timeout=LONG)  # the next one goes elsewhere
             assert good.calls == [PUT]
 
     run(main)
@@ -152,7 +153,7 @@ def test_a_server_that_never_answers_a_read_is_left_for_the_next_one() -> None:
     async def main() -> None:
         async with (
             scripted(lambda call, n: ignore(call), None) as (frozen, good),
-            client(frozen.endpoint, good.endpoint, timeout=2.0) as c,
+            client(frozen.endpoint, good.endpoint, timeout=8.0) as c,
         ):
             assert (await c.get("k")).count == 1
             assert (frozen.calls, good.calls) == ([RANGE], [RANGE])
@@ -405,8 +406,7 @@ def test_a_call_under_way_when_the_client_closes_is_unknown() -> None:
         async with scripted(lambda call, n: ignore(call)) as (server,):
             c = client(server.endpoint)
             call = asyncio.create_task(c.put("k", "v"))
-            while not server.calls:
-                await asyncio.sleep(0.001)
+            await wait_until_async(lambda: server.calls)
             await c.close()
             with pytest.raises(OutcomeUnknown):
                 await call
@@ -422,8 +422,7 @@ def test_cancelled_calls_leave_no_task_and_a_working_client() -> None:
         ):
             before = len(asyncio.all_tasks())
             calls = [asyncio.create_task(c.put("k", "v")) for _ in range(40)]
-            while len(server.calls) < 40:
-                await asyncio.sleep(0.001)
+            await wait_until_async(lambda: len(server.calls) >= 40)
             for call in calls:
                 call.cancel()
             await asyncio.gather(*calls, return_exceptions=True)

@@ -3,7 +3,8 @@
 import subprocess
 import sys
 
-DEADLINE_S = 60.0
+from support.wait import DEADLINE_S
+
 INTERRUPTED = """
 import asyncio, signal, threading
 from plasmacloud.client import SyncClient

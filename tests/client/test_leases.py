@@ -3,15 +3,16 @@
 import asyncio
 
 import pytest
-from etcd_process import MemberFaults, Store
-from waiting import current_member, eventually, on
+from client_calls import current_member, run_with_client
 
 from plasmacloud.client import Client, LeaseNotFound, boottime_s
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until_async
 
-TTL_S = 3
+TTL_S = 4
 
 
-def test_a_lease_by_hand(cluster: Store) -> None:
+def test_a_lease_by_hand(store: Store) -> None:
     async def work(client: Client) -> None:
         granted = await client.lease_grant(60)
         await client.put("by-hand/key", "value", lease=granted.id)
@@ -27,18 +28,18 @@ def test_a_lease_by_hand(cluster: Store) -> None:
             with pytest.raises(LeaseNotFound):
                 await call(granted.id)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_the_id_may_be_chosen(cluster: Store) -> None:
+def test_the_id_may_be_chosen(store: Store) -> None:
     async def work(client: Client) -> None:
         assert (await client.lease_grant(60, lease_id=0x1234)).id == 0x1234
         await client.lease_revoke(0x1234)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_held_lease_outlives_its_ttl_and_ends_with_its_block(cluster: Store) -> None:
+def test_a_held_lease_outlives_its_ttl_and_ends_with_its_block(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.lease(TTL_S) as lease:
             await client.put("held/key", "here", lease=lease.id)
@@ -47,54 +48,54 @@ def test_a_held_lease_outlives_its_ttl_and_ends_with_its_block(cluster: Store) -
             async def renewed_past_the_first_ttl() -> bool:
                 return boottime_s() > first
 
-            await eventually(renewed_past_the_first_ttl, "time passes")
+            await wait_until_async(renewed_past_the_first_ttl, "time passes")
             assert not lease.lost.is_set()
             assert lease.valid_until() > first
             assert (await client.get("held/key")).kvs
         assert lease.lost.is_set()
         assert not (await client.get("held/key")).kvs
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_lease_that_somebody_revokes_is_lost(cluster: Store) -> None:
+def test_a_lease_that_somebody_revokes_is_lost(store: Store) -> None:
     async def work(client: Client) -> None:
-        async with client.lease(TTL_S) as lease:
+        async with client.lease(3600, renew_every_s=0.1) as lease:
             await client.lease_revoke(lease.id)
-            await asyncio.wait_for(lease.lost.wait(), TTL_S)
+            await asyncio.wait_for(lease.lost.wait(), DEADLINE_S)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_frozen_member_does_not_cost_the_lease(cluster: Store, member_faults: MemberFaults) -> None:
-    """Whichever it is: each in turn goes silent while it is the one that renews."""
+def test_a_frozen_member_does_not_cost_the_lease(cluster: Store) -> None:
+    """The member that receives the renewals stops answering."""
 
     async def work(client: Client) -> None:
-        async with client.lease(TTL_S) as lease:
+        async with client.lease(2 * TTL_S) as lease:
             await client.put("frozen/key", "here", lease=lease.id)
-            member_faults.freeze(current_member(client))
+            cluster.freeze(cluster.node_at(current_member(client)))
             end = boottime_s() + 2 * TTL_S
 
-            async def two_ttls_later() -> bool:
+            async def a_whole_ttl_has_passed() -> bool:
                 assert not lease.lost.is_set()
                 return boottime_s() > end
 
-            await eventually(two_ttls_later, "time passes")
+            await wait_until_async(a_whole_ttl_has_passed, "time passes")
             assert (await client.get("frozen/key")).kvs
 
-    on(cluster, work)
+    run_with_client(cluster, work)
 
 
-def test_the_holder_gives_up_before_the_store_does(cluster: Store, member_faults: MemberFaults) -> None:
+def test_the_holder_gives_up_before_the_store_does(cluster: Store) -> None:
     """The holder is cut off: it knows one member only, and that one freezes."""
     holders, other = cluster.endpoints[0], cluster.endpoints[1]
 
     async def work(client: Client) -> None:
         async with Client([other]) as witness, client.lease(TTL_S) as lease:
             await client.put("cut-off/key", "here", lease=lease.id)
-            member_faults.freeze(holders)
+            cluster.freeze(cluster.node_at(holders))
             while not lease.lost.is_set():
-                there = (await witness.get("cut-off/key", timeout=30)).kvs
+                there = (await witness.get("cut-off/key", timeout=DEADLINE_S)).kvs
                 assert there or lease.lost.is_set() or boottime_s() >= lease.valid_until()
                 await asyncio.sleep(0.02)
             assert boottime_s() >= lease.valid_until()
@@ -102,6 +103,6 @@ def test_the_holder_gives_up_before_the_store_does(cluster: Store, member_faults
             async def gone() -> bool:
                 return not (await witness.get("cut-off/key")).kvs
 
-            await eventually(gone, "the store ends the lease")
+            await wait_until_async(gone, "the store ends the lease")
 
-    on(cluster, work, endpoints=[holders])
+    run_with_client(cluster, work, endpoints=[holders])

@@ -6,16 +6,17 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
-from etcd_process import Store
-from waiting import eventually, on
+from client_calls import run_with_client
 
-from plasmacloud.client import Client, DeadlineExceeded, LockHeld, NotExecuted, SyncClient, Txn, put
+from plasmacloud.client import Client, DeadlineExceeded, LockHeld, NotExecuted, Txn, put
 from reference_etcd import etcd_binary
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until_async
 
-TTL_S = 2
+TTL_S = 600
 
 
-def test_one_at_a_time_in_the_order_of_their_coming(cluster: Store) -> None:
+def test_one_at_a_time_in_the_order_of_their_coming(store: Store) -> None:
     async def work(client: Client) -> None:
         order: list[tuple[str, int]] = []
         holders = 0
@@ -37,31 +38,31 @@ def test_one_at_a_time_in_the_order_of_their_coming(cluster: Store) -> None:
                 async def entered(count: int = len(waiting) + 1) -> bool:
                     return (await client.get("turns-of-a-lock/", prefix=True)).count == count
 
-                await eventually(entered, f"{name} waits")
-        await asyncio.wait_for(asyncio.gather(*waiting), 20)
+                await wait_until_async(entered, f"{name} waits")
+        await asyncio.wait_for(asyncio.gather(*waiting), DEADLINE_S)
         assert [name for name, _ in order] == ["second", "third", "fourth"]
         assert order == sorted(order, key=lambda each: each[1])
         assert await client.lock("turns-of-a-lock").holder() is None
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_the_fence_holds_only_while_the_lock_is_held(cluster: Store) -> None:
+def test_the_fence_holds_only_while_the_lock_is_held(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.lock("fenced-lock", ttl_s=TTL_S) as held:
             assert (await client.txn(Txn().when(held.fence).then(put("by-the-holder", "1")))).succeeded
         assert held.lost.is_set()
         assert not (await client.txn(Txn().when(held.fence).then(put("by-the-holder", "2")))).succeeded
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_who_does_not_want_to_wait_is_told_who_has_it(cluster: Store) -> None:
+def test_who_does_not_want_to_wait_is_told_who_has_it(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.lock("busy", value="host-1") as held:
-            for patience_s in (0, 0.1):
+            for timeout_s in (0, 0.1):
                 with pytest.raises(LockHeld, match="'busy' is held by host-1") as refused:
-                    async with client.lock("busy", timeout=patience_s):
+                    async with client.lock("busy", timeout=timeout_s):
                         pytest.fail("it was not free")
                 assert isinstance(refused.value, DeadlineExceeded)
                 assert isinstance(refused.value, NotExecuted)
@@ -70,15 +71,15 @@ def test_who_does_not_want_to_wait_is_told_who_has_it(cluster: Store) -> None:
         async with client.lock("busy", timeout=0) as held:
             assert held.token
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
 @asynccontextmanager
-async def etcdctl_lock(cluster: Store, name: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def etcdctl_lock(store: Store, name: str) -> AsyncIterator[asyncio.subprocess.Process]:
     """`etcdctl lock`, which prints its key when it has the lock, and gives it back when it is told to stop."""
     program = etcd_binary().with_name("etcdctl")
     process = await asyncio.create_subprocess_exec(
-        program, "--endpoints", ",".join(cluster.endpoints), "lock", name, stdout=subprocess.PIPE
+        program, "--endpoints", store.address, "lock", name, stdout=subprocess.PIPE
     )
     try:
         yield process
@@ -88,7 +89,7 @@ async def etcdctl_lock(cluster: Store, name: str) -> AsyncIterator[asyncio.subpr
         await process.wait()
 
 
-def test_etcdctl_takes_part(cluster: Store) -> None:
+def test_etcdctl_takes_part(store: Store) -> None:
     async def work(client: Client) -> None:
         async def both_are_there() -> bool:
             return (await client.get("mixed-lock/", prefix=True)).count == 2
@@ -99,22 +100,22 @@ def test_etcdctl_takes_part(cluster: Store) -> None:
 
         async with AsyncExitStack() as ours:
             first = await ours.enter_async_context(client.lock("mixed-lock", ttl_s=TTL_S))
-            async with etcdctl_lock(cluster, "mixed-lock") as theirs:
-                await eventually(both_are_there, "etcdctl waits")
+            async with etcdctl_lock(store, "mixed-lock") as theirs:
+                await wait_until_async(both_are_there, "etcdctl waits")
                 await ours.aclose()
                 assert theirs.stdout is not None
-                line = await asyncio.wait_for(theirs.stdout.readline(), 20)
+                line = await asyncio.wait_for(theirs.stdout.readline(), DEADLINE_S)
                 assert line.startswith(b"mixed-lock/")
                 again = asyncio.create_task(hold_again())
-                await eventually(both_are_there, "we wait")
+                await wait_until_async(both_are_there, "we wait")
                 theirs.terminate()
-                assert await asyncio.wait_for(again, 30) > first.token
+                assert await asyncio.wait_for(again, DEADLINE_S) > first.token
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_without_an_event_loop(cluster: Store) -> None:
-    with SyncClient(cluster.endpoints) as client, client.lock("sync-lock", value="me") as held:
+def test_without_an_event_loop(store: Store) -> None:
+    with store.client() as client, client.lock("sync-lock", value="me") as held:
         assert not held.lost.is_set()
         with pytest.raises(LockHeld), client.lock("sync-lock", timeout=0):
             pytest.fail("it was not free")

@@ -3,13 +3,14 @@
 import asyncio
 from itertools import pairwise
 
-from etcd_process import MemberFaults, Store
-from waiting import current_member, on, surely
+from client_calls import current_member, repeat_until_known, run_with_client
 
 from plasmacloud.client import Client, Txn, delete, put
+from support.store import Store
+from support.wait import DEADLINE_S
 
 
-def test_it_shows_the_keys_in_order_and_keeps_up(cluster: Store) -> None:
+def test_it_shows_the_keys_in_order_and_keeps_up(store: Store) -> None:
     async def work(client: Client) -> None:
         await client.txn(Txn().then(put("m1/b", "2"), put("m1/a", "1"), put("m1-other", "no")))
         async with client.mirror(["m1/"]) as mirror:
@@ -17,40 +18,40 @@ def test_it_shows_the_keys_in_order_and_keeps_up(cluster: Store) -> None:
             assert [(key, kv.value) for key, kv in before.items()] == [("m1/a", b"1"), ("m1/b", b"2")]
 
             done = await client.txn(Txn().then(delete("m1/a"), put("m1/aa", "3")))
-            assert await mirror.reached(done.header.revision, 10)
+            assert await mirror.reached(done.header.revision, DEADLINE_S)
             assert list(mirror.view) == ["m1/aa", "m1/b"]
             assert list(before) == ["m1/a", "m1/b"], "a view does not change under its reader"
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_changed_waits_for_changes_here(cluster: Store) -> None:
+def test_changed_waits_for_changes_here(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.mirror(["m2/"]) as mirror:
             seen = mirror.revision
             await client.put("elsewhere", "")
             assert not await mirror.changed(seen, 0.2)
             await client.put("m2/key", "")
-            assert await mirror.changed(seen, 10)
+            assert await mirror.changed(seen, DEADLINE_S)
             assert "m2/key" in mirror.view
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_it_reaches_revisions_that_change_nothing_here(cluster: Store) -> None:
+def test_it_reaches_revisions_that_change_nothing_here(store: Store) -> None:
     async def work(client: Client) -> None:
         await client.put("m3/key", "")
         async with client.mirror(["m3/"]) as mirror:
             for _ in range(3):
                 elsewhere = (await client.put("elsewhere", "")).header.revision
-                assert await mirror.reached(elsewhere, 10)
+                assert await mirror.reached(elsewhere, DEADLINE_S)
                 assert mirror.revision >= elsewhere
             assert not await mirror.reached(elsewhere + 1000, 0.2)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_transaction_over_two_prefixes_is_never_seen_in_half(cluster: Store) -> None:
+def test_a_transaction_over_two_prefixes_is_never_seen_in_half(store: Store) -> None:
     async def work(client: Client) -> None:
         async def write() -> None:
             for number in range(100):
@@ -61,13 +62,13 @@ def test_a_transaction_over_two_prefixes_is_never_seen_in_half(cluster: Store) -
             while not writing.done():
                 await mirror.changed(mirror.revision, 0.1)
                 assert len({kv.value for kv in mirror.view.values()}) <= 1
-            assert await mirror.reached((await client.get("m4/a")).header.revision, 10)
+            assert await mirror.reached((await client.get("m4/a")).header.revision, DEADLINE_S)
             assert {key: kv.value for key, kv in mirror.view.items()} == {"m4/a": b"99", "m4/z": b"99"}
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_it_outlives_its_member_and_a_compaction(cluster: Store, member_faults: MemberFaults) -> None:
+def test_it_outlives_its_member_and_a_compaction(cluster: Store) -> None:
     """While its member is frozen keys come and go, and the history of that is compacted away."""
 
     async def work(client: Client) -> None:
@@ -75,27 +76,27 @@ def test_it_outlives_its_member_and_a_compaction(cluster: Store, member_faults: 
         async with Client(cluster.endpoints) as reader, reader.mirror(["m5/"]) as mirror:
             at = current_member(reader)
             async with Client([endpoint for endpoint in cluster.endpoints if endpoint != at]) as others:
-                member_faults.freeze(at)
-                await surely(lambda: others.delete("m5/goes"))
-                last = (await surely(lambda: others.put("m5/stays", "new"))).header.revision
-                await surely(lambda: others.compact(last))
-                assert await mirror.reached(last, 60)
+                cluster.freeze(cluster.node_at(at))
+                await repeat_until_known(lambda: others.delete("m5/goes"))
+                last = (await repeat_until_known(lambda: others.put("m5/stays", "new"))).header.revision
+                await repeat_until_known(lambda: others.compact(last))
+                assert await mirror.reached(last, DEADLINE_S)
                 assert {key: kv.value for key, kv in mirror.view.items()} == {"m5/stays": b"new"}
                 assert mirror.age_s < 60
 
-    on(cluster, work)
+    run_with_client(cluster, work)
 
 
-def test_views_only_go_forward(cluster: Store) -> None:
+def test_views_only_go_forward(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.mirror(["m6/"]) as mirror:
             revisions = [mirror.revision]
             for number in range(20):
                 await client.put("m6/key", str(number))
                 await client.put("elsewhere", "")
-                await mirror.reached((await client.get("m6/key")).header.revision, 10)
+                await mirror.reached((await client.get("m6/key")).header.revision, DEADLINE_S)
                 revisions.append(mirror.revision)
                 assert mirror.view["m6/key"].value == str(number).encode()
         assert all(before < after for before, after in pairwise(revisions))
 
-    on(cluster, work)
+    run_with_client(store, work)

@@ -6,7 +6,6 @@ import tracemalloc
 from collections.abc import Awaitable, Callable
 
 import pytest
-from etcd_process import Store
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import (
@@ -29,6 +28,7 @@ from plasmacloud.client import (
 )
 from plasmacloud.client.types import DeleteResult, PutResult, TxnResult
 from plasmacloud.rpc.status import StatusCode
+from support.store import Store
 
 
 def on(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:

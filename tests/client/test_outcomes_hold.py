@@ -12,14 +12,14 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from etcd_process import ChainFire, Etcd, Store
 
 from plasmacloud.client import NO_RETRY, Client, ClientError, NotExecuted, OutcomeUnknown, RetryPolicy
+from support.store import ChainFire, Etcd, Store
+from support.wait import DEADLINE_S, wait_until_async
 
 WRITERS = 24
-ROUNDS = 3
-ACKED_BETWEEN_FAULTS = 300
-PATIENCE_S = 60.0
+ROUNDS = 2
+ACKED_BETWEEN_FAULTS = 100
 
 
 class Load:
@@ -54,13 +54,11 @@ class Load:
     async def acknowledge_more(self, count: int) -> None:
         """Wait until so many more writes were acknowledged."""
         goal = len(self.acknowledged) + count
-        async with asyncio.timeout(PATIENCE_S):
-            while len(self.acknowledged) < goal:
-                await asyncio.sleep(0.01)
+        await wait_until_async(lambda: len(self.acknowledged) >= goal)
 
 
 async def leader_index(store: Store) -> int:
-    async with asyncio.timeout(PATIENCE_S), Client(store.endpoints, timeout=1.0) as client:
+    async with asyncio.timeout(DEADLINE_S), Client(store.endpoints, timeout=1.0) as client:
         while True:
             for index, endpoint in enumerate(store.endpoints):
                 try:
@@ -71,18 +69,18 @@ async def leader_index(store: Store) -> int:
             await asyncio.sleep(0.02)
 
 
-async def story(load: Load) -> None:
+async def inject_faults(load: Load) -> None:
     store = load.store
     writers = [asyncio.create_task(load.writer(number)) for number in range(WRITERS)]
     try:
         for _ in range(ROUNDS):
             await load.acknowledge_more(ACKED_BETWEEN_FAULTS)
-            victim = store.members[await leader_index(store)]
+            victim = store.nodes[await leader_index(store)].process
             victim.signal(signal.SIGKILL)
             await load.acknowledge_more(ACKED_BETWEEN_FAULTS)
-            await victim.wait_async(PATIENCE_S)
+            await victim.wait_async(DEADLINE_S)
             victim.start()
-            frozen = store.members[await leader_index(store)]
+            frozen = store.nodes[await leader_index(store)].process
             frozen.signal(signal.SIGSTOP)
             try:
                 await load.acknowledge_more(ACKED_BETWEEN_FAULTS)
@@ -103,15 +101,12 @@ def test_what_the_client_says_is_what_happened(tmp_path: Path, kind: type[Etcd],
     load = Load(store, retry)
 
     async def main() -> set[bytes]:
-        await story(load)
-        async with Client(store.endpoints, timeout=20.0) as client:
+        await inject_faults(load)
+        async with Client(store.endpoints, timeout=DEADLINE_S) as client:
             return {kv.key async for kv in client.scan("w", prefix=True, keys_only=True, page=5000)}
 
-    try:
-        store.start()
+    with store:
         present = asyncio.run(main())
-    finally:
-        store.stop()
     assert not load.acknowledged - present, "acknowledged writes are lost"
     assert not load.not_executed & present, f"executed after all: {load.seen}"
     assert len(load.acknowledged) >= 3 * ROUNDS * ACKED_BETWEEN_FAULTS

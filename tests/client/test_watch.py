@@ -5,18 +5,19 @@ import time
 from functools import partial
 
 import pytest
-from etcd_process import MemberFaults, Store
-from waiting import current_member, on, surely
+from client_calls import current_member, repeat_until_known, run_with_client
 
 from plasmacloud.client import Client, Compacted, EventKind, Txn, Unavailable, Watch, WatchBatch, delete, put
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until_async
 
 
-async def take(watch: Watch, count: int, within_s: float = 30.0) -> list[WatchBatch]:
-    async with asyncio.timeout(within_s):
+async def take(watch: Watch, count: int) -> list[WatchBatch]:
+    async with asyncio.timeout(DEADLINE_S):
         return [await anext(watch) for _ in range(count)]
 
 
-def test_a_batch_is_a_revision(cluster: Store) -> None:
+def test_a_batch_is_a_revision(store: Store) -> None:
     async def work(client: Client) -> None:
         before = (await client.put("batch/a", "old")).header.revision
         changed = await client.txn(Txn().then(put("batch/a", "new"), put("batch/b", "1"), put("elsewhere", "")))
@@ -35,10 +36,10 @@ def test_a_batch_is_a_revision(cluster: Store) -> None:
         assert second.revision == deleted.header.revision
         assert [(event.kind, event.kv.key) for event in second.events] == [(EventKind.DELETE, b"batch/a")]
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_giving_up_waiting_loses_nothing(cluster: Store) -> None:
+def test_giving_up_waiting_loses_nothing(store: Store) -> None:
     async def work(client: Client) -> None:
         start = (await client.put("patient/0")).header.revision + 1
         async with client.watch("patient/", prefix=True, start_revision=start) as watch:
@@ -52,24 +53,22 @@ def test_giving_up_waiting_loses_nothing(cluster: Store) -> None:
         with pytest.raises(StopAsyncIteration):
             await anext(watch)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_leaving_the_loop_ends_the_watch(cluster: Store) -> None:
+def test_leaving_the_loop_ends_the_watch(store: Store) -> None:
     async def work(client: Client) -> None:
         start = (await client.put("left", "1")).header.revision
         async for batch in client.watch("left", start_revision=start):
             assert batch.revision == start
             break
         (link,) = [link for link in client._caller._links.values() if link.connected]
-        async with asyncio.timeout(10):
-            while link._wire.calls:
-                await asyncio.sleep(0.01)
+        await wait_until_async(lambda: not link._wire.calls)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_compacted_past_says_where_to_go_on(cluster: Store) -> None:
+def test_a_compacted_past_says_where_to_go_on(store: Store) -> None:
     async def work(client: Client) -> None:
         first = (await client.put("compacted", "1")).header.revision
         await client.put("compacted", "2")
@@ -81,7 +80,7 @@ def test_a_compacted_past_says_where_to_go_on(cluster: Store) -> None:
         (batch,) = await take(client.watch("compacted", start_revision=caught.value.revision), 1)
         assert batch.events[0].kv.value == b"3"
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
 def test_without_any_member_it_says_so() -> None:
@@ -94,7 +93,7 @@ def test_without_any_member_it_says_so() -> None:
 
 
 @pytest.mark.parametrize("fault", ["freeze", "kill"])
-def test_it_goes_on_at_another_member(cluster: Store, member_faults: MemberFaults, fault: str) -> None:
+def test_it_goes_on_at_another_member(cluster: Store, fault: str) -> None:
     """Writes go on all the time; the member that the watch is at breaks in the middle."""
 
     async def work(client: Client) -> None:
@@ -114,21 +113,20 @@ def test_it_goes_on_at_another_member(cluster: Store, member_faults: MemberFault
             at = current_member(watcher)
             others = [endpoint for endpoint in cluster.endpoints if endpoint != at]
             async with Client(others) as client_of_others:
-                member_faults.member(at)
-                getattr(member_faults, fault)(at)
+                getattr(cluster, fault)(cluster.node_at(at))
                 writing.cancel()
                 await asyncio.gather(writing, return_exceptions=True)
                 newest = 0
                 for number in range(50):
-                    answer = await surely(partial(client_of_others.put, f"{prefix}after/{number}"))
+                    answer = await repeat_until_known(partial(client_of_others.put, f"{prefix}after/{number}"))
                     newest = answer.header.revision
                 while seen[-1] < newest:
-                    seen += [batch.revision for batch in await take(watch, 1, 60)]
-                everything = await client_of_others.get(prefix, prefix=True, timeout=60)
+                    seen += [batch.revision for batch in await take(watch, 1)]
+                everything = await client_of_others.get(prefix, prefix=True, timeout=DEADLINE_S)
             await watch.aclose()
         newest_of_keys = {kv.mod_revision for kv in everything.kvs if kv.mod_revision >= start}
         assert seen == sorted(set(seen))
         assert newest_of_keys | set(written) <= set(seen)
         assert len(seen) == sum(kv.version for kv in everything.kvs if kv.mod_revision >= start)
 
-    on(cluster, work)
+    run_with_client(cluster, work)

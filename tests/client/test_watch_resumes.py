@@ -11,6 +11,7 @@ from plasmacloud.client import Client, Watch
 from plasmacloud.client import watch as watch_module
 from plasmacloud.client.endpoints import parse_endpoint
 from plasmacloud.client.watch import answers_in_order
+from support.wait import DEADLINE_S
 
 histories = st.dictionaries(st.integers(2, 40), st.integers(1, 4), min_size=1, max_size=12)
 sessions = st.builds(
@@ -26,7 +27,7 @@ sessions = st.builds(
 async def seen(watch: Watch, last: int) -> list[tuple[int, list[bytes]]]:
     """Revisions with the keys of their events, up to the last one."""
     found: list[tuple[int, list[bytes]]] = []
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(DEADLINE_S):
         async for batch in watch:
             found.append((batch.revision, [event.kv.key for event in batch.events]))
             if batch.revision == last:

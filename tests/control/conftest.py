@@ -1,5 +1,5 @@
-"""The clusters of the client's tests serve here, too."""
+"""The tests of this folder run against both etcd and ChainFire."""
 
-from cluster_fixtures import cluster, member_faults
+from support.store_fixtures import cluster, shared_cluster, store
 
-__all__ = ["cluster", "member_faults"]
+__all__ = ["cluster", "shared_cluster", "store"]

@@ -9,14 +9,15 @@ from itertools import cycle
 from pathlib import Path
 
 import pytest
-from etcd_process import MemberFaults, Store
+from client_calls import repeat_until_known, run_with_client
 from toy_controller import ToyController
-from waiting import eventually, on, surely
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client, OutcomeUnknown, Txn, TxnResult, mod_revision, put
 from plasmacloud.control.loop import ElectedLoop
 from plasmacloud.control.reconciler import Decision, Reconciler, View, Write
+from support.store import Store
+from support.wait import DEADLINE_S, wait_until_async
 
 IDENTITIES = ("h1", "h2", "h3")
 
@@ -38,7 +39,7 @@ class Controllers:
 
     async def leader(self, client: Client) -> ManagedProcess:
         """The one that leads, as soon as one does that runs."""
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             async for leader in client.election(f"{self.prefix}/election").observe():
                 if leader is not None and self.processes[leader.value.decode()].running:
                     return self.processes[leader.value.decode()]
@@ -59,14 +60,14 @@ def controllers(request: pytest.FixtureRequest, cluster: Store, tmp_path: Path) 
 
 async def wish(client: Client, prefix: str, names: range) -> None:
     for name in names:
-        await surely(partial(client.put, f"{prefix}/wish/{name:04}"))
+        await repeat_until_known(partial(client.put, f"{prefix}/wish/{name:04}"))
 
 
 async def all_granted(client: Client, prefix: str, count: int) -> None:
     async def granted() -> bool:
-        return (await client.get(f"{prefix}/done/", prefix=True, count_only=True, timeout=60)).count >= count
+        return (await client.get(f"{prefix}/done/", prefix=True, count_only=True, timeout=DEADLINE_S)).count >= count
 
-    await eventually(granted, "all wishes are granted", 60)
+    await wait_until_async(granted, "all wishes are granted")
     versions = {kv.key: kv.version for kv in await client.get(f"{prefix}/done/", prefix=True)}
     assert len(versions) == count
     assert {key: version for key, version in versions.items() if version != 1} == {}, "granted more than once"
@@ -87,36 +88,34 @@ def test_every_wish_is_granted_once_whoever_is_killed_or_frozen(cluster: Store, 
             leader = await client.election(f"{prefix}/election").leader()
             return leader is not None and leader.value.decode() != frozen.name
 
-        await eventually(succeeded, "another one leads")
+        await wait_until_async(succeeded, "another one leads")
         frozen.signal(signal.SIGCONT)
         await wish(client, prefix, range(200, 300))
         (await controllers.leader(client)).kill()
         await wish(client, prefix, range(300, 400))
         await all_granted(client, prefix, 400)
 
-    on(cluster, work)
+    run_with_client(cluster, work)
 
 
-def test_every_wish_is_granted_once_whichever_member_breaks(
-    cluster: Store, controllers: Controllers, member_faults: MemberFaults
-) -> None:
+def test_every_wish_is_granted_once_whichever_member_breaks(cluster: Store, controllers: Controllers) -> None:
     """Writes under way at a member that freezes or dies have unknown outcomes."""
     prefix = controllers.prefix
 
     async def work(client: Client) -> None:
         await controllers.leader(client)
         await wish(client, prefix, range(50))
-        member_faults.freeze(cluster.endpoints[0])
+        cluster.freeze(cluster.nodes[0])
         async with Client(cluster.endpoints[1:]) as others:
             await wish(others, prefix, range(50, 100))
             await all_granted(others, prefix, 100)
-        await asyncio.to_thread(member_faults.mend)
-        member_faults.kill(cluster.endpoints[1])
+        await asyncio.to_thread(cluster.heal)
+        cluster.kill(cluster.nodes[1])
         async with Client(cluster.endpoints[::2]) as others:
             await wish(others, prefix, range(100, 150))
             await all_granted(others, prefix, 150)
 
-    on(cluster, work)
+    run_with_client(cluster, work)
 
 
 class LosesAnswers(Client):
@@ -138,12 +137,12 @@ class LosesAnswers(Client):
         raise OutcomeUnknown(fate)
 
 
-def test_a_write_with_an_unknown_outcome_is_made_once(cluster: Store) -> None:
+def test_a_write_with_an_unknown_outcome_is_made_once(store: Store) -> None:
     """The controller looks before it decides again, and what comes late after that is refused."""
 
     async def work(client: Client) -> None:
         await wish(client, "unknown", range(20))
-        async with LosesAnswers(cluster.endpoints) as unreliable:
+        async with LosesAnswers(store.endpoints) as unreliable:
             finished = asyncio.Event()
             running = asyncio.create_task(run_until(elected(unreliable, "unknown", ToyController("unknown")), finished))
             await all_granted(client, "unknown", 20)
@@ -153,13 +152,13 @@ def test_a_write_with_an_unknown_outcome_is_made_once(cluster: Store) -> None:
             await running
         await all_granted(client, "unknown", 20)
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
 async def run_until(loop: ElectedLoop, condition: asyncio.Event) -> None:
     running = asyncio.create_task(loop.run())
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             await condition.wait()
     finally:
         running.cancel()
@@ -168,11 +167,11 @@ async def run_until(loop: ElectedLoop, condition: asyncio.Event) -> None:
 
 def elected(client: Client, name: str, reconciler: Reconciler) -> ElectedLoop:
     return ElectedLoop(
-        client, election=f"{name}-election", identity="me", prefixes=[f"{name}/"], reconciler=reconciler, ttl_s=2
+        client, election=f"{name}-election", identity="me", prefixes=[f"{name}/"], reconciler=reconciler, ttl_s=60
     )
 
 
-def test_a_controller_is_asked_again_when_it_wished(cluster: Store) -> None:
+def test_a_controller_is_asked_again_when_it_wished(store: Store) -> None:
     class Patient:
         def __init__(self) -> None:
             self.asked: list[float] = []
@@ -190,10 +189,10 @@ def test_a_controller_is_asked_again_when_it_wished(cluster: Store) -> None:
         first, second, third = controller.asked[:3]
         assert first + 0.1 <= second <= third - 0.1
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_controller_that_fails_is_asked_again_after_a_change(cluster: Store) -> None:
+def test_a_controller_that_fails_is_asked_again_after_a_change(store: Store) -> None:
     class Fragile(ToyController):
         def decide(self, view: View, now_s: float) -> Decision:
             if not view:
@@ -203,17 +202,17 @@ def test_a_controller_that_fails_is_asked_again_after_a_change(cluster: Store) -
 
     async def work(client: Client) -> None:
         running = asyncio.create_task(run_until(elected(client, "fragile", Fragile("fragile")), finished))
-        await asyncio.wait_for(failed.wait(), 30)
+        await asyncio.wait_for(failed.wait(), DEADLINE_S)
         await wish(client, "fragile", range(1))
         await all_granted(client, "fragile", 1)
         finished.set()
         await running
 
     failed, finished = asyncio.Event(), asyncio.Event()
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_write_whose_comparison_fails_changes_nothing(cluster: Store) -> None:
+def test_a_write_whose_comparison_fails_changes_nothing(store: Store) -> None:
     """The controller is asked again, with the records that were in its way."""
 
     class Late:
@@ -237,10 +236,10 @@ def test_a_write_whose_comparison_fails_changes_nothing(cluster: Store) -> None:
         assert (await client.get("late/key")).kvs[0].value == b"old"
         assert not (await client.get("late-election/", prefix=True)).kvs, "who is cancelled leaves nothing behind"
 
-    on(cluster, work)
+    run_with_client(store, work)
 
 
-def test_a_controller_that_never_rests_is_slowed_down(cluster: Store) -> None:
+def test_a_controller_that_never_rests_is_slowed_down(store: Store) -> None:
     """Bounded by how often it writes in the time in which another key is written a hundred times."""
 
     class Restless:
@@ -257,9 +256,9 @@ def test_a_controller_that_never_rests_is_slowed_down(cluster: Store) -> None:
             after = (await client.get("restless/key")).first
             return before is not None and after is not None and after.version - before.version < 5
 
-        await eventually(slowed, "it writes seldom")
+        await wait_until_async(slowed, "it writes seldom")
         finished.set()
         await running
 
     finished = asyncio.Event()
-    on(cluster, work)
+    run_with_client(store, work)

@@ -1,6 +1,6 @@
 """One candidate as a process of its own: contends, and while it believes that it leads, writes under the fence.
 
-Usage: ``candidate_process.py URL ELECTION NODE``. Prints one line for each change: the role, the epoch, the time.
+Usage: ``candidate_process.py URL ELECTION NODE TIMERS_JSON``. Prints the role, epoch and time at each change.
 """
 
 import asyncio
@@ -8,11 +8,13 @@ import sys
 import time
 
 import asyncpg
+import msgspec
 
 from plasmacloud.election.backend import open_backend
 from plasmacloud.election.errors import StaleEpoch
 from plasmacloud.election.fencing import guarded
 from plasmacloud.election.leadership import Epoch, Leadership
+from plasmacloud.election.timers import Timers
 from plasmacloud.postgres.sessions import SESSION_FAILURES
 
 
@@ -27,8 +29,9 @@ async def write(writer: asyncpg.Connection, election: str, node_id: str, epoch: 
         )
 
 
-async def main(url: str, election: str, node_id: str) -> None:
-    candidate = open_backend(url, node_id=node_id, election=election, on_change=report)
+async def main(url: str, election: str, node_id: str, timers_json: str) -> None:
+    timers = msgspec.json.decode(timers_json, type=Timers)
+    candidate = open_backend(url, node_id=node_id, election=election, timers=timers, on_change=report)
     running = asyncio.create_task(candidate.run())
     writer = await asyncpg.connect(url)
     while not running.done():

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 from contest import new_server
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.postgres import PostgresServer
 from reachable_directories import open_to_other_users
 
@@ -17,7 +17,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]
     open_to_other_users(directory)
     try:
         server = new_server(directory)
-    except PlasmaError as error:
+    except ConfigError as error:
         pytest.skip(f"no PostgreSQL: {error}")
     try:
         asyncio.run(server.create())

@@ -1,9 +1,8 @@
-"""A PostgreSQL server for a module of tests, candidates on it, and waits with a deadline."""
+"""A PostgreSQL server for a module of tests, and candidates that contend on it."""
 
 import asyncio
 import itertools
-import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -11,11 +10,16 @@ from typing import Any
 from plasmacloud.base.process import free_ports
 from plasmacloud.election.backend import open_backend
 from plasmacloud.election.candidate import SessionCandidate
-from plasmacloud.election.leadership import Leadership
+from plasmacloud.election.leadership import Leadership, Role
 from plasmacloud.election.timers import Timers
 from plasmacloud.postgres import Binaries, PostgresServer, find_binaries
+from support.postgres import TemplateServer
+from support.wait import DEADLINE_S, wait_until_async
 
-DEADLINE_S = 30.0
+STEADY = Timers(demote_after=200.0, session_timeout=300.0, epoch_timeout=60.0)
+"""Timers with which a leader keeps its role however slow the machine is."""
+EXPIRING = Timers(demote_after=3.0, session_timeout=4.0, epoch_timeout=60.0)
+"""Timers for a leader whose expiry is under test."""
 _names = itertools.count(1)
 
 
@@ -24,7 +28,7 @@ def new_server(
 ) -> PostgresServer:
     """A server that is neither created nor started. Commits are not forced to disk unless a test asks for it."""
     (port,) = free_ports(1)
-    return PostgresServer(
+    return TemplateServer(
         name,
         binaries or find_binaries(),
         directory / name,
@@ -45,7 +49,7 @@ def new_election() -> str:
 
 
 class Participant:
-    """A candidate that runs, and everything it said."""
+    """A running candidate, and every change of leadership that it has reported."""
 
     def __init__(self, candidate: SessionCandidate, views: list[Leadership]) -> None:
         self.candidate = candidate
@@ -56,13 +60,18 @@ class Participant:
     def leads(self) -> bool:
         return self.candidate.leadership.leads
 
+    @property
+    def has_stepped_down(self) -> bool:
+        """Whether the candidate has ever lost its leadership, even if it has regained it since."""
+        return (True, False) in itertools.pairwise(view.role is Role.LEADER for view in self.views)
+
     async def end(self) -> None:
-        """As a process that is killed: nothing is said to the server."""
+        """Stop without resigning, like a killed process."""
         self.running.cancel()
         await asyncio.wait({self.running})
 
 
-def contend(url: str, node_id: str, election: str, timers: Timers | None = None) -> Participant:
+def contend(url: str, node_id: str, election: str, timers: Timers = STEADY) -> Participant:
     """Start a candidate on the running loop."""
     views: list[Leadership] = []
     candidate = open_backend(url, node_id=node_id, election=election, timers=timers, on_change=views.append)
@@ -70,37 +79,23 @@ def contend(url: str, node_id: str, election: str, timers: Timers | None = None)
 
 
 @asynccontextmanager
-async def contest(
-    url: str, *node_ids: str, election: str, timers: Timers | None = None
-) -> AsyncIterator[list[Participant]]:
+async def contest(url: str, *node_ids: str, election: str, timers: Timers = STEADY) -> AsyncIterator[list[Participant]]:
     """Candidates that contend; the first one leads when the block is entered. All are ended afterwards."""
     contenders: list[Participant] = []
     try:
         for node_id in node_ids:
             contenders.append(contend(url, node_id, election, timers))
             if len(contenders) == 1:
-                await until(lambda: contenders[0].leads, "the first candidate leads")
+                await wait_until_async(lambda: contenders[0].leads, "the first candidate leads")
         yield contenders
     finally:
         for contender in contenders:
             await contender.end()
 
 
-async def until(condition: Callable[[], object], what: str, deadline_s: float = DEADLINE_S) -> None:
-    """Wait until it holds; the test fails when it does not."""
-    deadline = time.monotonic() + deadline_s
-    while not condition():
-        assert time.monotonic() < deadline, f"it never happened that {what}"
-        await asyncio.sleep(0.002)
-
-
 async def until_fetched(server: PostgresServer, sql: str, *arguments: object, what: str) -> list[tuple[Any, ...]]:
     """Wait until a query returns rows."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not (rows := await server.fetch(sql, *arguments)):
-        assert time.monotonic() < deadline, f"it never happened that {what}"
-        await asyncio.sleep(0.01)
-    return rows
+    return await wait_until_async(lambda: server.fetch(sql, *arguments), what)
 
 
 _opened: list[Any] = []
@@ -118,7 +113,7 @@ def run(coroutine: Coroutine[Any, Any, None]) -> None:
 
     async def bounded() -> None:
         try:
-            async with asyncio.timeout(3 * DEADLINE_S):
+            async with asyncio.timeout(2 * DEADLINE_S):
                 await coroutine
         finally:
             while _opened:

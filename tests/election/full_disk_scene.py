@@ -8,11 +8,12 @@ import os
 import sys
 from pathlib import Path
 
-from contest import contend, new_server, until, url_of
+from contest import contend, new_server, url_of
 
 from plasmacloud.base.logging import configure_logging
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.postgres import PostgresServer
+from support.wait import DEADLINE_S, wait_until_async
 
 BLOCK = 1 << 16
 
@@ -57,20 +58,22 @@ async def main(directory: Path) -> None:
         )
         session.terminate()
         a = contend(url_of(server), "a", "e")
-        await until(lambda: a.leads, "a leads")
+        await wait_until_async(lambda: a.leads, "a leads")
         print("leads", a.candidate.leadership.epoch, flush=True)
 
         fill(ballast)
         await no_room_for_epochs(server)
         await a.candidate.resign(0.0)
-        await until(lambda: "No space left" in a.candidate.problem or not server.running, "the problem is known")
+        await wait_until_async(
+            lambda: "No space left" in a.candidate.problem or not server.running, "the problem is known"
+        )
         print("leads" if a.leads else "nobody leads", a.candidate.problem.splitlines()[0], flush=True)
 
         ballast.unlink()
         if not server.running:
             print("crashed", flush=True)
             await server.start()
-        await until(lambda: a.leads, "a leads again")
+        await wait_until_async(lambda: a.leads, "a leads again")
         print("leads", a.candidate.leadership.epoch, flush=True)
         rows = await server.fetch("SELECT epoch FROM leader_epochs WHERE election = 'e' ORDER BY 1")
         print("epochs", [row[0] for row in rows], flush=True)
@@ -82,4 +85,4 @@ async def main(directory: Path) -> None:
 if __name__ == "__main__":
     assert os.geteuid() != 0, "PostgreSQL does not run as root"
     configure_logging("error")
-    asyncio.run(asyncio.wait_for(main(Path(sys.argv[1])), 90))
+    asyncio.run(asyncio.wait_for(main(Path(sys.argv[1])), DEADLINE_S))

@@ -2,32 +2,23 @@
 
 import asyncio
 import itertools
-import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from contest import DEADLINE_S, new_server
+from contest import new_server
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, fetch, parse_url
 from plasmacloud.postgres import Binaries, PostgresServer
+from support.cli import PLASMA
+from support.wait import DEADLINE_S, wait_until
 
+STEADY_FLAGS = ("--demote-after", "200s", "--session-timeout", "300s")
+EXPIRING_FLAGS = ("--demote-after", "3s", "--session-timeout", "4s")
+"""For a leader whose expiry is under test. By default, a leader keeps its role however slow the machine is."""
 _elections = itertools.count(1)
-PLASMA = [sys.executable, "-m", "plasmacloud"]
-
-
-def eventually(what: str, look: Callable[[], Any]) -> Any:
-    """The first answer of ``look`` that is true."""
-    deadline = time.monotonic() + DEADLINE_S
-    while True:
-        found = look()
-        if found:
-            return found
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S:g} s: {what}"
-        time.sleep(0.02)
 
 
 def call(method: str, url: str, body: bytes | None = None, **options: Any) -> Answer:
@@ -71,11 +62,7 @@ class ElectionServer:
             assert self.process.running, f"{self.node} has ended:\n{self.log}"
             return self.status().get("quorum_health") == "healthy"
 
-        try:
-            eventually(f"{self.node} is ready", ready)
-        except AssertionError as error:
-            error.add_note(self.log)
-            raise
+        wait_until(ready, f"{self.node} is ready", explain=lambda: self.log)
 
 
 class Rig:
@@ -93,23 +80,25 @@ class Rig:
         secure = "https" if "--tls-cert" in flags else "http"
         url = f"{secure}://127.0.0.1:{port}"
         directory = self.directory / f"{election}-{port}"
-        server = ElectionServer(node, directory, [*names, *place, *flags], self.postgres.environment(), url)
+        server = ElectionServer(
+            node, directory, [*names, *place, *STEADY_FLAGS, *flags], self.postgres.environment(), url
+        )
         self.servers.append(server)
         if start:
             server.process.start()
         return server
 
-    def pair(self, *flags: str) -> tuple[ElectionServer, ElectionServer]:
+    def pair(self, *flags: str, backend: str = "") -> tuple[ElectionServer, ElectionServer]:
         """(leader, follower) of a new election, which both know of each other."""
         election = new_name()
-        nodes = [self.server(name, *flags, election=election) for name in ("n1", "n2")]
+        nodes = [self.server(name, *flags, election=election, backend=backend) for name in ("n1", "n2")]
         for node in nodes:
             node.wait_ready()
-        eventually("one leads", lambda: any(node.leads for node in nodes))
+        wait_until(lambda: any(node.leads for node in nodes), "one leads")
         leader, follower = sorted(nodes, key=lambda node: not node.leads)
         for node in nodes:
-            eventually("both know the leader", lambda node=node: node.status().get("leader_id") == leader.node)
-            eventually("both are known", lambda node=node: len(node.get("/v1/ha/nodes") or []) == 2)
+            wait_until(lambda node=node: node.status().get("leader_id") == leader.node, "both know the leader")
+            wait_until(lambda node=node: len(node.get("/v1/ha/nodes") or []) == 2, "both are known")
         return leader, follower
 
     def sql(self, text: str, *arguments: object) -> list[tuple[Any, ...]]:

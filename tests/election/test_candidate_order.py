@@ -3,12 +3,13 @@
 import asyncio
 
 import pytest
-from contest import run, until
+from contest import run
 
 from plasmacloud.election.candidate import Listener, ObservedLeader, SessionCandidate
 from plasmacloud.election.errors import ElectionUnavailable
 from plasmacloud.election.leadership import Epoch, Leadership
 from plasmacloud.election.timers import Timers
+from support.wait import wait_until_async
 
 
 class NoteTaker:
@@ -47,10 +48,10 @@ class NoteTaker:
 class Stage:
     """A candidate on such a session, and one list of everything in order."""
 
-    def __init__(self) -> None:
+    def __init__(self, demote_after: float = 200.0) -> None:
         self.notes: list[str] = []
         self.sessions: list[NoteTaker] = []
-        timers = Timers(keepalive=0.02, demote_after=1.0, session_timeout=2.0, lock_timeout=0.05)
+        timers = Timers(keepalive=0.02, demote_after=demote_after, session_timeout=2 * demote_after, lock_timeout=0.05)
         self.candidate = SessionCandidate(self._open, node_id="a", timers=timers, on_change=self._note)
         self.running = asyncio.get_running_loop().create_task(self.candidate.run())
 
@@ -65,10 +66,10 @@ class Stage:
 
 def test_the_role_changes_before_the_session_is_cut() -> None:
     async def main() -> None:
-        stage = Stage()
-        await until(lambda: stage.candidate.leadership.leads, "it leads")
+        stage = Stage(demote_after=2.0)
+        await wait_until_async(lambda: stage.candidate.leadership.leads, "it leads")
         stage.sessions[0].alive = False
-        await until(lambda: "cut" in stage.notes, "it gives up")
+        await wait_until_async(lambda: "cut" in stage.notes, "it gives up")
         assert stage.notes[stage.notes.index("cut") - 1] == "follower"
         await stage.candidate.stop()
         await stage.running
@@ -79,7 +80,7 @@ def test_the_role_changes_before_the_session_is_cut() -> None:
 def test_whoever_stops_says_so_before_the_lock_is_given_back() -> None:
     async def main() -> None:
         stage = Stage()
-        await until(lambda: stage.candidate.leadership.leads, "it leads")
+        await wait_until_async(lambda: stage.candidate.leadership.leads, "it leads")
         await stage.candidate.stop()
         await stage.running
         assert stage.notes[-3:] == ["stopped", "released 1.1", "cut"]
@@ -90,7 +91,7 @@ def test_whoever_stops_says_so_before_the_lock_is_given_back() -> None:
 def test_a_newer_epoch_ends_the_leadership(capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> None:
         stage = Stage()
-        await until(lambda: stage.candidate.leadership.leads, "it leads")
+        await wait_until_async(lambda: stage.candidate.leadership.leads, "it leads")
         stage.sessions[0].listener.seen(ObservedLeader("b", Epoch(1, 2)))
         assert not stage.candidate.leadership.leads
         assert stage.notes[-2:] == ["follower", "cut"]
@@ -104,7 +105,7 @@ def test_a_newer_epoch_ends_the_leadership(capsys: pytest.CaptureFixture[str]) -
 def test_a_listener_that_fails_keeps_nobody_in_office() -> None:
     async def main() -> None:
         stage = Stage()
-        await until(lambda: stage.candidate.leadership.leads, "it leads")
+        await wait_until_async(lambda: stage.candidate.leadership.leads, "it leads")
         stage.candidate._on_change = lambda _: 1 / 0  # type: ignore[assignment]
         stage.sessions[0].listener.lost("the cable")
         assert not stage.candidate.leadership.leads
@@ -119,7 +120,7 @@ def test_resigning_without_leadership_changes_nothing() -> None:
     async def main() -> None:
         stage = Stage()
         assert not await stage.candidate.resign(1.0)
-        await until(lambda: stage.candidate.leadership.leads, "it leads")
+        await wait_until_async(lambda: stage.candidate.leadership.leads, "it leads")
         assert await stage.candidate.resign(60.0)
         assert not await stage.candidate.resign(60.0)
         await stage.candidate.stop()

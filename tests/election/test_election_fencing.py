@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from contest import connect, contest, new_election, run, until, until_fetched, url_of
+from contest import connect, contest, new_election, run, until_fetched, url_of
 
 from plasmacloud.election.epochs import channel
 from plasmacloud.election.errors import StaleEpoch
@@ -12,6 +12,7 @@ from plasmacloud.election.fencing import FENCE_SQL, assert_epoch, guarded
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.postgres import PostgresServer
+from support.wait import wait_until_async
 
 
 async def _prepare(server: PostgresServer) -> tuple[str, Any, Any]:
@@ -222,9 +223,9 @@ def test_a_crowd_of_guarded_writes_does_not_keep_the_next_leader_out(server: Pos
 
             sessions = [await connect(server) for _ in range(12)]
             crowd = [asyncio.create_task(hammer(session)) for session in sessions]
-            await until(lambda: written > 12, "guarded writes go on")
+            await wait_until_async(lambda: written > 12, "guarded writes go on")
             await a.candidate.resign(60.0)
-            await until(lambda: b.leads, "b leads")
+            await wait_until_async(lambda: b.leads, "b leads")
             await asyncio.gather(*crowd)
 
     run(main())

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from contest import new_server
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.postgres.privileges import UID
+from support.wait import DEADLINE_S
 
 SCENE = Path(__file__).with_name("full_disk_scene.py")
 SIZE_MB = 110  # an empty PostgreSQL takes 40 to 60
@@ -20,14 +21,14 @@ NAMESPACE = ["unshare", "--user", f"--map-user={UID}", f"--map-group={UID}", "--
 def _in_a_small_file_system(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
     script = 'size="$1"; where="$2"; shift 2; mount -t tmpfs -o size="$size"m tmpfs "$where" && exec "$@" "$where"'
     argv = [*NAMESPACE, "sh", "-c", script, "sh", str(SIZE_MB), str(directory), *command]
-    return subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
 
 
 @pytest.fixture
 def small(tmp_path: Path) -> Path:
     try:
         new_server(tmp_path / "unused")
-    except PlasmaError as error:
+    except ConfigError as error:
         pytest.skip(f"no PostgreSQL: {error}")
     if shutil.which("unshare") is None:
         pytest.skip("there is no `unshare`")

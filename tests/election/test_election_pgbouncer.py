@@ -1,19 +1,47 @@
 """A real PgBouncer in the way: refused where it shares sessions, usable where every client has one to itself."""
 
+import asyncio
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from contest import contend, contest, new_election, run, until, until_fetched
-from pgbouncer_process import PROGRAM, pgbouncer
-from server_rig import call, eventually, new_name, running_rig
+from contest import contend, contest, new_election, run, until_fetched
+from server_rig import Rig, call, new_name, running_rig
 
 from plasmacloud.election.backend import open_backend
 from plasmacloud.election.errors import PoolerInTheWay
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.lock_key import lock_halves, lock_key
+from plasmacloud.lab.targets.election.pgbouncer import find_pgbouncer, pgbouncer
 from plasmacloud.postgres import PostgresServer
+from support.wait import wait_until, wait_until_async
+
+PROGRAM = find_pgbouncer()
+ROLE = "pooled"
 
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason="there is no pgbouncer: apt-get install pgbouncer")
+
+
+@pytest.fixture(scope="module")
+def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
+    """A server with a role that needs no password, and a database of the same name."""
+    with running_rig(tmp_path_factory.mktemp("pooled")) as rig:
+        rules = rig.postgres.data_dir / "pg_hba.conf"
+        rules.write_text(f"host all {ROLE} 127.0.0.1/32 trust\n{rules.read_text()}")
+        for statement in ("SELECT pg_reload_conf()", f"CREATE ROLE {ROLE} LOGIN SUPERUSER", f"CREATE DATABASE {ROLE}"):
+            asyncio.run(rig.postgres.execute(statement))
+        yield rig
+
+
+@pytest.fixture
+def server(rig: Rig) -> PostgresServer:
+    return rig.postgres
+
+
+def pool(server: PostgresServer, directory: Path, **settings: str):
+    """Run a PgBouncer that refuses all startup parameters that it does not know."""
+    log = directory / "pgbouncer.log"
+    return pgbouncer(PROGRAM, server, ROLE, directory, log, ignore_startup_parameters="", **settings)
 
 
 async def _nobody_holds(server: PostgresServer, election: str) -> None:
@@ -33,7 +61,7 @@ def test_a_pool_that_shares_sessions_is_refused(
 ) -> None:
     async def main() -> None:
         election = new_election()
-        with pgbouncer(server, tmp_path, pool_mode=mode, server_round_robin=round_robin) as url:
+        async with pool(server, tmp_path, pool_mode=mode, server_round_robin=round_robin) as url:
             candidate = open_backend(url, node_id="a", election=election)
             with pytest.raises(PoolerInTheWay) as refusal:
                 await candidate.run()
@@ -46,11 +74,11 @@ def test_a_pool_that_shares_sessions_is_refused(
 def test_a_pool_in_session_mode_hands_leadership_over(server: PostgresServer, tmp_path: Path) -> None:
     async def main() -> None:
         election = new_election()
-        with pgbouncer(server, tmp_path, pool_mode="session") as url:
+        async with pool(server, tmp_path, pool_mode="session") as url:
             async with contest(url, "a", "b", election=election) as (a, b):
-                await until(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+                await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
                 await a.end()  # as a process that is killed: PgBouncer sees its socket closed
-                await until(lambda: b.leads, "b leads")
+                await wait_until_async(lambda: b.leads, "b leads")
                 assert b.candidate.leadership.epoch == Epoch(1, 2)
                 await b.candidate.stop()
             await _nobody_holds(server, election)
@@ -58,23 +86,29 @@ def test_a_pool_in_session_mode_hands_leadership_over(server: PostgresServer, tm
     run(main())
 
 
-def test_a_server_does_all_its_work_through_a_pool_in_session_mode(tmp_path: Path) -> None:
-    """PgBouncer takes no settings with the start of a session but those that it knows."""
-    with running_rig(tmp_path) as rig, pgbouncer(rig.postgres, tmp_path, ignore_startup_parameters="") as url:
+def test_a_server_does_all_its_work_through_a_pool_in_session_mode(rig: Rig, tmp_path: Path) -> None:
+    def check(url: str) -> None:
         server = rig.server("n1", election=new_name(), backend=url)
         server.wait_ready()
-        eventually("it leads", lambda: server.leads)
+        wait_until(lambda: server.leads, "it leads")
         assert call("PUT", f"{server.url}/v1/probe/a", b'{"value": "x"}').status == 200
         assert server.get("/v1/ha/split-brain") == {"detected": False, "findings": [], "unseen": [], "held": None}
+        rig.stop_servers()
+
+    async def main() -> None:
+        async with pool(rig.postgres, tmp_path, pool_mode="session") as url:
+            await asyncio.to_thread(check, url)
+
+    run(main())
 
 
 def test_a_pool_that_ends_costs_leadership_and_no_epoch_twice(server: PostgresServer, tmp_path: Path) -> None:
     async def main() -> None:
         election = new_election()
-        with pgbouncer(server, tmp_path, pool_mode="session") as url:
+        async with pool(server, tmp_path, pool_mode="session") as url:
             through = contend(url, "a", election)
-            await until(lambda: through.leads, "a leads")
-        await until(lambda: not through.leads, "a steps down")
+            await wait_until_async(lambda: through.leads, "a leads")
+        await wait_until_async(lambda: not through.leads, "a steps down")
         await _nobody_holds(server, election)
         await through.end()
 
@@ -86,13 +120,15 @@ def test_a_pool_without_room_is_waited_for(server: PostgresServer, tmp_path: Pat
 
     async def main() -> None:
         election = new_election()
-        with pgbouncer(server, tmp_path, pool_mode="session", default_pool_size="3") as url:
-            async with contest(url, "a", election=election) as (a,):
-                b = contend(url, "b", election)
-                await until(lambda: b.candidate.problem, "the problem is known")
-                assert a.leads
-                await a.end()
-                await until(lambda: b.leads, "b leads")
-                await b.end()
+        async with (
+            pool(server, tmp_path, pool_mode="session", default_pool_size="3") as url,
+            contest(url, "a", election=election) as (a,),
+        ):
+            b = contend(url, "b", election)
+            await wait_until_async(lambda: b.candidate.problem, "the problem is known")
+            assert a.leads
+            await a.end()
+            await wait_until_async(lambda: b.leads, "b leads")
+            await b.end()
 
     run(main())

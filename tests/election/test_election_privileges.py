@@ -8,13 +8,13 @@ from urllib.parse import quote
 
 import asyncpg
 import pytest
-from click.testing import CliRunner
 from contest import new_server
-from server_rig import ElectionServer, Rig, call, eventually, new_name, running_rig
+from server_rig import ElectionServer, Rig, call, new_name, running_rig
 
-from plasmacloud.cli.main import cli
 from plasmacloud.election.schema import administrators_sql
 from plasmacloud.postgres import copy_from, require_synchronous
+from support.cli import invoke
+from support.wait import DEADLINE_S, wait_until
 
 ROLE = "the servers"
 QUOTED = '"the servers"'
@@ -24,7 +24,7 @@ ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
 def as_administrator(rig: Rig, text: str, database: str) -> None:
     async def work() -> None:
-        session = await rig.postgres.connect(database=database, timeout=20)
+        session = await rig.postgres.connect(database=database, timeout=DEADLINE_S)
         try:
             await session.execute(text)
         finally:
@@ -43,7 +43,7 @@ def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
 def prepared(rig: Rig, name: str) -> str:
     """A database with the tables, in which the role may not make any."""
     as_administrator(rig, f"CREATE DATABASE {name}", "postgres")
-    printed = CliRunner().invoke(cli, ["election", "schema", "--role", ROLE], catch_exceptions=False)
+    printed = invoke("election", "schema", "--role", ROLE)
     assert printed.exit_code == 0
     assert printed.output == administrators_sql(ROLE)
     for _ in range(2):  # an administrator may run it again
@@ -57,9 +57,9 @@ def test_servers_do_all_their_work(rig: Rig) -> None:
     try:
         for node in nodes:
             node.wait_ready()
-        eventually("one leads", lambda: any(node.leads for node in nodes))
+        wait_until(lambda: any(node.leads for node in nodes), "one leads")
         leader, follower = sorted(nodes, key=lambda node: not node.leads)
-        eventually("they know of each other", lambda: len(leader.get("/v1/ha/nodes")) == 2)
+        wait_until(lambda: len(leader.get("/v1/ha/nodes")) == 2, "they know of each other")
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').status == 200
         assert call("GET", f"{follower.url}/v1/probe/a").json()["value"] == "x"
         looked = leader.get("/v1/ha/split-brain")
@@ -96,7 +96,7 @@ def test_counting_replicas_needs_one_more_grant_and_says_so(rig: Rig) -> None:
     try:
         asyncio.run(attach())
         server = rig.server("n1", "--min-sync-replicas", "1", election=new_name(), backend=backend)
-        eventually("the grant is named", lambda: "GRANT pg_monitor" in " ".join(_reasons(server)))
+        wait_until(lambda: "GRANT pg_monitor" in " ".join(_reasons(server)), "the grant is named")
         assert server.status()["quorum_health"] == "lost"
         as_administrator(rig, f"GRANT pg_monitor TO {QUOTED}", "counted")
         server.wait_ready()
@@ -139,7 +139,7 @@ def test_without_the_grants_the_missing_one_is_named(rig: Rig) -> None:
     as_administrator(rig, f"REVOKE UPDATE ON leadership_state FROM {QUOTED}", "revoked")
     server = rig.server("n1", election=new_name(), backend=backend)
     try:
-        assert server.process.wait(30) == 6
+        assert server.process.wait(DEADLINE_S) == 6
         assert "no UPDATE on table leadership_state" in server.log
         assert "plasma election schema --role" in server.log
     finally:

@@ -2,82 +2,19 @@
 
 import asyncio
 import signal
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
-from contest import connect, contend, contest, new_election, run, until, until_fetched, url_of
+from candidate_processes import Crowd
+from contest import EXPIRING, STEADY, connect, contend, contest, new_election, run, until_fetched, url_of
 
-from plasmacloud.base.process import ManagedProcess
 from plasmacloud.election.epochs import channel
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.lock_key import lock_halves, lock_key
 from plasmacloud.postgres import PostgresServer
-
-SCRIPT = Path(__file__).with_name("candidate_process.py")
-
-
-class Crowd:
-    """Candidate processes of one election."""
-
-    def __init__(self, server: PostgresServer, directory: Path) -> None:
-        self.server = server
-        self.election = new_election()
-        self._directory = directory
-        self._processes: list[ManagedProcess] = []
-
-    def start(self, node_id: str) -> ManagedProcess:
-        argv = [sys.executable, str(SCRIPT), url_of(self.server), self.election, node_id]
-        process = ManagedProcess(node_id, argv, log_path=self._directory / f"{node_id}.log")
-        process.start()
-        self._processes.append(process)
-        return process
-
-    async def led_by(self, node_id: str) -> int:
-        """Wait until that node has written; returns its epoch's number."""
-        rows = await until_fetched(
-            self.server,
-            "SELECT epoch FROM ledger WHERE election = $1 AND node = $2 ORDER BY id DESC LIMIT 1",
-            self.election,
-            node_id,
-            what=f"{node_id} writes",
-        )
-        return int(rows[0][0])
-
-    async def waits(self, node_id: str) -> int:
-        """Wait until that node is in the queue for the lock; returns its server process."""
-        halves = lock_halves(lock_key(self.election))
-        rows = await until_fetched(
-            self.server,
-            "SELECT l.pid FROM pg_locks l JOIN pg_stat_activity a USING (pid) WHERE l.locktype = 'advisory' "
-            "AND NOT l.granted AND l.classid::bigint = $1 AND l.objid::bigint = $2 AND a.application_name LIKE $3",
-            halves.high,
-            halves.low,
-            f"% {node_id}",
-            what=f"{node_id} waits",
-        )
-        return int(rows[0][0])
-
-    async def is_gone(self, pid: int, *, what: str) -> None:
-        await until_fetched(
-            self.server, "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $1)", pid, what=what
-        )
-
-    async def check_ledger(self) -> None:
-        """No write of an epoch after one of a newer epoch, and each epoch's writes are of one node."""
-        rows = await self.server.fetch("SELECT epoch, node FROM ledger WHERE election = $1 ORDER BY id", self.election)
-        epochs = [row[0] for row in rows]
-        assert epochs == sorted(epochs)
-        assert len({row[0] for row in rows}) == len(set(rows))
-        numbers = await self.server.fetch(
-            "SELECT epoch FROM leader_epochs WHERE election = $1 ORDER BY epoch", self.election
-        )
-        assert [row[0] for row in numbers] == list(range(1, len(numbers) + 1)), "epochs have a gap"
-
-    def end(self) -> None:
-        for process in self._processes:
-            process.kill()
+from support.wait import wait_until_async
 
 
 @pytest.fixture
@@ -114,7 +51,7 @@ def test_a_frozen_leader_loses_the_lock_and_finds_out_before_it_writes_again(cro
     """Its kernel still acknowledges everything: only the limit on silent sessions ends it."""
 
     async def main() -> None:
-        first = crowd.start("a")
+        first = crowd.start("a", EXPIRING)
         await crowd.led_by("a")
         second = crowd.start("b")
         await crowd.waits("b")
@@ -138,7 +75,7 @@ def test_a_frozen_leader_loses_the_lock_and_finds_out_before_it_writes_again(cro
 def test_frozen_waiters_do_not_keep_their_place(crowd: Crowd) -> None:
     async def main() -> None:
         async with contest(url_of(crowd.server), "leader", election=crowd.election) as (leader,):
-            frozen = [crowd.start("f1"), crowd.start("f2")]
+            frozen = [crowd.start("f1", EXPIRING), crowd.start("f2", EXPIRING)]
             pids = [await crowd.waits("f1"), await crowd.waits("f2")]
             live = contend(url_of(crowd.server), "live", crowd.election)
             await crowd.waits("live")
@@ -148,7 +85,7 @@ def test_frozen_waiters_do_not_keep_their_place(crowd: Crowd) -> None:
                 await crowd.is_gone(pid, what="a frozen waiter's session is ended")
             await crowd.waits("live")
             await leader.candidate.resign(60.0)
-            await until(lambda: live.leads, "the live one leads")
+            await wait_until_async(lambda: live.leads, "the live one leads")
             assert live.candidate.leadership.epoch == Epoch(1, 2)
             await live.end()
 
@@ -172,7 +109,7 @@ def test_a_leader_is_told_at_once_when_its_session_is_terminated(server: Postgre
     """With keepalives this rare, nothing but the termination itself can tell."""
     from plasmacloud.election.timers import Timers
 
-    rare = Timers(keepalive=40.0, demote_after=60.0, session_timeout=90.0)
+    rare = Timers(keepalive=400.0, demote_after=600.0, session_timeout=900.0)
 
     async def main() -> None:
         election = new_election()
@@ -184,8 +121,8 @@ def test_a_leader_is_told_at_once_when_its_session_is_terminated(server: Postgre
                 halves.high,
                 halves.low,
             )
-            await until(lambda: not a.leads, "a steps down")
-            await until(lambda: a.leads, "a leads again")
+            await wait_until_async(lambda: a.has_stepped_down, "a steps down")
+            await wait_until_async(lambda: a.leads, "a leads again")
             assert a.candidate.leadership.epoch == Epoch(1, 2)
 
     run(main())
@@ -195,16 +132,16 @@ def test_losing_the_other_session_costs_no_leadership(server: PostgresServer) ->
     async def main() -> None:
         election = new_election()
         async with contest(url_of(server), "a", "b", election=election) as (a, b):
-            await until(lambda: b.candidate.leadership.leader_id == "a", "b sees who leads")
+            await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b sees who leads")
             ended = await server.fetch(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE $1",
                 f"election state {election} %",
             )
             assert len(ended) == 2
-            await until(lambda: b.candidate.leadership.leader_id == "a", "b sees who leads")
+            await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b sees who leads")
             assert a.candidate.leadership.epoch == Epoch(1, 1)
             await a.candidate.resign(60.0)
-            await until(lambda: b.leads, "b leads with a session opened anew")
+            await wait_until_async(lambda: b.leads, "b leads with a session opened anew")
 
     run(main())
 
@@ -250,7 +187,6 @@ def test_elections_in_one_database_do_not_meet(server: PostgresServer) -> None:
 
 def test_a_row_that_somebody_keeps_is_reported_and_taken_when_it_is_free(server: PostgresServer) -> None:
     from plasmacloud.election.schema import ensure_schema
-    from plasmacloud.election.timers import Timers
 
     async def main() -> None:
         election = new_election()
@@ -258,10 +194,10 @@ def test_a_row_that_somebody_keeps_is_reported_and_taken_when_it_is_free(server:
         await ensure_schema(keeper, election)
         async with keeper.transaction():
             await keeper.execute("SELECT FROM leadership_state WHERE election = $1 FOR UPDATE", election)
-            contender = contend(url_of(server), "a", election, Timers(epoch_timeout=0.3))
-            await until(lambda: contender.candidate.problem, "the problem is known")
+            contender = contend(url_of(server), "a", election, msgspec.structs.replace(STEADY, epoch_timeout=1.0))
+            await wait_until_async(lambda: contender.candidate.problem, "the problem is known")
             assert not contender.leads
-        await until(lambda: contender.leads, "a leads")
+        await wait_until_async(lambda: contender.leads, "a leads")
         assert contender.candidate.leadership.epoch == Epoch(1, 1)
         await contender.end()
 

@@ -5,8 +5,7 @@ import struct
 from pathlib import Path
 
 import pytest
-from contest import connect, contend, contest, new_election, run, until, url_of
-from transaction_pooler import TransactionPooler
+from contest import connect, contend, contest, new_election, run, until_fetched, url_of
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
@@ -22,7 +21,9 @@ from plasmacloud.election.errors import (
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.lock_key import lock_halves, lock_key
 from plasmacloud.election.postgres_errors import describe_url
+from plasmacloud.lab.targets.election.pooler import SharingPooler
 from plasmacloud.postgres import PostgresServer
+from support.wait import wait_until_async
 
 
 async def _refused(url: str, kind: type[ElectionRefused], election: str = "e") -> str:
@@ -53,9 +54,9 @@ def test_a_url_that_the_driver_cannot_read(server: PostgresServer) -> None:
 def test_a_wrong_password(server: PostgresServer) -> None:
     async def main() -> None:
         url = f"postgres://plasma:not-it@127.0.0.1:{server.port}/postgres"
-        said = await _refused(url, AccessDenied)
-        assert "not-it" not in said
-        assert str(server.port) in said
+        message = await _refused(url, AccessDenied)
+        assert "not-it" not in message
+        assert str(server.port) in message
 
     run(main())
 
@@ -82,9 +83,9 @@ def test_a_role_that_may_not_make_tables_and_one_that_may_not_use_them(server: P
             assert "leadership_state" in await _refused(url, MissingPrivileges)
             await inside.execute("GRANT SELECT, INSERT, UPDATE ON ALL TABLES IN SCHEMA public TO guest")
             guest = contend(url, "guest", "e")
-            await until(lambda: guest.candidate.leadership.leader_id == "admin", "the guest sees who leads")
+            await wait_until_async(lambda: guest.candidate.leadership.leader_id == "admin", "the guest sees who leads")
             await admins.candidate.resign(60.0)
-            await until(lambda: guest.leads, "the guest leads")
+            await wait_until_async(lambda: guest.leads, "the guest leads")
             await guest.candidate.stop()
             await guest.running
 
@@ -105,10 +106,10 @@ def test_a_full_disk_is_named_and_waited_for(server: PostgresServer) -> None:
                 f"WHEN (NEW.election = '{election}') EXECUTE FUNCTION no_space()"
             )
             await a.candidate.resign(0.0)
-            await until(lambda: "No space left" in a.candidate.problem, "the problem is known")
+            await wait_until_async(lambda: "No space left" in a.candidate.problem, "the problem is known")
             assert not a.leads
             await admin.execute("DROP TRIGGER no_space ON leader_epochs")
-            await until(lambda: a.leads, "a leads when there is space")
+            await wait_until_async(lambda: a.leads, "a leads when there is space")
             assert a.candidate.leadership.epoch == Epoch(1, 2)
 
     run(main())
@@ -118,7 +119,7 @@ def test_a_server_that_is_not_there_is_waited_for() -> None:
     async def main() -> None:
         (port,) = free_ports(1)
         contender = contend(f"postgres://x:y@127.0.0.1:{port}/z", "a", "e")
-        await until(lambda: contender.candidate.problem, "the problem is known")
+        await wait_until_async(lambda: contender.candidate.problem, "the problem is known")
         assert "connection refused" in contender.candidate.problem
         assert "y@" not in contender.candidate.problem
         await contender.candidate.stop()
@@ -169,15 +170,12 @@ def test_a_pooler_that_shares_sessions_is_refused(server: PostgresServer) -> Non
         _trust(server, "pooled")
         await admin.execute("SELECT pg_reload_conf()")
         election = new_election()
-        async with TransactionPooler(server.port) as pooler:
-            said = await _refused(f"postgres://pooled@127.0.0.1:{pooler.port}/postgres", PoolerInTheWay, election)
-            assert "pooler" in said
+        async with SharingPooler(server.port) as pooler:
+            message = await _refused(f"postgres://pooled@127.0.0.1:{pooler.port}/postgres", PoolerInTheWay, election)
+            assert "pooler" in message
         halves = lock_halves(lock_key(election))
-        held = await admin.fetch(
-            "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND classid::bigint = $1 AND objid::bigint = $2",
-            *halves,
-        )
-        assert held == []
+        held = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND classid::bigint = $1 AND objid::bigint = $2"
+        await until_fetched(server, f"SELECT 1 WHERE NOT EXISTS ({held})", *halves, what="the lock is free")
 
     run(main())
 

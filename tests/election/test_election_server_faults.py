@@ -6,14 +6,16 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from contest import contend, contest, new_election, new_server, run, until, url_of
+import msgspec
+from contest import EXPIRING, STEADY, contend, contest, new_election, new_server, run, url_of
 
 from plasmacloud.election.leadership import Epoch, Role
 from plasmacloud.election.timers import Timers
 from plasmacloud.postgres import PostgresServer, StopMode, copy_from, promote, rewind_to
 from reachable_directories import open_to_other_users
+from support.wait import wait_until_async
 
-RARE = Timers(keepalive=40.0, demote_after=60.0, session_timeout=90.0)
+RARE = Timers(keepalive=400.0, demote_after=600.0, session_timeout=900.0)
 
 
 @asynccontextmanager
@@ -35,15 +37,15 @@ def test_a_crash_of_the_server_is_noticed_without_a_keepalive_and_survived(tmp_p
             contest(url_of(server), "a", election=new_election(), timers=RARE) as (a,),
         ):
             await server.stop(StopMode.IMMEDIATE)
-            await until(lambda: not a.leads, "a steps down")
-            await until(lambda: "refused" in a.candidate.problem, "the problem is known")
+            await wait_until_async(lambda: not a.leads, "a steps down")
+            await wait_until_async(lambda: "refused" in a.candidate.problem, "the problem is known")
             await server.start()
-            await until(lambda: a.leads, "a leads again")
+            await wait_until_async(lambda: a.leads, "a leads again")
             assert a.candidate.leadership.epoch == Epoch(1, 2)
             await server.kill()
-            await until(lambda: not a.leads, "a steps down")
+            await wait_until_async(lambda: not a.leads, "a steps down")
             await server.start()
-            await until(lambda: a.leads, "a leads again")
+            await wait_until_async(lambda: a.leads, "a leads again")
             assert a.candidate.leadership.epoch == Epoch(1, 3)
 
     run(main())
@@ -51,13 +53,16 @@ def test_a_crash_of_the_server_is_noticed_without_a_keepalive_and_survived(tmp_p
 
 def test_a_leader_whose_server_stands_still_gives_up_by_its_own_clock(tmp_path: Path) -> None:
     async def main() -> None:
-        async with _own_server(tmp_path) as server, contest(url_of(server), "a", election=new_election()) as (a,):
+        async with (
+            _own_server(tmp_path) as server,
+            contest(url_of(server), "a", election=new_election(), timers=EXPIRING) as (a,),
+        ):
             server.freeze()
             try:
-                await until(lambda: a.candidate.leadership.role is Role.FOLLOWER, "a gives up")
+                await wait_until_async(lambda: a.candidate.leadership.role is Role.FOLLOWER, "a gives up")
             finally:
                 server.thaw()
-            await until(lambda: a.leads, "a leads again")
+            await wait_until_async(lambda: a.leads, "a leads again")
             epoch = a.candidate.leadership.epoch
             assert epoch is not None
             assert epoch > Epoch(1, 1)
@@ -75,16 +80,16 @@ def test_an_epoch_that_a_failover_lost_is_not_the_one_that_is_given_again(tmp_pa
                 standby = new_server(tmp_path, "standby")
                 await copy_from(primary, standby)
                 await a.candidate.resign(0.0)
-                await until(lambda: a.leads, "a leads again")
+                await wait_until_async(lambda: a.leads, "a leads again")
                 lost = a.candidate.leadership.epoch
                 assert lost == Epoch(1, 2)
                 await primary.stop(StopMode.IMMEDIATE)
             try:
                 await standby.start()
                 waiting = contend(url_of(standby), "b", election)
-                await until(lambda: "primary" in waiting.candidate.problem, "a standby is not led on")
+                await wait_until_async(lambda: "primary" in waiting.candidate.problem, "a standby is not led on")
                 await promote(standby)
-                await until(lambda: waiting.leads, "b leads")
+                await wait_until_async(lambda: waiting.leads, "b leads")
                 assert waiting.candidate.leadership.epoch == Epoch(2, 2)
                 assert waiting.candidate.leadership.epoch > lost
                 await rewind_to(primary, standby)
@@ -100,7 +105,7 @@ def test_an_epoch_that_waits_for_a_missing_standby_makes_no_leader_and_leaves_no
 
     async def main() -> None:
         election = new_election()
-        short = Timers(epoch_timeout=0.5)
+        short = msgspec.structs.replace(STEADY, epoch_timeout=1.0)
         async with (
             _own_server(tmp_path) as server,
             contest(url_of(server), "a", election=election, timers=short) as (a,),
@@ -110,9 +115,9 @@ def test_an_epoch_that_waits_for_a_missing_standby_makes_no_leader_and_leaves_no
             await admin.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
             await admin.execute("SELECT pg_reload_conf()")
             b = contend(url_of(server), "b", election, short)
-            await until(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+            await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
             await a.end()
-            await until(lambda: "too long" in b.candidate.problem, "b gives up")
+            await wait_until_async(lambda: "too long" in b.candidate.problem, "b gives up")
             assert not b.leads
             stuck = await admin.fetch("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
             assert len(stuck) == 1
@@ -122,7 +127,7 @@ def test_an_epoch_that_waits_for_a_missing_standby_makes_no_leader_and_leaves_no
             assert locks == []
             await admin.execute("ALTER SYSTEM RESET synchronous_standby_names")
             await admin.execute("SELECT pg_reload_conf()")
-            await until(lambda: b.leads, "b leads when commits go on")
+            await wait_until_async(lambda: b.leads, "b leads when commits go on")
             rows = await admin.fetch("SELECT epoch FROM leader_epochs WHERE election = $1 ORDER BY 1", election)
             numbers = [row[0] for row in rows]
             assert numbers == list(range(1, len(numbers) + 1))
@@ -179,9 +184,9 @@ def test_a_leader_that_is_cut_off_gives_up_before_another_leads_and_opens_no_con
         async with _own_server(tmp_path) as server, Proxy(server.port) as proxy:
             through = url_of(server).replace(f":{server.port}/", f":{proxy.port}/")
             order: list[tuple[str, int]] = []
-            async with contest(through, "a", election=election) as (a,):
+            async with contest(through, "a", election=election, timers=EXPIRING) as (a,):
                 b = contend(url_of(server), "b", election)
-                await until(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+                await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
                 proxy.cut_off = True
 
                 def note() -> None:

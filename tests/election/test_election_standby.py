@@ -6,17 +6,18 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import asyncpg
-from contest import DEADLINE_S, Participant, contend, new_election, new_server, run, until, until_fetched, url_of
+import msgspec
+from contest import STEADY, Participant, contend, new_election, new_server, run, until_fetched, url_of
 
 from plasmacloud.election.errors import StaleEpoch
 from plasmacloud.election.fencing import guarded
 from plasmacloud.election.leadership import Epoch
-from plasmacloud.election.timers import Timers
 from plasmacloud.postgres import PostgresServer, StopMode, copy_from, promote, require_synchronous, rewind_to
 from plasmacloud.postgres.sessions import SESSION_FAILURES
 from reachable_directories import open_to_other_users
+from support.wait import DEADLINE_S, wait_until_async
 
-SHORT = Timers(epoch_timeout=0.5)
+SHORT = msgspec.structs.replace(STEADY, epoch_timeout=1.0)
 
 
 @asynccontextmanager
@@ -59,17 +60,17 @@ def test_without_its_standby_nobody_leads_and_with_it_the_election_goes_on(tmp_p
         election = new_election()
         async with _replicated(tmp_path) as (primary, standby):
             a = contend(url_of(primary), "a", election, SHORT)
-            await until(lambda: a.leads, "a leads")
+            await wait_until_async(lambda: a.leads, "a leads")
             b = contend(url_of(primary), "b", election, SHORT)
-            await until(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+            await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
             await standby.stop(StopMode.IMMEDIATE)
             assert a.leads, "what is committed stays; only new commits wait"
             await a.end()
-            await until(lambda: "takes too long" in b.candidate.problem, "b gives its epoch up")
+            await wait_until_async(lambda: "takes too long" in b.candidate.problem, "b gives its epoch up")
             assert not b.leads
             assert not any(view.leads for view in b.views)
             await standby.start()
-            await until(lambda: b.leads, "b leads when commits are confirmed again")
+            await wait_until_async(lambda: b.leads, "b leads when commits are confirmed again")
             held = b.candidate.leadership.epoch
             numbers = await _numbers(primary, election)
             assert [number for _, number in numbers] == list(range(1, len(numbers) + 1))
@@ -127,19 +128,21 @@ def test_failover_to_the_synchronous_standby_loses_nothing_and_epochs_go_up(tmp_
             a, b = contend(url, "a", election), contend(url, "b", election)
             writers = [Writer(url, election, each) for each in (a, b)]
             try:
-                await until(lambda: len(writers[0].acknowledged + writers[1].acknowledged) > 20, "writes are accepted")
+                await wait_until_async(
+                    lambda: len(writers[0].acknowledged + writers[1].acknowledged) > 20, "writes are accepted"
+                )
                 first = max(a.candidate.leadership.epoch or Epoch(0, 0), b.candidate.leadership.epoch or Epoch(0, 0))
                 await primary.kill()
-                await until(lambda: not a.leads and not b.leads, "nobody leads")
+                await wait_until_async(lambda: not a.leads and not b.leads, "nobody leads")
                 await promote(standby)
-                await until(lambda: a.leads or b.leads, "one leads on the new primary")
+                await wait_until_async(lambda: a.leads or b.leads, "one leads on the new primary")
                 (leader,) = [each for each in (a, b) if each.leads]
                 second = leader.candidate.leadership.epoch
                 assert second is not None
                 assert second > first
                 assert second.timeline == 2
                 assert second.number > first.number, "a required standby has every epoch that was led with"
-                await until(
+                await wait_until_async(
                     lambda: any(write[0] == 2 for writer in writers for write in writer.acknowledged),
                     "writes are accepted again",
                 )

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from contest import connect, contest, new_election, run, until, until_fetched, url_of
-from server_rig import Rig, call, eventually, running_rig
-from test_election_processes import Crowd
+from candidate_processes import Crowd
+from contest import EXPIRING, connect, contest, new_election, run, until_fetched, url_of
+from server_rig import Rig, call, running_rig
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.election.errors import StaleEpoch
@@ -21,6 +21,7 @@ from plasmacloud.postgres.binaries import BROUGHT, DEBIAN
 from plasmacloud.postgres.privileges import confinement
 from plasmacloud.postgres.sessions import SESSION_FAILURES
 from reachable_directories import open_to_other_users
+from support.wait import wait_until, wait_until_async
 
 ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
@@ -65,9 +66,9 @@ def test_leadership_is_handed_over_and_stale_writes_are_refused(server: Postgres
         async with contest(url_of(server), "a", "b", election=election) as (a, b):
             async with guarded(writer, Epoch(1, 1), election=election):
                 await writer.execute("INSERT INTO written VALUES (1)")
-            await until(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+            await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
             assert await a.candidate.resign(60.0)
-            await until(lambda: b.leads, "b leads")
+            await wait_until_async(lambda: b.leads, "b leads")
             assert b.candidate.leadership.epoch == Epoch(1, 2)
             with pytest.raises(StaleEpoch):
                 async with guarded(writer, Epoch(1, 1), election=election):
@@ -77,6 +78,7 @@ def test_leadership_is_handed_over_and_stale_writes_are_refused(server: Postgres
     run(main())
 
 
+@pytest.mark.release("versions")
 def test_a_guarded_write_that_stands_still_is_ended_by_the_server(server: PostgresServer) -> None:
     async def main() -> None:
         election = new_election()
@@ -84,9 +86,9 @@ def test_a_guarded_write_that_stands_still_is_ended_by_the_server(server: Postgr
         async with contest(url_of(server), "a", election=election) as (_,):
             await writer.execute("CREATE TABLE IF NOT EXISTS slow (epoch bigint)")
             try:
-                async with guarded(writer, Epoch(1, 1), election=election, limit_s=0.2):
+                async with guarded(writer, Epoch(1, 1), election=election, limit_s=1.0):
                     await writer.execute("INSERT INTO slow VALUES (1)")
-                    await until(writer.is_closed, "the server ends the session")
+                    await wait_until_async(writer.is_closed, "the server ends the session")
             except SESSION_FAILURES:
                 pass
             else:
@@ -96,6 +98,7 @@ def test_a_guarded_write_that_stands_still_is_ended_by_the_server(server: Postgr
     run(main())
 
 
+@pytest.mark.release("versions")
 def test_a_frozen_leader_loses_its_lock_and_a_killed_one_at_once(server: PostgresServer, tmp_path: Path) -> None:
     async def main() -> None:
         await server.execute(
@@ -104,7 +107,7 @@ def test_a_frozen_leader_loses_its_lock_and_a_killed_one_at_once(server: Postgre
         )
         crowd = Crowd(server, tmp_path)
         try:
-            first = crowd.start("a")
+            first = crowd.start("a", EXPIRING)
             assert await crowd.led_by("a") == 1
             second = crowd.start("b")
             await crowd.waits("b")
@@ -126,18 +129,20 @@ def test_a_frozen_leader_loses_its_lock_and_a_killed_one_at_once(server: Postgre
     run(main())
 
 
+@pytest.mark.release("versions")
 def test_a_crash_of_the_server_is_survived(server: PostgresServer) -> None:
     async def main() -> None:
         async with contest(url_of(server), "a", election=new_election()) as (a,):
             await server.stop(StopMode.IMMEDIATE)
-            await until(lambda: not a.leads, "a steps down")
+            await wait_until_async(lambda: not a.leads, "a steps down")
             await server.start()
-            await until(lambda: a.leads, "a leads again")
+            await wait_until_async(lambda: a.leads, "a leads again")
             assert a.candidate.leadership.epoch == Epoch(1, 2)
 
     run(main())
 
 
+@pytest.mark.release("versions")
 def test_the_servers_surface(rig: Rig) -> None:
     leader, follower = rig.pair()
     try:
@@ -148,7 +153,7 @@ def test_the_servers_surface(rig: Rig) -> None:
         assert (done["new_leader"], done["new_epoch"]) == (follower.node, "1.2")
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "y"}').status == 409
         leader.process.kill()
-        eventually("the other one still leads", lambda: follower.leads)
+        wait_until(lambda: follower.leads, "the other one still leads")
         asyncio.run(rig.postgres.execute("SELECT 1"))
     finally:
         rig.stop_servers()

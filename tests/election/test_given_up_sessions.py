@@ -2,22 +2,10 @@
 
 import asyncio
 import gc
-from collections.abc import Iterator
-from pathlib import Path
 
-import pytest
-from contest import contend, new_election, new_server, run, url_of
-from server_rig import start
+from contest import contend, new_election, run, until_fetched, url_of
 
 from plasmacloud.postgres import PostgresServer
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]:
-    server = new_server(Path(tmp_path_factory.mktemp("server")))
-    start(server)
-    yield server
-    server.end()
 
 
 def test_a_candidate_that_is_stopped_while_it_connects_closes_what_it_opened(server: PostgresServer) -> None:
@@ -31,12 +19,6 @@ def test_a_candidate_that_is_stopped_while_it_connects_closes_what_it_opened(ser
         gc.collect()  # a connection that nobody closed would complain now
         seen = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'election %'"
 
-        async def left() -> int:
-            return int((await server.fetch(seen))[0][0])
-
-        deadline = asyncio.get_running_loop().time() + 20
-        while await left():
-            assert asyncio.get_running_loop().time() < deadline, f"{await left()} sessions stay"
-            await asyncio.sleep(0.05)
+        await until_fetched(server, f"SELECT 1 WHERE ({seen}) = 0", what="all sessions are closed")
 
     run(main())

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from contest import connect, contend, contest, new_election, new_server, run, until, url_of
+from contest import connect, contend, contest, new_election, new_server, run, url_of
 
 from plasmacloud.election.backend import open_backend
 from plasmacloud.election.errors import ElectionRefused, ReadOnly, StaleEpoch
@@ -16,6 +16,7 @@ from plasmacloud.election.postgres_connect import connect as open_session
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.postgres import PostgresServer
 from reachable_directories import open_to_other_users
+from support.wait import wait_until_async
 
 INHERITED = {
     "synchronous_commit": "off",
@@ -72,10 +73,10 @@ def test_an_election_goes_on_as_ever(server: PostgresServer) -> None:
     async def main() -> None:
         url, election = await role_with(server, "contended", **INHERITED, **limit(server)), new_election()
         async with contest(url, "a", "b", election=election) as (a, b):
-            await until(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+            await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
             await asyncio.sleep(1.0)  # b leaves the queue and enters it again
             assert await a.candidate.resign(60.0)
-            await until(lambda: b.leads, "b leads")
+            await wait_until_async(lambda: b.leads, "b leads")
             assert b.candidate.leadership.epoch == Epoch(1, 2)
             assert (a.candidate.problem, b.candidate.problem) == ("", "")
 
@@ -190,10 +191,12 @@ def test_a_role_that_may_only_read_is_waited_for(server: PostgresServer) -> None
         with pytest.raises(ReadOnly, match="default_transaction_read_only is on"):
             await open_session(url, name="test", timeout_s=20.0)
         candidate = contend(url, "a", "e")
-        await until(lambda: "default_transaction_read_only" in candidate.candidate.problem, "the setting is named")
+        await wait_until_async(
+            lambda: "default_transaction_read_only" in candidate.candidate.problem, "the setting is named"
+        )
         admin = await connect(server)
         await admin.execute("ALTER ROLE reading RESET default_transaction_read_only")
-        await until(lambda: candidate.leads, "it leads by itself")
+        await wait_until_async(lambda: candidate.leads, "it leads by itself")
         await candidate.end()
 
     run(main())
@@ -223,9 +226,9 @@ def test_a_lock_that_was_granted_in_the_moment_of_its_timeout(server: PostgresSe
         )
         try:
             async with contest(url_of(server), "a", "b", election=election) as (a, b):
-                await until(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+                await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
                 assert await a.candidate.resign(60.0)
-                await until(lambda: b.leads, "b leads: one resignation has given all of the lock back")
+                await wait_until_async(lambda: b.leads, "b leads: one resignation has given all of the lock back")
         finally:
             await holder.execute("DROP FUNCTION leadership_wait")
             await holder.execute("DELETE FROM election_schema")

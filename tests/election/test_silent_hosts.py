@@ -10,6 +10,7 @@ from contest import contest, new_election, run
 from plasmacloud.election.errors import ElectionRefused, ElectionUnavailable, NoAnswer
 from plasmacloud.election.postgres_connect import connect
 from plasmacloud.postgres import PostgresServer
+from support.wait import DEADLINE_S
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -51,13 +52,13 @@ def test_what_one_host_refuses_another_may_still_grant(server: PostgresServer) -
     async def main() -> None:
         wrong = f"postgres://plasma:wrong@127.0.0.1:{server.port}"
         with pytest.raises(ElectionRefused, match="password"):
-            await connect(f"{wrong},127.0.0.1:{server.port}/postgres", name="test", timeout_s=20.0)
+            await connect(f"{wrong},127.0.0.1:{server.port}/postgres", name="test", timeout_s=DEADLINE_S)
         with pytest.raises(ElectionUnavailable, match=r"password.*refused"):
-            await connect(f"{wrong},127.0.0.1:1/postgres", name="test", timeout_s=20.0)
+            await connect(f"{wrong},127.0.0.1:1/postgres", name="test", timeout_s=DEADLINE_S)
         other = await asyncio.start_server(silent, "127.0.0.1", 0)
         port = other.sockets[0].getsockname()[1]
         with pytest.raises(NoAnswer, match=r"password.*timed out"):
-            await connect(f"{wrong},127.0.0.1:{port}/postgres", name="test", timeout_s=1.0)
+            await connect(f"{wrong},127.0.0.1:{port}/postgres", name="test", timeout_s=3.0)
         other.close()
 
     run(main())

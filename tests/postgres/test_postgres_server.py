@@ -7,7 +7,6 @@ import socket
 import stat
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from plasmacloud.postgres import PostgresError, StopMode, probe_external
 from plasmacloud.postgres.errors import PortTaken, PostgresUnavailable
 from plasmacloud.postgres.leftovers import forget_shared_memory
 from plasmacloud.postgres.sessions import NotReady, open_session
+from support.wait import DEADLINE_S, wait_until
 
 
 def alive(pid: int) -> bool:
@@ -29,9 +29,9 @@ def alive(pid: int) -> bool:
 
 
 def test_a_new_server_answers_is_private_and_leaves_nothing(make_server) -> None:
-    server = make_server()
+    server = make_server(initdb=True)
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         assert stat.S_IMODE(server.passfile.stat().st_mode) == 0o600
         pid = await server.start()
@@ -51,7 +51,7 @@ def test_a_new_server_answers_is_private_and_leaves_nothing(make_server) -> None
                 assert password not in Path(f"/proc/{child}/environ").read_bytes().decode(errors="replace")
         await server.remove()
 
-    asyncio.run(life())
+    asyncio.run(main())
     assert not server.data_dir.exists()
     assert not server.passfile.exists()
     assert [path.suffix for path in server.data_dir.parent.iterdir() if path.is_file()] == [".log", ".log"]
@@ -60,19 +60,19 @@ def test_a_new_server_answers_is_private_and_leaves_nothing(make_server) -> None
 def test_the_password_is_needed(make_server) -> None:
     server = make_server()
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         await server.start()
         wrong = server.passfile.with_name("wrong")
         wrong.write_text("*:*:*:plasma:wrong\n")
         wrong.chmod(0o600)
         with pytest.raises(PostgresError, match="rejected the login"):
-            await open_session(server.url(), timeout=5.0, passfile=str(wrong))
+            await open_session(server.url(), timeout=DEADLINE_S, passfile=str(wrong))
         with pytest.raises(PostgresError, match="nowhere") as caught:
             await server.connect(database="nowhere")
         assert "create the database" in (caught.value.hint or "")
 
-    asyncio.run(life())
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_the_password_is_needed(make_server) -> None:
 def test_committed_rows_survive_every_end(make_server, mode: StopMode | None, recovers: bool) -> None:
     server = make_server()
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         await server.start()
         await server.execute("CREATE TABLE t (n int)")
@@ -98,14 +98,14 @@ def test_committed_rows_survive_every_end(make_server, mode: StopMode | None, re
         assert await server.fetch("SELECT n FROM t") == [(1,)]
         assert ("automatic recovery in progress" in server.recent_log()) is recovers
 
-    asyncio.run(life())
+    asyncio.run(main())
 
 
 def test_a_number_that_belongs_to_another_program_by_now_keeps_no_server_from_starting(make_server) -> None:
     """As after a power cut; a server that has the directory still keeps it."""
     server = make_server()
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         await server.start()
         second = make_server("second")
@@ -118,44 +118,42 @@ def test_a_number_that_belongs_to_another_program_by_now_keeps_no_server_from_st
         file.write_text(f"{os.getpid()}\n{''.join(rest)}")
         await server.start()
 
-    asyncio.run(life())
+    asyncio.run(main())
 
 
 def test_a_smart_stop_waits_for_clients_and_says_so(make_server) -> None:
     server = make_server()
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         await server.start()
         session = await server.connect()
         with pytest.raises(PostgresError, match="is still running after"):
             await server.stop(StopMode.SMART, timeout=0.3)
         session.terminate()
-        assert await server.process.wait_async(20) == 0
+        assert await server.process.wait_async(DEADLINE_S) == 0
 
-    asyncio.run(life())
+    asyncio.run(main())
 
 
 def test_a_frozen_server_answers_nothing_until_it_is_thawed(make_server) -> None:
     server = make_server()
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         await server.start()
         session = await server.connect()
         server.freeze()
-        deadline = time.monotonic() + 20
-        while server.process.proc_state() != "T":
-            assert time.monotonic() < deadline
+        wait_until(lambda: server.process.proc_state() == "T")
         with pytest.raises(TimeoutError):
             await session.fetch("SELECT 1", timeout=0.3)
         server.thaw()
-        await server.ready(timeout=20)
+        await server.ready(timeout=DEADLINE_S)
         session.terminate()
         server.freeze()
         assert await server.kill() == -signal.SIGKILL
 
-    asyncio.run(life())
+    asyncio.run(main())
 
 
 def test_a_taken_port_is_named_with_what_to_do(make_server) -> None:
@@ -164,24 +162,24 @@ def test_a_taken_port_is_named_with_what_to_do(make_server) -> None:
         other.listen()
         server = make_server(port=other.getsockname()[1])
 
-        async def life() -> None:
+        async def main() -> None:
             await server.create()
             with pytest.raises(PortTaken, match=str(server.port)) as caught:
                 await server.start()
             assert caught.value.hint
 
-        asyncio.run(life())
+        asyncio.run(main())
 
 
 def test_a_setting_that_the_server_refuses_is_quoted(make_server) -> None:
     server = make_server(settings={"wal_level": "nonsense"})
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         with pytest.raises(PostgresError, match=r'invalid value for parameter "wal_level"'):
             await server.start()
 
-    asyncio.run(life())
+    asyncio.run(main())
 
 
 def test_the_server_dies_with_its_parent(make_server, tmp_path: Path) -> None:
@@ -196,24 +194,23 @@ def test_the_server_dies_with_its_parent(make_server, tmp_path: Path) -> None:
         "print(server.process.pid, *server.children(), flush=True)\n"
         "os._exit(1)\n"
     )
-    done = subprocess.run([sys.executable, "-c", script], stdout=subprocess.PIPE, timeout=60, cwd=tmp_path, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", script], stdout=subprocess.PIPE, timeout=DEADLINE_S, cwd=tmp_path, check=False
+    )
     processes = [int(word) for word in done.stdout.split()]
     assert len(processes) > 1
-    deadline = time.monotonic() + 20
-    while any(map(alive, processes)):
-        assert time.monotonic() < deadline, f"{processes} outlived their parent"
-        time.sleep(0.01)
+    wait_until(lambda: not any(map(alive, processes)))
 
 
 def test_a_killed_server_leaves_its_shared_memory_and_it_is_removed(make_server) -> None:
     server = make_server()
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         await server.start()
         await server.kill()
 
-    asyncio.run(life())
+    asyncio.run(main())
     assert forget_shared_memory(server.data_dir)
     assert not forget_shared_memory(server.data_dir)
 
@@ -227,20 +224,20 @@ def test_a_full_disk_is_called_that(make_server, tmp_path: Path) -> None:
     if mounted.returncode != 0:
         pytest.skip("this root may not mount")
     try:
-        server = make_server()
+        server = make_server(initdb=True)
         server.data_dir = small / "pg"
         server.passfile = small / "pg.pgpass"
         with pytest.raises(PlasmaError, match="the disk is full") as caught:
             asyncio.run(server.create())
         assert caught.value.exit_code is ExitCode.STORAGE
     finally:
-        subprocess.run(["umount", str(small)], check=True, timeout=30)
+        subprocess.run(["umount", str(small)], check=True, timeout=DEADLINE_S)
 
 
 def test_an_external_server_is_looked_at_and_its_password_not_shown(make_server) -> None:
     server = make_server()
 
-    async def life() -> None:
+    async def main() -> None:
         await server.create()
         await server.start()
         password = server.passfile.read_text().strip().rpartition(":")[2]
@@ -255,7 +252,7 @@ def test_an_external_server_is_looked_at_and_its_password_not_shown(make_server)
         with pytest.raises(PostgresUnavailable, match="no PostgreSQL answers"):
             await probe_external(url)
 
-    asyncio.run(life())
+    asyncio.run(main())
 
 
 def test_what_is_no_url_of_postgresql_is_refused() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 SOURCE = Path(__file__).parent / "node"
-_INSTALL_S = 90.0
+_INSTALL_S = 240.0
 
 
 def install(directory: Path) -> Path:

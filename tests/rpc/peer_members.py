@@ -21,9 +21,9 @@ from plasmacloud.rpc.peer.wire import (
     encode_hello,
     encode_welcome,
 )
+from support.wait import DEADLINE_S, wait_until_async
 
 CLUSTER = 0xC1
-DEADLINE_S = 20.0
 
 _to_close: list[Callable[[], Awaitable[None]]] = []
 
@@ -46,12 +46,6 @@ async def _play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
         while _to_close:
             await _to_close.pop()()
     assert asyncio.all_tasks() == {asyncio.current_task()}
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait for a condition, as long as the test may take."""
-    while not condition():
-        await asyncio.sleep(0.002)
 
 
 class Member:
@@ -100,7 +94,7 @@ async def pair(**more: Any) -> tuple[Member, Member]:
     one, two = await Member(1, **more).start(), await Member(2, **more).start()
     one.knows(2, two.port)
     two.knows(1, one.port)
-    await until(lambda: fully_connected(one, 2) and fully_connected(two, 1))
+    await wait_until_async(lambda: fully_connected(one, 2) and fully_connected(two, 1))
     return one, two
 
 

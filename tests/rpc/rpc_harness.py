@@ -22,13 +22,14 @@ from plasmacloud.rpc.server.read_scheduler import ReadScheduler
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable, StreamCall, UnaryCall
 from plasmacloud.rpc.status import RpcError, StatusCode
+from support.wait import DEADLINE_S
 
 
-def run(main: Coroutine[Any, Any, Any], *, seconds: float = 30) -> Any:
+def run(main: Coroutine[Any, Any, Any]) -> Any:
     """Run on uvloop, as production does, with a deadline."""
 
     async def bounded() -> Any:
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(2 * DEADLINE_S):
             return await main
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -268,13 +269,6 @@ async def serving(table: ServiceTable, limits: Limits | None = None) -> AsyncIte
 
 def kinds(found: Sequence[Frame]) -> list[tuple[int, int]]:
     return [(f.kind, f.stream) for f in found]
-
-
-async def until(condition: Any, seconds: float = 10) -> None:
-    """Wait for a condition with a deadline."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 def on_wire(test, limits: Limits | None = None, *, greet: bool = True) -> EchoService:

@@ -16,6 +16,7 @@ from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.rpc.status_details import DETAILS_KEY, detailed_error, find_detail
+from support.wait import DEADLINE_S
 
 TEXT = b"a compressible text, " * 500
 PACK = {b"gzip": gzip.compress, b"deflate": zlib.compress}
@@ -70,9 +71,9 @@ def test_an_unknown_encoding_is_refused_with_what_is_accepted() -> None:
 def test_grpcio_compresses_and_is_answered_in_kind(compression: grpc.Compression) -> None:
     def session(port: int) -> None:
         with grpc.insecure_channel(f"127.0.0.1:{port}", compression=compression) as channel:
-            assert channel.unary_unary("/test.Echo/Unary")(TEXT, timeout=10) == TEXT
+            assert channel.unary_unary("/test.Echo/Unary")(TEXT, timeout=DEADLINE_S) == TEXT
             bodies = [TEXT, b"", b"short", TEXT * 3]
-            assert list(channel.stream_stream("/test.Echo/Bidi")(iter(bodies), timeout=10)) == bodies
+            assert list(channel.stream_stream("/test.Echo/Bidi")(iter(bodies), timeout=DEADLINE_S)) == bodies
 
     async def main() -> None:
         async with serving(EchoService().table) as (server, _, port):
@@ -100,7 +101,7 @@ def test_status_details_reach_our_client_and_grpcio() -> None:
         from plasmacloud.rpc.proto import status_pb2
 
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, pytest.raises(grpc.RpcError) as caught:
-            channel.unary_unary("/test.Details/Fail")(b"", timeout=10)
+            channel.unary_unary("/test.Details/Fail")(b"", timeout=DEADLINE_S)
         trailers = dict(caught.value.trailing_metadata())
         found = status_pb2.Status.FromString(trailers[DETAILS_KEY])
         assert (found.code, found.message) == (9, "not now")
@@ -113,7 +114,7 @@ def test_status_details_reach_our_client_and_grpcio() -> None:
         async with serving(detailed_table()) as (_, host, port):
             channel = Channel(host, port)
             with pytest.raises(RpcError) as caught:
-                await channel.unary("/test.Details/Fail", b"", timeout=10)
+                await channel.unary("/test.Details/Fail", b"", timeout=DEADLINE_S)
             await channel.close()
             header = find_detail(caught.value, rpc_pb2.ResponseHeader)
             assert header is not None

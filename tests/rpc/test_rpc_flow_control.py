@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from rpc_harness import EchoService, Wire, headers, message, request, run, serving, until
+from rpc_harness import EchoService, Wire, headers, message, request, run, serving
 
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.h2 import frames
@@ -13,6 +13,7 @@ from plasmacloud.rpc.h2.errors import ConnectionFault, ErrorCode, StreamFault
 from plasmacloud.rpc.h2.flow import ReceiveWindow
 from plasmacloud.rpc.h2.frames import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE
 from plasmacloud.rpc.limits import Limits
+from support.wait import DEADLINE_S, wait_until_async
 
 TINY = Limits(stream_window_bytes=100, connection_window_bytes=1)
 
@@ -151,10 +152,10 @@ def test_calls_work_through_tiny_windows_both_ways(size: int) -> None:
             channel = Channel(host, port, limits=TINY)
             body = bytes(size)
             assert (
-                await asyncio.gather(*[channel.unary("/test.Echo/Unary", body, timeout=20) for _ in range(3)])
+                await asyncio.gather(*[channel.unary("/test.Echo/Unary", body, timeout=DEADLINE_S) for _ in range(3)])
                 == [body] * 3
             )
-            async with channel.stream("/test.Echo/Bidi", timeout=20) as call:
+            async with channel.stream("/test.Echo/Bidi", timeout=DEADLINE_S) as call:
 
                 async def send_all() -> None:
                     for _ in range(5):
@@ -178,16 +179,16 @@ def test_a_slow_reader_stops_the_sender_and_the_others_go_on() -> None:
             channel = Channel(host, port, limits=limits)
             async with channel.stream("/test.Echo/Flood") as call:
                 await call.send(b"start")
-                await until(lambda: service.started >= 20)
+                await wait_until_async(lambda: service.started >= 20)
                 stuck_at = -1
                 while stuck_at != service.started:  # stands still over several answered calls
                     stuck_at = service.started
                     for _ in range(20):
-                        await channel.unary("/test.Echo/Unary", b"x", timeout=5)
+                        await channel.unary("/test.Echo/Unary", b"x", timeout=DEADLINE_S)
                 assert 20 <= stuck_at <= 30
                 for _ in range(100):
                     assert len(await call.__anext__()) == 1000
-                await until(lambda: service.started > stuck_at + 50)
+                await wait_until_async(lambda: service.started > stuck_at + 50)
             await channel.close()
 
     run(main())
@@ -214,10 +215,10 @@ def test_a_slow_server_stops_a_sending_client() -> None:
                 while stuck_at != sent:  # stands still over several answered calls
                     stuck_at = sent
                     for _ in range(20):
-                        await channel.unary("/test.Echo/Unary", b"x", timeout=5)
+                        await channel.unary("/test.Echo/Unary", b"x", timeout=DEADLINE_S)
                 assert 20 <= stuck_at <= 30
                 sending.cancel()
-            await until(lambda: service.cancelled == ["hang_stream"])
+            await wait_until_async(lambda: service.cancelled == ["hang_stream"])
             await channel.close()
 
     run(main())

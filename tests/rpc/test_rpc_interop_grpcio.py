@@ -7,11 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import grpc.aio
 import pytest
-from rpc_harness import EchoService, run, serving, until
+from rpc_harness import EchoService, run, serving
 
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.limits import ChannelOptions
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
+from support.wait import DEADLINE_S, wait_until_async
 
 OPTIONS = [("grpc.max_receive_message_length", 64 << 20), ("grpc.max_send_message_length", 64 << 20)]
 
@@ -21,12 +22,12 @@ def sync_session(port: int, service: EchoService) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{port}", options=OPTIONS) as channel:
         unary = channel.unary_unary("/test.Echo/Unary")
         for size in (0, 1, 1000, 16_379, 16_380, 100_000, 2_000_000):
-            assert unary(bytes(size), timeout=10) == bytes(size)
+            assert unary(bytes(size), timeout=DEADLINE_S) == bytes(size)
         with pytest.raises(grpc.RpcError) as caught:
-            unary(bytes(3 << 20), timeout=10)
+            unary(bytes(3 << 20), timeout=DEADLINE_S)
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         with pytest.raises(grpc.RpcError) as caught:
-            channel.unary_unary("/test.Echo/Fail")(b"", timeout=10)
+            channel.unary_unary("/test.Echo/Fail")(b"", timeout=DEADLINE_S)
         assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
         assert caught.value.details() == "no: ä%\n"
         assert ("why-bin", b"\x00\xff") in [tuple(m) for m in caught.value.trailing_metadata()]
@@ -34,21 +35,23 @@ def sync_session(port: int, service: EchoService) -> None:
             channel.unary_unary("/test.Echo/Hang")(b"", timeout=0.1)
         assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         with pytest.raises(grpc.RpcError) as caught:
-            channel.unary_unary("/test.Missing/Unary")(b"", timeout=10)
+            channel.unary_unary("/test.Missing/Unary")(b"", timeout=DEADLINE_S)
         assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
         sent = (("key", "value"), ("raw-bin", b"\x00\x01\xff"))
-        _, call = channel.unary_unary("/test.Echo/Metadata").with_call(b"", timeout=10, metadata=sent)
+        _, call = channel.unary_unary("/test.Echo/Metadata").with_call(b"", timeout=DEADLINE_S, metadata=sent)
         assert set(sent) <= set(service.metadata)
         assert any(key == "seen" for key, _ in call.trailing_metadata())
         packed = channel.unary_unary("/test.Echo/Unary")(
-            b"zip me" * 1000, timeout=10, compression=grpc.Compression.Gzip
+            b"zip me" * 1000, timeout=DEADLINE_S, compression=grpc.Compression.Gzip
         )
         assert packed == b"zip me" * 1000
-        assert list(channel.unary_stream("/test.Echo/Server")(b"5", timeout=10)) == [b"%d" % i for i in range(5)]
+        assert list(channel.unary_stream("/test.Echo/Server")(b"5", timeout=DEADLINE_S)) == [
+            b"%d" % i for i in range(5)
+        ]
         parts = (bytes(10_000) for _ in range(50))
-        assert channel.stream_unary("/test.Echo/Client")(parts, timeout=10) == b"500000"
+        assert channel.stream_unary("/test.Echo/Client")(parts, timeout=DEADLINE_S) == b"500000"
         bodies = [b"%d" % i for i in range(20)]
-        assert list(channel.stream_stream("/test.Echo/Bidi")(iter(bodies), timeout=10)) == bodies
+        assert list(channel.stream_stream("/test.Echo/Bidi")(iter(bodies), timeout=DEADLINE_S)) == bodies
 
 
 def test_the_sync_client() -> None:
@@ -56,7 +59,7 @@ def test_the_sync_client() -> None:
         service = EchoService()
         async with serving(service.table) as (_, _, port):
             await asyncio.to_thread(sync_session, port, service)
-            await until(lambda: service.cancelled == ["hang"])
+            await wait_until_async(lambda: service.cancelled == ["hang"])
 
     run(main())
 
@@ -66,7 +69,7 @@ def test_the_sync_client_from_many_threads() -> None:
         async with serving(EchoService().table) as (_, _, port):
 
             def work(i: int) -> bytes:
-                return unary(b"%d" % i, timeout=20)
+                return unary(b"%d" % i, timeout=DEADLINE_S)
 
             with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, ThreadPoolExecutor(16) as pool:
                 unary = channel.unary_unary("/test.Echo/Unary")
@@ -85,22 +88,22 @@ def test_an_answer_that_is_much_larger_than_what_may_wait(method: str, units: in
     def session(port: int) -> None:
         options = [("grpc.max_receive_message_length", -1)]
         with grpc.insecure_channel(f"127.0.0.1:{port}", options=options) as channel:
-            large = channel.unary_unary(path).future(order, timeout=30, compression=grpc.Compression.Gzip)
+            large = channel.unary_unary(path).future(order, timeout=DEADLINE_S, compression=grpc.Compression.Gzip)
             small = channel.unary_unary("/test.Echo/Unary")
             while not large.done():
-                assert small(b"beside it", timeout=30) == b"beside it"
+                assert small(b"beside it", timeout=DEADLINE_S) == b"beside it"
             assert len(large.result()) == size
-            assert len(channel.unary_unary("/test.Echo/Pieces")(b"3", timeout=30)) == 30_000
+            assert len(channel.unary_unary("/test.Echo/Pieces")(b"3", timeout=DEADLINE_S)) == 30_000
 
     async def main() -> None:
         async with serving(EchoService().table) as (server, _, port):
             assert size > 4 * server.limits.max_queued_bytes
             await asyncio.to_thread(session, port)
             channel = Channel("127.0.0.1", port)
-            assert len(await channel.unary(path, order, timeout=30)) == size
+            assert len(await channel.unary(path, order, timeout=DEADLINE_S)) == size
             await channel.close()
 
-    run(main(), seconds=90)
+    run(main())
 
 
 def test_the_asyncio_client() -> None:
@@ -112,8 +115,8 @@ def test_the_asyncio_client() -> None:
             async with grpc.aio.insecure_channel(address, options=OPTIONS) as channel:
                 unary = channel.unary_unary("/test.Echo/Unary")
                 bodies = [b"%d" % i for i in range(300)]
-                assert await asyncio.gather(*[unary(b, timeout=20) for b in bodies]) == bodies
-                bidi = channel.stream_stream("/test.Echo/Bidi")(timeout=20)
+                assert await asyncio.gather(*[unary(b, timeout=DEADLINE_S) for b in bodies]) == bodies
+                bidi = channel.stream_stream("/test.Echo/Bidi")(timeout=DEADLINE_S)
                 for body in (b"", b"x", bytes(300_000)):
                     await bidi.write(body)
                     assert await bidi.read() == body
@@ -123,12 +126,12 @@ def test_the_asyncio_client() -> None:
                 hanging = channel.stream_stream("/test.Echo/HangStream")()
                 assert ("early", "yes") in [tuple(m) for m in await hanging.initial_metadata()]
                 hanging.cancel()
-                await until(lambda: service.cancelled == ["hang_stream"])
-                crash = channel.unary_stream("/test.Echo/CrashStream")(b"", timeout=20)
+                await wait_until_async(lambda: service.cancelled == ["hang_stream"])
+                crash = channel.unary_stream("/test.Echo/CrashStream")(b"", timeout=DEADLINE_S)
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     _ = [m async for m in crash]
                 assert caught.value.code() is grpc.StatusCode.INTERNAL
-                flood = channel.stream_stream("/test.Echo/Flood")(timeout=20)
+                flood = channel.stream_stream("/test.Echo/Flood")(timeout=DEADLINE_S)
                 for _ in range(3000):  # through many windows
                     assert len(await flood.read()) == 1000
                 flood.cancel()
@@ -187,12 +190,12 @@ def test_our_client_on_their_server() -> None:
         async with grpcio_server() as (_, port):
             channel = Channel("127.0.0.1", port)
             for size in (0, 1, 16_379, 16_380, 100_000, 10_000_000):
-                assert await channel.unary("/test.Echo/Unary", bytes(size), timeout=20) == bytes(size)
+                assert await channel.unary("/test.Echo/Unary", bytes(size), timeout=DEADLINE_S) == bytes(size)
             bodies = [b"%d" % i for i in range(200)]
-            replies = await asyncio.gather(*[channel.unary("/test.Echo/Unary", b, timeout=20) for b in bodies])
+            replies = await asyncio.gather(*[channel.unary("/test.Echo/Unary", b, timeout=DEADLINE_S) for b in bodies])
             assert replies == bodies
             sent = [("key", "value"), ("raw-bin", b"\x00\x01\xff")]
-            reply = await channel.unary("/test.Echo/Metadata", b"", timeout=20, metadata=sent)
+            reply = await channel.unary("/test.Echo/Metadata", b"", timeout=DEADLINE_S, metadata=sent)
             assert reply == repr(sorted(sent)).encode()
             for path, timeout, code, executed in (
                 ("/test.Echo/Fail", 20, StatusCode.FAILED_PRECONDITION, Execution.ANSWERED),
@@ -204,7 +207,7 @@ def test_our_client_on_their_server() -> None:
                 assert caught.value.code is code
                 # Both sides watch the deadline; whose answer comes first decides what is known.
                 assert caught.value.executed in ((executed,) if executed else (Execution.UNKNOWN, Execution.ANSWERED))
-            async with channel.stream("/test.Echo/Bidi", timeout=20) as call:
+            async with channel.stream("/test.Echo/Bidi", timeout=DEADLINE_S) as call:
                 for size in (0, 5, 200_000):
                     await call.send(bytes(size))
                     assert await call.__anext__() == bytes(size)
@@ -248,7 +251,7 @@ def test_keepalive_of_their_client() -> None:
                     await channel.unary_unary("/test.Echo/Hang")(b"", timeout=2.0)
                 assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
                 await asyncio.sleep(1.0)
-                assert await channel.unary_unary("/test.Echo/Unary")(b"x", timeout=10) == b"x"
+                assert await channel.unary_unary("/test.Echo/Unary")(b"x", timeout=DEADLINE_S) == b"x"
             assert server.counters.connections == 1
 
     run(main())
@@ -258,9 +261,9 @@ def test_their_server_dies_during_a_call() -> None:
     async def main() -> None:
         async with grpcio_server() as (server, port):
             channel = Channel("127.0.0.1", port)
-            await channel.unary("/test.Echo/Unary", b"", timeout=20)
-            call = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=20))
-            await until(lambda: server.echo.hanging == 1)
+            await channel.unary("/test.Echo/Unary", b"", timeout=DEADLINE_S)
+            call = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=DEADLINE_S))
+            await wait_until_async(lambda: server.echo.hanging == 1)
             await server.stop(0)
             with pytest.raises(RpcError) as caught:
                 await call

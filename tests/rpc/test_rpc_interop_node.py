@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 from node_packages import SOURCE, install
-from rpc_harness import EchoService, run, serving, until
+from rpc_harness import EchoService, run, serving
+
+from support.wait import DEADLINE_S, wait_until_async
 
 CHECKS = 10
-_RUN_S = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +28,7 @@ async def drive(client: Path, port: int) -> list[dict[str, str]]:
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        async with asyncio.timeout(_RUN_S):
+        async with asyncio.timeout(DEADLINE_S):
             output, errors = await process.communicate()
     finally:
         if process.returncode is None:
@@ -45,10 +46,12 @@ def test_all_kinds_of_calls(client: Path) -> None:
             passed = await drive(client, port)
             assert len(passed) == 3 * CHECKS
             assert {line["compression"] for line in passed} == {"plain", "gzip", "deflate"}
-            await until(lambda: service.cancelled.count("hang") == service.cancelled.count("hang_stream") == 3)
-            await until(lambda: not server.connections and not server._tasks)
+            await wait_until_async(
+                lambda: service.cancelled.count("hang") == service.cancelled.count("hang_stream") == 3
+            )
+            await wait_until_async(lambda: not server.connections and not server._tasks)
 
-    run(main(), seconds=_RUN_S + 10)
+    run(main())
 
 
 def test_the_lock_file_names_no_host() -> None:

@@ -17,6 +17,7 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable
+from support.wait import DEADLINE_S
 
 
 async def tool(*argv: str, env: dict[str, str] | None = None) -> str:
@@ -35,7 +36,7 @@ def h2_session(port: int) -> dict[int, dict]:
     connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
     connection.initiate_connection()
     streams: dict[int, dict] = {}
-    with socket.create_connection(("127.0.0.1", port), timeout=10) as sock:
+    with socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S) as sock:
         for path, body in (("Unary", b"a"), ("Unary", bytes(60_000)), ("Fail", b""), ("Missing", b"")):
             stream = connection.get_next_available_stream_id()
             streams[stream] = {"data": b"", "headers": {}, "ended": False}
@@ -103,7 +104,7 @@ def test_h2load(in_flight: int, tmp_path) -> None:
         assert re.search(r"5000 succeeded, 0 failed, 0 errored", output), output
         assert counted == 5000
 
-    run(main(), seconds=60)
+    run(main())
 
 
 def test_curl(tmp_path) -> None:

@@ -21,6 +21,7 @@ from plasmacloud.rpc.server.health import HealthService, ServingStatus
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
+from support.wait import DEADLINE_S
 
 CHECK = "/grpc.health.v1.Health/Check"
 
@@ -49,8 +50,8 @@ def only_authority(pki: Path) -> ClientTls:
 async def ask(port: int, tls: ClientTls | None) -> bytes:
     channel = Channel("127.0.0.1", port, tls=tls)
     try:
-        await channel.connect(5.0)
-        return await channel.unary(CHECK, b"", timeout=5.0)
+        await channel.connect(DEADLINE_S)
+        return await channel.unary(CHECK, b"", timeout=DEADLINE_S)
     finally:
         await channel.close()
 
@@ -279,7 +280,7 @@ def test_curl_agrees_on_http2(pki: Path) -> None:
                 [*argv, f"https://127.0.0.1:{port}{CHECK}"],
                 input=b"\0\0\0\0\0",
                 capture_output=True,
-                timeout=20,
+                timeout=DEADLINE_S,
             )
         finally:
             await server.close(1.0)

@@ -1,10 +1,9 @@
 """`plasma sim vms`: the real decisions keep their promises, and each mutant is found."""
 
 import pytest
-from click.testing import CliRunner
 
-from plasmacloud.cli.main import cli
 from plasmacloud.sim.vms.walks import MUTANTS, walks
+from support.cli import invoke
 
 FIRST_SEED = {
     "adds-a-replica-during-a-grant": 2668,
@@ -16,12 +15,12 @@ FIRST_SEED = {
 
 
 def test_all_promises_hold_and_a_seed_is_the_same_run_again():
-    assert CliRunner().invoke(cli, ["sim", "vms", "--seeds", "90..130"]).exit_code == 0
+    assert invoke("sim", "vms", "--seeds", "90..130").exit_code == 0
     assert [*walks(7)] == [*walks(7)] != [*walks(8)]
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_found(mutant):
-    done = CliRunner().invoke(cli, ["sim", "vms", "--seeds", f"{FIRST_SEED.get(mutant, 1)}..20000", "--mutant", mutant])
+    done = invoke("sim", "vms", "--seeds", f"{FIRST_SEED.get(mutant, 1)}..20000", "--mutant", mutant)
     assert (done.exit_code, f"--mutant {mutant}" in done.stderr) == (1, True)

@@ -20,6 +20,7 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.storage.state import MAX_KEY_BYTES, CorruptState, StateStore
 from plasmacloud.storage.wal_errors import DiskFull, WriteFailed, WrongIdentity
 from plasmacloud.storage.wal_format import Identity
+from support.wait import DEADLINE_S
 
 SMALL_MAP_BYTES = 1 << 20
 
@@ -158,7 +159,7 @@ def test_after_kill_9_the_store_equals_one_checkpoint_not_older_than_the_last_ac
         for line in process.stdout:
             if line.endswith(b"\n"):
                 acknowledged = int(line)
-        process.wait(30)
+        process.wait(DEADLINE_S)
         process.stdout.close()
         store = StateStore.open(tmp_path, map_bytes=SMALL_MAP_BYTES)
         found = int(store.meta("applied") or b"0")
@@ -261,7 +262,11 @@ print("done")
 def test_a_full_disk_refuses_the_checkpoint_and_the_next_one_succeeds(tmp_path: Path) -> None:
     assert resource.getrlimit(resource.RLIMIT_FSIZE)[1] == resource.RLIM_INFINITY
     done = subprocess.run(
-        [sys.executable, "-c", LIMITED_SPACE, str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", LIMITED_SPACE, str(tmp_path)],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert done.stdout.splitlines()[-1:] == ["done"], done.stderr
     assert done.stdout.startswith("full")
@@ -276,7 +281,7 @@ def test_little_address_space_is_enough(tmp_path: Path) -> None:
         "store.commit([(b'k', b'v')], [], {}); print(store.get(b'k'))\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", program, str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", program, str(tmp_path)], capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
     assert done.stdout == "b'v'\n", done.stderr
 

@@ -17,11 +17,12 @@ from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DirectoryInUse, InvalidAppend, WriteFailed, WrongIdentity
 from plasmacloud.storage.wal_format import Identity, LogMark
 from plasmacloud.storage.wal_pool import SegmentPool
+from support.wait import DEADLINE_S
 
 
 def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             await main()
 
     asyncio.run(bounded())
@@ -187,7 +188,7 @@ def test_everything_queued_during_a_sync_becomes_one_group() -> None:
         def fault(operation: str, path: Path) -> None:
             if operation == "fdatasync":
                 syncing.set()
-                assert release.wait(10)
+                assert release.wait(DEADLINE_S)
 
         disk.fault = fault
         groups = wal.metrics.groups
@@ -212,7 +213,9 @@ def test_cutting_the_log_while_older_writes_are_under_way() -> None:
         disk = FaultDisk()
         wal = open_wal(disk, window_bytes=0)
         gate = threading.Semaphore(0)
-        disk.fault = lambda operation, path: None if operation != "fdatasync" else _must(gate.acquire(timeout=10))
+        disk.fault = lambda operation, path: (
+            None if operation != "fdatasync" else _must(gate.acquire(timeout=DEADLINE_S))
+        )
         wal.append(None, entries(1, 5, 1))
         wal.append(None, entries(6, 10, 1))
         wal.append(None, entries(8, 12, 2))  # cuts the second
@@ -374,7 +377,7 @@ def test_close_gives_up_after_its_deadline_and_keeps_the_directory_locked() -> N
         wal.append(None, [entry(1)])
         await durable(wal)
         release = threading.Event()
-        disk.fault = lambda operation, path: _must(operation != "fdatasync" or release.wait(10))
+        disk.fault = lambda operation, path: _must(operation != "fdatasync" or release.wait(DEADLINE_S))
         wal.append(None, [entry(2)])
         with pytest.raises(WriteFailed, match=r"within 0\.01 s"):
             wal.close(timeout_s=0.01)

@@ -11,11 +11,12 @@ from log_model import DIRECTORY, IDENTITY, contents, entries, entry, open_wal
 from plasmacloud.storage.entry import HardState
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import InvalidAppend, WriteFailed
+from support.wait import DEADLINE_S
 
 
 def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             await main()
 
     asyncio.run(bounded())

@@ -12,6 +12,7 @@ from log_model import ALL, IDENTITY
 from plasmacloud.storage.disk import OsDisk
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DirectoryInUse
+from support.wait import DEADLINE_S
 
 PRELUDE = """
 import asyncio, os, resource, signal, sys
@@ -71,7 +72,7 @@ def start(program: str, directory: Path) -> subprocess.Popen[str]:
 
 def test_a_file_size_limit_is_a_full_disk_and_the_log_goes_on_when_it_is_lifted(tmp_path: Path) -> None:
     process = start(APPEND_BEYOND_THE_LIMIT, tmp_path)
-    lines = process.communicate(timeout=60)[0].splitlines()
+    lines = process.communicate(timeout=DEADLINE_S)[0].splitlines()
     assert (process.returncode, lines) == (0, ["ack 1", "waits NoSegment", "ack 2"])
     wal = Wal.open(tmp_path, identity=IDENTITY, segment_bytes=65536)
     assert [len(e.data) for e in wal.entries(1, wal.last_index() + 1, ALL)] == [5, 200_000]
@@ -91,7 +92,7 @@ def test_acknowledged_entries_survive_kill_9_again_and_again(tmp_path: Path) -> 
         for line in process.stdout:
             if line.endswith("\n"):
                 acknowledged = int(line.split()[1])
-        assert process.wait(30) == -signal.SIGKILL
+        assert process.wait(DEADLINE_S) == -signal.SIGKILL
         process.stdout.close()
     wal = Wal.open(tmp_path, identity=IDENTITY, segment_bytes=65536)
     assert wal.last_index() >= acknowledged > 1000
@@ -108,7 +109,7 @@ def test_a_directory_held_by_a_living_process_is_refused_and_free_after_its_deat
     with pytest.raises(DirectoryInUse, match=f"process {process.pid}"):
         Wal.open(tmp_path, identity=IDENTITY, segment_bytes=65536)
     os.kill(process.pid, signal.SIGKILL)
-    process.communicate(timeout=30)
+    process.communicate(timeout=DEADLINE_S)
     Wal.open(tmp_path, identity=IDENTITY, segment_bytes=65536).close()
 
 

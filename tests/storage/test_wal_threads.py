@@ -17,11 +17,12 @@ from plasmacloud.storage import wal_flusher, wal_pool
 from plasmacloud.storage.entry import Entry, HardState
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DiskFull, WriteFailed
+from support.wait import DEADLINE_S, wait_until_async
 
 
 def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             await main()
 
     asyncio.run(bounded())
@@ -63,7 +64,7 @@ def test_a_failure_is_fatal_once_and_nothing_is_acknowledged_afterwards(operatio
         def fault(name: str, path: Path) -> None:
             if name == operation:
                 started.set()
-                assert release.wait(10)
+                assert release.wait(DEADLINE_S)
                 disk.fault = lambda name, path: None  # a second try would succeed: there must be none
                 raise OSError(5, "Input/output error")
 
@@ -122,7 +123,7 @@ def test_what_is_larger_than_a_segment_waits_for_space_too(monkeypatch: pytest.M
         listener = Listener(wal)
         acknowledged: list[int] = []
         wal.append(None, [entry(1)], lambda: acknowledged.append(1))
-        await until(lambda: acknowledged == [1])
+        await wait_until_async(lambda: acknowledged == [1])
         disk.free_bytes = 5000  # a segment has room
         wal.append(None, [entry(2, data=bytes(6000))], lambda: acknowledged.append(2))
         wal.append(None, [entry(3)], lambda: acknowledged.append(3))
@@ -130,17 +131,12 @@ def test_what_is_larger_than_a_segment_waits_for_space_too(monkeypatch: pytest.M
         assert isinstance(wal.space_problem, DiskFull)
         assert not wal.has_space_for(0)
         disk.free_bytes = 20_000
-        await until(lambda: acknowledged == [1, 2, 3])
+        await wait_until_async(lambda: acknowledged == [1, 2, 3])
         assert (wal.space_problem, listener.space[-1], listener.fatal) == (None, None, [])
         wal.close()
         assert recovered_contents(disk).last_index == 3
 
     run(main)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():
-        await asyncio.sleep(0.001)
 
 
 def fill_up(wal: Wal, acknowledged: list[int], last: int) -> int:
@@ -166,7 +162,7 @@ def test_a_full_disk_warns_and_what_finds_no_place_waits_for_it(monkeypatch: pyt
         assert isinstance(listener.space[0], DiskFull)
         assert isinstance(wal.space_problem, DiskFull)
         last = fill_up(wal, acknowledged, 1)
-        await until(lambda: acknowledged[-1:] == [last])  # reserved space was left in the segment
+        await wait_until_async(lambda: acknowledged[-1:] == [last])  # reserved space was left in the segment
         assert last > 2
         for index in range(last + 1, last + 5):
             wal.append(HardState(1, 0, index - 1), [entry(index, data=bytes(900))], partial(acknowledged.append, index))
@@ -174,7 +170,7 @@ def test_a_full_disk_warns_and_what_finds_no_place_waits_for_it(monkeypatch: pyt
         await asyncio.sleep(0.1)
         assert last <= acknowledged[-1] < last + 4
         disk.free_bytes = 20_000  # the operator makes room
-        await until(lambda: acknowledged[-1:] == [last + 4])
+        await wait_until_async(lambda: acknowledged[-1:] == [last + 4])
         await listener.until(lambda: listener.space[-1] is None)
         assert (wal.space_problem, wal.has_space_for(1 << 30)) == (None, True)
         assert acknowledged == list(range(1, last + 5))
@@ -200,7 +196,7 @@ def test_a_log_that_waits_for_space_can_be_closed(monkeypatch: pytest.MonkeyPatc
         last = fill_up(wal, acknowledged, 1)
         for index in range(last + 1, last + 5):
             wal.append(None, [entry(index, data=bytes(900))], partial(acknowledged.append, index))
-        await until(lambda: last in acknowledged)
+        await wait_until_async(lambda: last in acknowledged)
         wal.close()
         assert listener.fatal == []
         disk.free_bytes = None
@@ -222,7 +218,7 @@ def test_segments_stay_until_the_mark_that_lets_them_go_is_durable() -> None:
         def fault(name: str, path: Path) -> None:
             if name == "fdatasync":
                 syncing.set()
-                assert release.wait(10)
+                assert release.wait(DEADLINE_S)
 
         disk.fault = fault
         wal.mark(40, 1, b"c")

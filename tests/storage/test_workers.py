@@ -17,11 +17,12 @@ from plasmacloud.storage.entry import HardState
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DiskFull, WriteFailed
 from plasmacloud.storage.workers import Report, ThreadWorker
+from support.wait import DEADLINE_S
 
 
 def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             await main()
 
     asyncio.run(bounded())
@@ -40,7 +41,8 @@ async def fill(wal: Wal, last: int, acknowledged: list[int]) -> None:
             await asyncio.sleep(0)
 
 
-async def until(condition: Callable[[], bool]) -> None:
+async def spin_until(condition: Callable[[], bool]) -> None:
+    """Check after every turn of the event loop, because the state may last for only a few turns."""
     while not condition():
         await asyncio.sleep(0)
 
@@ -53,7 +55,7 @@ def test_on_the_loop_everything_is_written_in_order_and_no_thread_is_started(see
         wal = open_on_the_loop(disk, seed)
         await fill(wal, 200, acknowledged)
         assert len(acknowledged) < 200, "nothing was waited for"
-        await until(lambda: len(acknowledged) == 200)
+        await spin_until(lambda: len(acknowledged) == 200)
         assert acknowledged == list(range(1, 201))
         assert wal.metrics.groups < 200, "what gathers while a group is written is the next group"
         assert recovered_contents(disk.power_loss(lambda: False)) == contents(wal)
@@ -83,7 +85,7 @@ def test_on_the_loop_the_first_failure_is_the_last_write_too() -> None:
         wal = open_on_the_loop(disk)
         wal.on_fatal = fatal.append
         await fill(wal, 3, acknowledged)
-        await until(lambda: len(acknowledged) == 3)
+        await spin_until(lambda: len(acknowledged) == 3)
 
         def fail_once(name: str, path: Path) -> None:
             if name == "fdatasync":
@@ -93,7 +95,7 @@ def test_on_the_loop_the_first_failure_is_the_last_write_too() -> None:
         disk.fault = fail_once
         for i in range(4, 20):
             wal.append(None, [entry(i)], lambda i=i: acknowledged.append(i))  # type: ignore[misc]
-        await until(lambda: bool(fatal))
+        await spin_until(lambda: bool(fatal))
         syncs = wal.metrics.syncs
         with pytest.raises(WriteFailed, match="Input/output"):
             wal.append(None, [entry(20)])
@@ -112,10 +114,10 @@ def test_on_the_loop_a_full_disk_is_told_and_tried_again(monkeypatch: pytest.Mon
         wal.on_space = space.append
         disk.free_bytes = 100
         wal.append(None, [entry(1)])
-        await until(lambda: bool(space))
+        await spin_until(lambda: bool(space))
         assert isinstance(space[0], DiskFull)
         disk.free_bytes = 10_000
-        await until(lambda: len(space) == 2)
+        await spin_until(lambda: len(space) == 2)
         assert space[1] is None
         wal.close()
 
@@ -131,20 +133,20 @@ def test_a_thread_does_a_piece_for_every_wake_that_comes_too_late_for_the_last()
         if not piece:
             return None
         begun.set()
-        assert go_on.wait(10)
+        assert go_on.wait(DEADLINE_S)
         done.append(piece)
         return reported.release
 
     worker = ThreadWorker("test", work)
     todo.append(1)
     worker.wake()
-    assert begun.wait(10)
+    assert begun.wait(DEADLINE_S)
     todo.extend([2, 3])
     worker.wake()
     worker.wake()
     go_on.set()
-    assert reported.acquire(timeout=10)
-    assert reported.acquire(timeout=10)
+    assert reported.acquire(timeout=DEADLINE_S)
+    assert reported.acquire(timeout=DEADLINE_S)
     assert done == [[1], [2, 3]]
     todo.append(4)  # nobody is woken for it: the end finds it
     assert worker.stop(10)
@@ -165,5 +167,5 @@ def test_a_thread_tries_again_after_the_time_that_its_report_has_named() -> None
 
     worker = ThreadWorker("test", work)
     worker.wake()
-    assert enough.wait(10)
+    assert enough.wait(DEADLINE_S)
     assert worker.stop(10)

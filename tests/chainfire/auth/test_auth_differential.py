@@ -15,7 +15,6 @@ from typing import Any
 
 import grpc
 import pytest
-from chainfire_cluster import running_cluster
 from etcd_server import running_etcd
 from google.protobuf.message import Message
 
@@ -28,6 +27,8 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 USERS = ["root", "ann", "bob"]
 ROLES = ["root", "clerk", "boss"]
@@ -67,7 +68,7 @@ class Server:
         method: Callable[..., bytes] = self._channel.unary_unary(f"/etcdserverpb.{path}")
         metadata = [("token", self._tokens[name])] if name in self._tokens else []
         try:
-            body = method(request.SerializeToString(), timeout=30, metadata=metadata, wait_for_ready=True)
+            body = method(request.SerializeToString(), timeout=DEADLINE_S, metadata=metadata, wait_for_ready=True)
         except grpc.RpcError as error:
             if "invalid auth token" in error.details():
                 del self._tokens[name]
@@ -170,7 +171,7 @@ def test_every_answer_about_users_is_etcds(tmp_path: Path) -> None:
     seen: Counter[str] = Counter()
     with (
         running_etcd(tmp_path, "--bcrypt-cost=4") as etcd,
-        running_cluster(tmp_path, 1, ["--bcrypt-cost", "4"]) as cluster,
+        ChainFire(tmp_path, flags=["--bcrypt-cost", "4"]) as cluster,
     ):
         servers = Server(cluster.endpoints[0]), Server(etcd.address)
         requests = Requests(1)

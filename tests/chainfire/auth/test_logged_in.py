@@ -5,18 +5,18 @@ import http.client
 import json
 import ssl
 from base64 import b64encode
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
 import pytest
-from chainfire_cluster import DEADLINE_S, Cluster, wait_until
 
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Access, Client, RequestRefused, StatusCode, SyncClient
 from plasmacloud.rpc.proto import rpc_pb2
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 ROOT = ("root", "rootpw")
 
@@ -26,20 +26,14 @@ def make_root(client: SyncClient, password: str | None = ROOT[1]) -> None:
     client.auth.user_grant_role("root", "root")
 
 
-@contextmanager
-def one_member(directory: Path, *extra: str, tls: ClientTls | None = None) -> Iterator[Cluster]:
-    cluster = Cluster(directory, 1, ["--bcrypt-cost", "4", *extra], tls=tls)
-    try:
-        cluster.start()
-        yield cluster
-    finally:
-        cluster.stop()
+def one_member(directory: Path, *flags: str, tls: ClientTls | None = None) -> ChainFire:
+    return ChainFire(directory, flags=["--bcrypt-cost", "4", *flags], tls=tls)
 
 
 def test_a_client_stays_logged_in_when_users_begin_and_tokens_end(tmp_path: Path) -> None:
     """Its watch and its lease, too: users are switched on under it, and then the member forgets its token."""
 
-    async def main(cluster: Cluster) -> None:
+    async def main(cluster: ChainFire) -> None:
         async with (
             Client(cluster.endpoints, timeout=DEADLINE_S, user=ROOT) as client,
             client.lease(60, renew_every_s=0.1) as lease,
@@ -56,8 +50,7 @@ def test_a_client_stays_logged_in_when_users_begin_and_tokens_end(tmp_path: Path
                 await asyncio.to_thread(cluster.kill, cluster.nodes[0])
                 await asyncio.to_thread(cluster.start, cluster.nodes[0])
             renewed = lease.valid_until()
-            while lease.valid_until() == renewed:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: lease.valid_until() != renewed)
             assert not lease.lost.is_set()
             await client.auth.disable()
             await client.put("a", "3", lease=lease.id)
@@ -69,7 +62,7 @@ def test_a_client_stays_logged_in_when_users_begin_and_tokens_end(tmp_path: Path
 
 def test_a_wrong_password_is_said_at_once(tmp_path: Path) -> None:
     with one_member(tmp_path) as cluster:
-        with SyncClient(cluster.endpoints) as client:
+        with cluster.client() as client:
             with pytest.raises(RequestRefused, match="not enabled"):
                 client.authenticate("root", "x")
             make_root(client)
@@ -78,7 +71,7 @@ def test_a_wrong_password_is_said_at_once(tmp_path: Path) -> None:
                 client.get("a")
             assert "--user" in str(nobody.value.hint)
         for name, password in (("root", "wrong"), ("none", "x"), ("root", "")):
-            with SyncClient(cluster.endpoints, user=(name, password)) as client:
+            with SyncClient(cluster.endpoints, user=(name, password), timeout=DEADLINE_S) as client:
                 with pytest.raises(RequestRefused, match="invalid user ID or password"):
                     client.get("a")
                 with pytest.raises(RequestRefused, match="invalid user ID or password"):
@@ -89,19 +82,24 @@ def test_signed_tokens_outlive_the_member_and_end_with_a_change_of_users(tmp_pat
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 64)
     with one_member(tmp_path, "--auth-token", f"jwt,priv-key={secret},sign-method=HS256") as cluster:
-        with SyncClient(cluster.endpoints) as client:
+        with cluster.client() as client:
             make_root(client)
             client.auth.enable()
         with grpc.insecure_channel(cluster.endpoints[0]) as channel:
             log_in = rpc_pb2.AuthenticateRequest(name="root", password="rootpw").SerializeToString()
-            asked = channel.unary_unary("/etcdserverpb.Auth/Authenticate")(log_in, timeout=20)
+            asked = channel.unary_unary("/etcdserverpb.Auth/Authenticate")(log_in, timeout=DEADLINE_S)
             token = rpc_pb2.AuthenticateResponse.FromString(asked).token
 
             def read() -> str:
                 request = rpc_pb2.RangeRequest(key=b"a").SerializeToString()
                 try:
                     call = channel.unary_unary("/etcdserverpb.KV/Range")
-                    call(request, timeout=20, metadata=[("authorization", f"Bearer {token}")], wait_for_ready=True)
+                    call(
+                        request,
+                        timeout=DEADLINE_S,
+                        metadata=[("authorization", f"Bearer {token}")],
+                        wait_for_ready=True,
+                    )
                 except grpc.RpcError as error:
                     return f"{error.code().name} {error.details()}"
                 return ""
@@ -109,9 +107,9 @@ def test_signed_tokens_outlive_the_member_and_end_with_a_change_of_users(tmp_pat
             assert read() == ""
             cluster.kill(cluster.nodes[0])
             cluster.start(cluster.nodes[0])
-            assert wait_until("an answer", lambda: None if "UNAVAILABLE" in read() else "answered")
+            assert wait_until(lambda: None if "UNAVAILABLE" in read() else "answered", "an answer")
             assert read() == ""
-            with SyncClient(cluster.endpoints, user=ROOT) as client:
+            with SyncClient(cluster.endpoints, user=ROOT, timeout=DEADLINE_S) as client:
                 for number in range(3):
                     client.auth.role_add(f"role{number}")
                     client.put("a", "1")
@@ -131,7 +129,7 @@ def test_the_common_name_of_a_certificate_is_a_user(tmp_path: Path) -> None:
     def over_json(name: str, path: str, body: object) -> tuple[int, bytes]:
         context = ssl.create_default_context(cafile=str(pki / "ca.crt"))
         context.load_cert_chain(pki / f"{name}.crt", pki / f"{name}.key")
-        connection = http.client.HTTPSConnection(cluster.endpoints[0], context=context, timeout=20)
+        connection = http.client.HTTPSConnection(cluster.endpoints[0], context=context, timeout=DEADLINE_S)
         connection.request("POST", f"/v3/{path}", json.dumps(body))
         answer = connection.getresponse()
         said = answer.status, answer.readline()

@@ -6,20 +6,20 @@ from contextlib import suppress
 
 import grpc
 import pytest
-from chainfire_cluster import Cluster, running_cluster
 
 from plasmacloud.client import Access, Client, OutcomeUnknown, RequestRefused, StatusCode, SyncClient
 from plasmacloud.rpc.proto import rpc_pb2
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until_async
 
 ROOT, ANN = ("root", "rootpw"), ("ann", "annpw")
-DEADLINE_S = 60.0
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
     """Three members with users: root, and ann who may write what begins with ``ann/``."""
-    with running_cluster(tmp_path_factory.mktemp("users"), extra=["--bcrypt-cost", "4"]) as running:
-        with SyncClient(running.endpoints, timeout=20.0) as client:
+    with ChainFire(tmp_path_factory.mktemp("users"), members=3, flags=["--bcrypt-cost", "4"]) as running:
+        with SyncClient(running.endpoints, timeout=DEADLINE_S) as client:
             client.auth.user_add(*ROOT)
             client.auth.user_grant_role("root", "root")
             client.auth.user_add(*ANN)
@@ -30,24 +30,29 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def test_a_token_is_good_at_every_member_at_once(cluster: Cluster) -> None:
+def test_a_token_is_good_at_every_member_at_once(cluster: ChainFire) -> None:
     channels = [grpc.insecure_channel(endpoint) for endpoint in cluster.endpoints]
     log_in = rpc_pb2.AuthenticateRequest(name="ann", password="annpw").SerializeToString()
     put = rpc_pb2.PutRequest(key=b"ann/token", value=b"1").SerializeToString()
     read = rpc_pb2.RangeRequest(key=b"ann/token", serializable=True).SerializeToString()
     for number in range(30):
         asked = channels[number % 3].unary_unary("/etcdserverpb.Auth/Authenticate")
-        token = rpc_pb2.AuthenticateResponse.FromString(asked(log_in, timeout=20)).token
+        token = rpc_pb2.AuthenticateResponse.FromString(asked(log_in, timeout=DEADLINE_S)).token
         for channel in channels:
             for path, request in (("Range", read), ("Put", put)):
-                channel.unary_unary(f"/etcdserverpb.KV/{path}")(request, timeout=20, metadata=[("token", token)])
+                channel.unary_unary(f"/etcdserverpb.KV/{path}")(
+                    request, timeout=DEADLINE_S, metadata=[("token", token)]
+                )
     for channel in channels:
         channel.close()
 
 
-def test_a_watch_ends_when_its_user_may_not_read_any_more(cluster: Cluster) -> None:
+def test_a_watch_ends_when_its_user_may_not_read_any_more(cluster: ChainFire) -> None:
     async def main() -> None:
-        async with Client(cluster.endpoints, user=ROOT) as root, Client(cluster.endpoints, user=ANN) as ann:
+        async with (
+            Client(cluster.endpoints, user=ROOT, timeout=DEADLINE_S) as root,
+            Client(cluster.endpoints, user=ANN, timeout=DEADLINE_S) as ann,
+        ):
             await root.auth.role_add("guest")
             await root.auth.role_grant_permission("guest", Access.READ, "shared")
             await root.auth.user_grant_role("ann", "guest")
@@ -109,11 +114,11 @@ async def change_users(client: Client) -> None:
             await client.auth.user_delete("eve")
 
 
-def test_users_change_while_leaders_die_and_nothing_is_lost(cluster: Cluster) -> None:
+def test_users_change_while_leaders_die_and_nothing_is_lost(cluster: ChainFire) -> None:
     async def main() -> None:
         async with (
-            Client(cluster.endpoints, timeout=30.0, user=ROOT) as root,
-            Client(cluster.endpoints, timeout=30.0, user=ANN) as ann,
+            Client(cluster.endpoints, timeout=DEADLINE_S, user=ROOT) as root,
+            Client(cluster.endpoints, timeout=DEADLINE_S, user=ANN) as ann,
         ):
             writer, seen = Writer(ann), list[int]()
             start = (await root.get("x")).header.revision + 1
@@ -129,8 +134,7 @@ def test_users_change_while_leaders_die_and_nothing_is_lost(cluster: Cluster) ->
                 leader = await asyncio.to_thread(cluster.leader)
                 done = len(writer.acknowledged)
                 await asyncio.to_thread(cluster.kill, leader)
-                while len(writer.acknowledged) < done + 50:
-                    await asyncio.sleep(0.01)
+                await wait_until_async(lambda done=done: len(writer.acknowledged) >= done + 50)
                 await asyncio.to_thread(cluster.start, leader)
             for task in tasks[:3]:
                 task.cancel()

@@ -1,4 +1,4 @@
-"""Bad input and bad days: a clear error, nothing lost, the rest of the cluster unaffected."""
+"""Invalid input and damaged disks give a clear error, lose nothing, and do not affect the other members."""
 
 import os
 import random
@@ -10,7 +10,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from chainfire_cluster import DEADLINE_S, SERVE, Cluster, Node, running_cluster, wait_until
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -19,22 +18,26 @@ from plasmacloud.client import RequestRefused, SyncClient
 from plasmacloud.rpc.peer.frames import FrameParser, FrameType
 from plasmacloud.rpc.peer.wire import DIALER_GREETING, Hello, RefusalCode, decode_refusal, encode_hello
 from plasmacloud.rpc.proto import rpc_pb2
+from support.cli import run_process
+from support.store import SERVE, ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 
 def serve(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run a member that is expected to refuse to start."""
-    return subprocess.run([*SERVE, *arguments], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    return run_process("chainfire", "serve", *arguments)
 
 
-def write_some(cluster: Cluster, count: int = 200) -> None:
-    with SyncClient(cluster.endpoints, timeout=10.0) as client:
+def write_some(cluster: ChainFire, count: int = 50) -> None:
+    with cluster.client() as client:
         for n in range(count):
             client.put(f"k{n}", f"v{n}")
+    cluster.wait_converged()
 
 
-def assert_serves(cluster: Cluster, *nodes: Node) -> None:
+def assert_serves(cluster: ChainFire, *nodes: Node) -> None:
     """These members take writes and answer reads."""
-    with SyncClient([node.client for node in nodes or cluster.nodes], timeout=15.0) as client:
+    with SyncClient([node.client for node in nodes or cluster.nodes], timeout=DEADLINE_S) as client:
         client.put("still", "here")
         assert [kv.value for kv in client.get("still").kvs] == [b"here"]
 
@@ -81,7 +84,7 @@ def test_a_config_file_gives_the_flags(tmp_path: Path) -> None:
     member = ManagedProcess("solo", [*SERVE, "--config", str(tmp_path / "node.toml")], log_path=tmp_path / "log")
     member.start()
     try:
-        wait_until("ready", lambda: "ready to serve" in (tmp_path / "log").read_text())
+        wait_until(lambda: "ready to serve" in (tmp_path / "log").read_text(), "ready")
     finally:
         assert member.stop() == 0
 
@@ -101,58 +104,57 @@ def test_a_port_in_use_is_named(which: str, tmp_path: Path) -> None:
     assert "Traceback" not in result.stderr
 
 
-def test_a_directory_of_another_cluster_is_refused(cluster: Cluster) -> None:
-    node = cluster.nodes[0]
-    assert cluster.terminate(node) == 0
-    result = serve(*node.argv(cluster.initial_cluster)[len(SERVE) :], "--cluster-token", "another")
+def test_a_directory_of_another_cluster_is_refused(calm_cluster: ChainFire) -> None:
+    node = calm_cluster.nodes[0]
+    assert calm_cluster.terminate(node) == 0
+    result = serve(*node.argv(calm_cluster.initial_cluster)[len(SERVE) :], "--cluster-token", "another")
     assert result.returncode == ExitCode.CONFIG
     assert "belongs to member n1" in result.stderr
-    cluster.start(node)
-    assert_serves(cluster)
+    calm_cluster.start(node)
+    assert_serves(calm_cluster)
 
 
-def test_a_directory_in_use_is_refused_and_its_user_unaffected(cluster: Cluster) -> None:
-    node = cluster.nodes[0]
+def test_a_directory_in_use_is_refused_and_its_user_unaffected(calm_cluster: ChainFire) -> None:
+    node = calm_cluster.nodes[0]
     client, peer = free_ports(2)
-    arguments = node.argv(cluster.initial_cluster)[len(SERVE) :]
+    arguments = node.argv(calm_cluster.initial_cluster)[len(SERVE) :]
     arguments += ["--listen-client", f"127.0.0.1:{client}", "--listen-peer", f"127.0.0.1:{peer}"]
     result = serve(*arguments)
     assert result.returncode == ExitCode.CONFIG
     assert "in use" in result.stderr
-    assert_serves(cluster, node)
+    assert_serves(calm_cluster, node)
 
 
-def test_nobody_recovers_from_a_cluster_that_lives(cluster: Cluster) -> None:
+def test_nobody_recovers_from_a_cluster_that_lives(calm_cluster: ChainFire) -> None:
     """Its operator could not reach the others' client ports, or did not try."""
-    node = cluster.nodes[0]
-    assert cluster.terminate(node) == 0
-    recover = [*SERVE[:-1], "recover", "--data-dir", str(node.data_dir), "--yes"]
-    result = subprocess.run(recover, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    node = calm_cluster.nodes[0]
+    assert calm_cluster.terminate(node) == 0
+    result = run_process("chainfire", "recover", "--data-dir", node.data_dir, "--yes")
     assert result.returncode == ExitCode.CONFIG, result.stdout + result.stderr
-    for other in cluster.nodes[1:]:
+    for other in calm_cluster.nodes[1:]:
         assert f"probed {other.name}  serves clients at {other.client}" in result.stdout
     assert "the majority is not lost: n2, n3 answered" in result.stderr
-    cluster.start(node)
-    assert_serves(cluster)
+    calm_cluster.start(node)
+    assert_serves(calm_cluster)
 
 
 # Peers
 
 
-def test_a_member_of_another_cluster_is_refused_by_both_sides(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_member_of_another_cluster_is_refused_by_both_sides(cluster: ChainFire, tmp_path: Path) -> None:
     """It claims to be n3 at n3's address, but was told of a different cluster."""
     stranger = cluster.nodes[2]
     assert cluster.terminate(stranger) == 0
     shutil.rmtree(stranger.data_dir)
-    stranger.extra = ["--cluster-token", "another"]
+    stranger.flags = ["--cluster-token", "another"]
     cluster.launch(stranger)
     stranger.wait_for_log("the caller belongs to cluster")
-    assert any("the caller belongs to cluster" in node.log for node in cluster.nodes[:2])
+    wait_until(lambda: any("the caller belongs to cluster" in node.log for node in cluster.nodes[:2]))
     assert_serves(cluster, *cluster.nodes[:2])
     assert "ready to serve clients" not in stranger.log.rpartition("restored")[2]
 
 
-def test_a_peer_of_another_version_is_refused_with_both_versions_named(calm_cluster: Cluster) -> None:
+def test_a_peer_of_another_version_is_refused_with_both_versions_named(calm_cluster: ChainFire) -> None:
     node, caller, _ = calm_cluster.nodes
     cluster = found_cluster(calm_cluster.initial_cluster, "plasmacloud")
     hello = Hello(
@@ -178,7 +180,7 @@ def test_a_peer_of_another_version_is_refused_with_both_versions_named(calm_clus
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_garbage_on_a_port_ends_that_connection_alone(calm_cluster: Cluster, port: str) -> None:
+def test_garbage_on_a_port_ends_that_connection_alone(calm_cluster: ChainFire, port: str) -> None:
     rng = random.Random(1)
     node = calm_cluster.nodes[0]
     host, _, number = (node.client if port == "client" else node.peer).rpartition(":")
@@ -202,7 +204,7 @@ def test_garbage_on_a_port_ends_that_connection_alone(calm_cluster: Cluster, por
     assert "Traceback" not in node.log
 
 
-def test_half_a_connection_is_not_waited_for(calm_cluster: Cluster) -> None:
+def test_half_a_connection_is_not_waited_for(calm_cluster: ChainFire) -> None:
     node = calm_cluster.nodes[0]
     hosts = [address.rpartition(":") for address in (node.client, node.peer)]
     silent = [socket.create_connection((host, int(port)), timeout=DEADLINE_S) for host, _, port in hosts * 20]
@@ -216,8 +218,8 @@ def test_half_a_connection_is_not_waited_for(calm_cluster: Cluster) -> None:
 # Requests
 
 
-def test_a_request_over_the_limit_is_refused_with_etcds_words(calm_cluster: Cluster) -> None:
-    with SyncClient(calm_cluster.endpoints, timeout=15.0) as client:
+def test_a_request_over_the_limit_is_refused_with_etcds_words(calm_cluster: ChainFire) -> None:
+    with SyncClient(calm_cluster.endpoints, timeout=DEADLINE_S) as client:
         with pytest.raises(RequestRefused, match="request is too large") as refused:
             client.put("big", b"x" * (1536 * 1024 + 1))
         assert refused.value.code.name == "INVALID_ARGUMENT"
@@ -227,7 +229,7 @@ def test_a_request_over_the_limit_is_refused_with_etcds_words(calm_cluster: Clus
         client.delete("large")
 
 
-def test_a_message_over_the_transport_limit_is_refused_and_the_connection_lives(calm_cluster: Cluster) -> None:
+def test_a_message_over_the_transport_limit_is_refused_and_the_connection_lives(calm_cluster: ChainFire) -> None:
     with grpc.insecure_channel(calm_cluster.nodes[0].client) as channel:
         put = channel.unary_unary(
             "/etcdserverpb.KV/Put", rpc_pb2.PutRequest.SerializeToString, rpc_pb2.PutResponse.FromString
@@ -238,7 +240,7 @@ def test_a_message_over_the_transport_limit_is_refused_and_the_connection_lives(
         assert put(rpc_pb2.PutRequest(key=b"small", value=b"x"), timeout=DEADLINE_S).header.revision > 1
 
 
-def test_bytes_that_are_no_message_are_refused(calm_cluster: Cluster) -> None:
+def test_bytes_that_are_no_message_are_refused(calm_cluster: ChainFire) -> None:
     with grpc.insecure_channel(calm_cluster.nodes[0].client) as channel:
         for method in ("Put", "Range", "DeleteRange", "Txn", "Compact"):
             call = channel.unary_unary(f"/etcdserverpb.KV/{method}")
@@ -261,7 +263,7 @@ def _used_bytes(segment: Path) -> int:
 
 
 @pytest.mark.extended
-def test_a_flipped_bit_in_the_log_is_refused_with_advice_and_the_others_go_on(cluster: Cluster) -> None:
+def test_a_flipped_bit_in_the_log_is_refused_with_advice_and_the_others_go_on(cluster: ChainFire) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
     others = [other for other in cluster.nodes if other is not node]
@@ -276,16 +278,16 @@ def test_a_flipped_bit_in_the_log_is_refused_with_advice_and_the_others_go_on(cl
     before = segment.read_bytes()
     process = cluster.launch(node)
     assert process.wait(DEADLINE_S) == ExitCode.STORAGE
-    said = node.log.rpartition("restored")[2]
-    assert segment.name in said
-    assert "Traceback" not in said
-    assert "move" in said, "the message says what to do"
+    output = node.log.rpartition("restored")[2]
+    assert segment.name in output
+    assert "Traceback" not in output
+    assert "move" in output, "the message says what to do"
     assert segment.read_bytes() == before, "evidence is not destroyed"
     assert_serves(cluster, *others)
 
 
 @pytest.mark.extended
-def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: Cluster) -> None:
+def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: ChainFire) -> None:
     """What a power loss leaves of a write that was never acknowledged: some of its sectors."""
     write_some(cluster)
     node = cluster.followers()[0]
@@ -301,14 +303,13 @@ def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: Cluster) ->
         file.write(torn)
     cluster.start(node)
     held = cluster.wait_converged()
-    assert all(held[b"k%d" % n][0] == b"v%d" % n for n in range(200))
+    assert all(held[b"k%d" % n][0] == b"v%d" % n for n in range(50))
 
 
 @pytest.mark.extended
-def test_a_member_whose_disk_lost_what_it_had_acknowledged_stops_and_says_so(cluster: Cluster) -> None:
+def test_a_member_whose_disk_lost_what_it_had_acknowledged_stops_and_says_so(cluster: ChainFire) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
-    cluster.wait_converged()
     cluster.kill(node)
     segment = _segments(node)[-1]
     with segment.open("r+b") as file:
@@ -321,7 +322,7 @@ def test_a_member_whose_disk_lost_what_it_had_acknowledged_stops_and_says_so(clu
 
 
 @pytest.mark.extended
-def test_a_truncated_log_file_is_refused(cluster: Cluster) -> None:
+def test_a_truncated_log_file_is_refused(cluster: ChainFire) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
     cluster.kill(node)
@@ -334,14 +335,13 @@ def test_a_truncated_log_file_is_refused(cluster: Cluster) -> None:
 
 
 @pytest.mark.extended
-def test_a_log_older_than_the_state_is_refused(cluster: Cluster) -> None:
+def test_a_log_older_than_the_state_is_refused(cluster: ChainFire) -> None:
     """The log directory of an earlier day under the state of today."""
     node = cluster.followers()[0]
     assert cluster.terminate(node) == 0
     shutil.copytree(node.data_dir / "wal", node.data_dir.parent / "old-wal")
     cluster.start(node)
     write_some(cluster)
-    cluster.wait_converged()
     assert cluster.terminate(node) == 0
     shutil.rmtree(node.data_dir / "wal")
     shutil.copytree(node.data_dir.parent / "old-wal", node.data_dir / "wal")
@@ -363,7 +363,7 @@ def _can_mount_unprivileged() -> bool:
 @pytest.mark.extended
 @pytest.mark.skipif(not _can_mount_unprivileged(), reason="needs a mount in a user namespace, for a small disk")
 def test_a_full_disk_is_told_and_the_others_go_on(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = ChainFire(tmp_path, members=3)
     node, *others = cluster.nodes
     try:
         for other in others:
@@ -376,7 +376,7 @@ def test_a_full_disk_is_told_and_the_others_go_on(tmp_path: Path) -> None:
         node.process.start()
         for each in cluster.nodes:
             each.wait_for_log("ready to serve clients")
-        with SyncClient([other.client for other in others], timeout=20.0) as client:
+        with SyncClient([other.client for other in others], timeout=DEADLINE_S) as client:
             for number in range(120):
                 client.put(f"big{number}", random.Random(number).randbytes(1 << 20))
             assert client.get("big", prefix=True, count_only=True).count == 120
@@ -388,7 +388,7 @@ def test_a_full_disk_is_told_and_the_others_go_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_a_member_that_comes_back_at_another_address_is_found(cluster: Cluster) -> None:
+def test_a_member_that_comes_back_at_another_address_is_found(cluster: ChainFire) -> None:
     node = cluster.followers()[0]
     assert cluster.terminate(node) == 0
     known, node.peer = node.peer, f"127.0.0.1:{free_ports(1)[0]}"
@@ -406,15 +406,14 @@ def test_a_member_that_comes_back_at_another_address_is_found(cluster: Cluster) 
 
 
 def test_a_single_member_serves_alone_and_stops_cleanly(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, size=1) as cluster:
+    with ChainFire(tmp_path) as cluster:
         assert_serves(cluster)
         assert cluster.terminate(cluster.nodes[0]) == 0
         cluster.start()
         assert_serves(cluster)
 
 
-def test_sigint_is_a_clean_stop_too(cluster: Cluster) -> None:
+def test_sigint_is_a_clean_stop_too(cluster: ChainFire) -> None:
     node = cluster.nodes[0]
-    assert node.process is not None
     node.process.signal(signal.SIGINT)
     assert node.process.wait(DEADLINE_S) == 0

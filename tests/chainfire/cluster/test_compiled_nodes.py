@@ -10,11 +10,12 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import Cluster
 
 import plasmacloud
 from plasmacloud.base.compiled import VARIABLE, find_binaries
 from plasmacloud.client import SyncClient, Txn, get, missing, put
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 REPOSITORY = Path(__file__).parents[3]
 SOURCES = Path(plasmacloud.__file__).parents[1]
@@ -107,7 +108,7 @@ def test_compiled_modules_pass_the_tests_of_their_sources(part: int) -> None:
 def test_members_with_and_without_compiled_modules_are_one_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = ChainFire(tmp_path, members=3)
     first, *others = cluster.nodes
     try:
         monkeypatch.setenv(VARIABLE, "0")
@@ -122,11 +123,11 @@ def test_members_with_and_without_compiled_modules_are_one_cluster(
             exercise(cluster, leader.name)
             cluster.kill(leader)
             others_left = [node for node in cluster.nodes if node is not leader]
-            with SyncClient([node.client for node in others_left], timeout=30.0) as client:
+            with SyncClient([node.client for node in others_left], timeout=DEADLINE_S) as client:
                 client.put(b"while away", leader.name.encode())
             cluster.start(leader)
         cluster.wait_converged()
-        with SyncClient(cluster.endpoints, timeout=30.0) as client:
+        with cluster.client() as client:
             revision = client.get(b"while away").header.revision
             assert len({client.hash_kv(node.client, revision=revision).hash for node in cluster.nodes}) == 1
         for node in cluster.nodes:
@@ -138,16 +139,16 @@ def test_members_with_and_without_compiled_modules_are_one_cluster(
 def ask_by_json(endpoint: str) -> int:
     """The gateway hands other objects to the same handlers. Returns the HTTP status."""
     request = urllib.request.Request(f"http://{endpoint}/v3/kv/range", data=b'{"key": "YQ=="}', method="POST")
-    with urllib.request.urlopen(request, timeout=30.0) as answer:
+    with urllib.request.urlopen(request, timeout=DEADLINE_S) as answer:
         return int(answer.status)
 
 
-def exercise(cluster: Cluster, prefix: str) -> None:
+def exercise(cluster: ChainFire, prefix: str) -> None:
     """The same requests to each member; the answers of all must be the same in everything but revisions."""
     answers = []
     for node in cluster.nodes:
         key = f"{prefix}/{node.name}".encode()
-        with SyncClient([node.client], timeout=30.0) as client:
+        with SyncClient([node.client], timeout=DEADLINE_S) as client:
             before = client.put(key, b"1" * 3000).header.revision
             swapped = client.txn(Txn().when(missing(key)).then(put(key, b"2")).otherwise(get(key), put(key, b"3")))
             found = client.get(key)

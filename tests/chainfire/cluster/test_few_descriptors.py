@@ -4,9 +4,9 @@ import http.client
 import socket
 from pathlib import Path
 
-from chainfire_cluster import Cluster, Node, wait_until
-
 from plasmacloud.client import SyncClient
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 DESCRIPTORS = 120
 
@@ -17,19 +17,20 @@ class Poor(Node):
 
 
 def test_silent_connections_leave_the_member_its_files(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 1)
+    cluster = ChainFire(tmp_path)
     node = cluster.nodes[0]
     node.__class__ = Poor
     silent: list[socket.socket] = []
     try:
         cluster.start()
         node.wait_for_log("reduces the maximum number of client connections")
-        assert node.process is not None
         files = Path(f"/proc/{node.process.pid}/fd")
-        with SyncClient([node.client]) as client:
+        with SyncClient([node.client], timeout=DEADLINE_S) as client:
             client.put(b"before", b"1")
             host, port = node.client.split(":")
-            silent.extend(socket.create_connection((host, int(port)), timeout=10) for _ in range(2 * DESCRIPTORS))
+            silent.extend(
+                socket.create_connection((host, int(port)), timeout=DEADLINE_S) for _ in range(2 * DESCRIPTORS)
+            )
             node.wait_for_log("too many connections: new ones are refused")
             assert len(list(files.iterdir())) < DESCRIPTORS - 20
             client.put(b"beside", b"2")  # on the connection that it has
@@ -37,11 +38,11 @@ def test_silent_connections_leave_the_member_its_files(tmp_path: Path) -> None:
             connection.close()
 
         def writes() -> bool:
-            with SyncClient([node.client]) as client:
+            with SyncClient([node.client], timeout=DEADLINE_S) as client:
                 client.put(b"after", b"3")
                 return client.get(b"beside").kvs[0].value == b"2"
 
-        wait_until("new clients are let in", writes)
+        wait_until(writes, "new clients are let in")
     finally:
         for connection in silent:
             connection.close()
@@ -50,19 +51,18 @@ def test_silent_connections_leave_the_member_its_files(tmp_path: Path) -> None:
 
 def test_watches_over_http_leave_the_member_its_files(tmp_path: Path) -> None:
     """Each has a connection within the member as well."""
-    cluster = Cluster(tmp_path, 1)
+    cluster = ChainFire(tmp_path)
     node = cluster.nodes[0]
     node.__class__ = Poor
     watching: list[http.client.HTTPConnection] = []
     statuses: list[int] = []
     try:
         cluster.start()
-        assert node.process is not None
         files = Path(f"/proc/{node.process.pid}/fd")
-        with SyncClient(node.client) as client:
+        with SyncClient(node.client, timeout=DEADLINE_S) as client:
             client.put("before", "1")
             for _ in range(DESCRIPTORS):
-                watching.append(http.client.HTTPConnection(node.client, timeout=10))
+                watching.append(http.client.HTTPConnection(node.client, timeout=DEADLINE_S))
                 try:
                     watching[-1].request("POST", "/v3/watch", b'{"create_request":{"key":"YQ=="}}')
                     statuses.append(watching[-1].getresponse().status)
@@ -76,10 +76,10 @@ def test_watches_over_http_leave_the_member_its_files(tmp_path: Path) -> None:
             connection.close()
 
         def writes() -> bool:
-            with SyncClient(node.client) as client:
+            with SyncClient(node.client, timeout=DEADLINE_S) as client:
                 return client.get("beside").count == 1
 
-        wait_until("new clients are let in", writes)
+        wait_until(writes, "new clients are let in")
     finally:
         for connection in watching:
             connection.close()

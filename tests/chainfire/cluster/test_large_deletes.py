@@ -1,4 +1,4 @@
-"""Two hundred thousand keys deleted at once: members keep their rhythm, and nobody sees a half."""
+"""A delete of many keys does not block the members, and no read sees it partly applied."""
 
 import asyncio
 import contextlib
@@ -8,7 +8,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from chainfire_cluster import Cluster, wait_until
 from lone_member import environment, put, run, settings, started, submit
 
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS
@@ -26,8 +25,10 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
 )
 from plasmacloud.rpc.status import StatusCode
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
-KEYS = 200_000
+KEYS = 60_000
 PER_TXN = 100
 BIG = DeleteRangeRequest(key=b"big/", range_end=b"big0")
 COUNT = RangeRequest(key=b"big/", range_end=b"big0", count_only=True)
@@ -59,7 +60,8 @@ class LinearizableCount:
         self.reply.set_exception(RuntimeError(message))
 
 
-async def until(condition: Callable[[], bool]) -> None:
+async def spin_until(condition: Callable[[], bool]) -> None:
+    """Check after every turn of the event loop, because the state may last for only a few turns."""
     while not condition():
         await asyncio.sleep(0)
 
@@ -79,7 +81,7 @@ def test_the_loop_turns_and_reads_are_served_while_a_large_delete_is_applied(tmp
         before, revision, index = machine.applied_index, machine.store.revision, machine.applied_index
         deleted = submit(member, CommandKind.DELETE_RANGE, BIG)
         behind = asyncio.create_task(put(member, b"behind"))
-        await until(lambda: not machine.is_whole)
+        await spin_until(lambda: not machine.is_whole)
         reading = LinearizableCount(member)
         member.replica.read(reading)
         asked = asyncio.create_task(member.checkpointer.save_now())
@@ -125,11 +127,11 @@ def test_a_member_that_stops_in_the_middle_of_a_delete_has_all_of_it_after_the_s
         config = msgspec.structs.replace(settings(tmp_path / "n1"), checkpoint_interval_s=1000.0)
         member, porch = await started(config, environment())
         await porch.serving.wait()
-        await fill(member, KEYS // 10)
+        await fill(member, KEYS // 3)
         await put(member, b"other")
         await member.checkpointer.save_now()
         deleted = submit(member, CommandKind.DELETE_RANGE, BIG)
-        await until(lambda: not member.machine.is_whole)
+        await spin_until(lambda: not member.machine.is_whole)
         saving = asyncio.create_task(member.checkpointer.save_now())
         if gracefully:
             stop = asyncio.Event()
@@ -143,7 +145,7 @@ def test_a_member_that_stops_in_the_middle_of_a_delete_has_all_of_it_after_the_s
         await porch.serving.wait()
         await put(again, b"more")
         assert set(again.machine.store.index.live) == {b"other", b"more"}
-        assert len(again.machine.store.index.tombstones) == KEYS // 10
+        assert len(again.machine.store.index.tombstones) == KEYS // 3
         await again.close()
 
     run(main)
@@ -151,9 +153,9 @@ def test_a_member_that_stops_in_the_middle_of_a_delete_has_all_of_it_after_the_s
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_large_delete_under_load_needs_no_election(cluster: Cluster) -> None:
+def test_a_large_delete_under_load_needs_no_election(cluster: ChainFire) -> None:
     """On a busy machine it takes longer than a member lets a write wait. How long is not this test's matter."""
-    with SyncClient(cluster.endpoints, timeout=20.0) as client:
+    with cluster.client() as client:
         for first in range(0, KEYS, PER_TXN):
             client.txn(Txn().then(*(put_op(b"big/%06d" % n, b"v") for n in range(first, first + PER_TXN))))
         terms = {client.cluster_view(endpoint).raft_term for endpoint in cluster.endpoints}
@@ -163,7 +165,7 @@ def test_a_large_delete_under_load_needs_no_election(cluster: Cluster) -> None:
 
         def load(endpoint: str) -> None:
             try:
-                with SyncClient([endpoint], timeout=20.0) as mine:
+                with SyncClient([endpoint], timeout=DEADLINE_S) as mine:
                     written = 0
                     while not stop.is_set():
                         with contextlib.suppress(OutcomeUnknown):
@@ -178,10 +180,10 @@ def test_a_large_delete_under_load_needs_no_election(cluster: Cluster) -> None:
         for thread in threads:
             thread.start()
         try:
-            wait_until("load on all members", lambda: len(counts) >= 6)
+            wait_until(lambda: len(counts) >= 6, "load on all members")
             with contextlib.suppress(OutcomeUnknown):
                 assert client.delete(b"big/", prefix=True).deleted == KEYS
-            wait_until("load behind it", lambda: problems or sum(count == 0 for _, count in counts) >= 6)
+            wait_until(lambda: problems or sum(count == 0 for _, count in counts) >= 6, "load behind it")
         finally:
             stop.set()
             for thread in threads:

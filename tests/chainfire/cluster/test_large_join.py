@@ -4,24 +4,25 @@ import os
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import SERVE, Cluster, Node, wait_until
-from test_cluster import load
+from write_load import load
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient, Txn, put
+from support.store import SERVE, ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 RECORDS = 20_000
 PER_TXN = 100
 
 
-def fill(cluster: Cluster) -> None:
-    with SyncClient(cluster.endpoints, timeout=20.0) as client:
+def fill(cluster: ChainFire) -> None:
+    with cluster.client() as client:
         for first in range(0, RECORDS, PER_TXN):
             client.txn(Txn().then(*(put(b"big/%08d" % n, os.urandom(200)) for n in range(first, first + PER_TXN))))
 
 
 @pytest.mark.extended
-def test_a_member_joins_a_large_cluster_by_snapshot_under_load(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_member_joins_a_large_cluster_by_snapshot_under_load(cluster: ChainFire, tmp_path: Path) -> None:
     fill(cluster)
     client_port, peer_port = free_ports(2)
     node = Node("n4", tmp_path, client_port, peer_port, [])
@@ -33,12 +34,8 @@ def test_a_member_joins_a_large_cluster_by_snapshot_under_load(cluster: Cluster,
     with load(cluster) as writers:
         acknowledged = len(writers.acknowledged)
         node.process.start()
-        with SyncClient(cluster.endpoints[:3], timeout=20.0) as client:
-            wait_until(
-                "four voters",
-                lambda: [m.role for m in client.cluster_view().members].count("voter") == 4,
-                deadline_s=60,
-            )
+        with SyncClient(cluster.endpoints[:3], timeout=DEADLINE_S) as client:
+            wait_until(lambda: [m.role for m in client.cluster_view().members].count("voter") == 4, "four voters")
         assert len(writers.acknowledged) > acknowledged, "writes went on"
     assert any("snapshot delivered" in each.log for each in founders)
     assert "installed" in node.log

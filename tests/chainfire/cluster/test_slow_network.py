@@ -2,29 +2,29 @@
 
 from pathlib import Path
 
-from chainfire_cluster import Cluster, wait_until
 from slow_links import SlowLinks
 
-from plasmacloud.client import SyncClient
+from support.store import PRODUCTION_TIMERS, ChainFire
+from support.wait import wait_until
 
 ONE_WAY_S = 0.06
 
 
 def test_on_a_slow_network_everybody_waits_longer_for_a_leader(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = ChainFire(tmp_path, members=3, timers=PRODUCTION_TIMERS)
     with SlowLinks([node.peer for node in cluster.nodes], ONE_WAY_S) as links:
         cluster.initial_cluster = ",".join(
             f"{node.name}={address}" for node, address in zip(cluster.nodes, links.addresses, strict=True)
         )
         try:
             cluster.start()
-            with SyncClient(cluster.endpoints, timeout=10.0) as client:
+            with cluster.client() as client:
 
                 def raised() -> bool:
                     views = [client.cluster_view(endpoint) for endpoint in cluster.endpoints]
                     return all(view.election_timeout_s >= 10 * 2 * ONE_WAY_S for view in views)
 
-                wait_until("longer election timeouts on all members", raised)
+                wait_until(raised, "longer election timeouts on all members")
                 assert client.cluster_view().configured_election_timeout_s == 0.3
                 client.put(b"k", b"v")
                 assert client.get(b"k").kvs[0].value == b"v"

@@ -1,6 +1,5 @@
 """A cluster with mutual TLS everywhere, clients of several makes, and certificates that are replaced under load."""
 
-import contextlib
 import os
 import shutil
 import socket
@@ -12,26 +11,21 @@ from pathlib import Path
 
 import grpc
 import pytest
-from chainfire_cluster import DEADLINE_S, SERVE, Cluster, Node, wait_until
+from growing_cluster import Growing
+from member_certificates import make_pki
 
 from plasmacloud.base.pki import init_authority, issue
-from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import ClientError, SyncClient
 from plasmacloud.rpc.peer.frames import FRAME_HEADER, FrameType
 from plasmacloud.rpc.peer.wire import PROTOCOL_VERSION, Hello, RefusalCode, decode_refusal, encode_hello
 from plasmacloud.rpc.proto import rpc_pb2
 from reference_etcd import etcd_binary
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 MEMBERS = ("n1", "n2", "n3")
-
-
-def make_pki(directory: Path) -> Path:
-    init_authority(directory)
-    for name in (*MEMBERS, "intruder"):
-        issue(directory, name, ["127.0.0.1", "localhost"])
-    issue(directory, "client", client_only=True)
-    return directory
 
 
 @pytest.fixture(scope="module")
@@ -40,20 +34,17 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def secure(pki: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = Cluster(
+def secure(pki: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
+    with ChainFire(
         tmp_path_factory.mktemp("cluster"),
-        extra=["--tls", str(pki), "--client-auth"],
+        members=3,
+        flags=["--tls", str(pki), "--client-auth"],
         tls=ClientTls(TlsFiles.of(pki, "client")),
-    )
-    try:
-        cluster.start()
+    ) as cluster:
         yield cluster
-    finally:
-        cluster.stop()
 
 
-def client_of(cluster: Cluster, pki: Path, name: str = "client") -> SyncClient:
+def client_of(cluster: ChainFire, pki: Path, name: str = "client") -> SyncClient:
     return SyncClient(cluster.endpoints, timeout=DEADLINE_S, tls=ClientTls(TlsFiles.of(pki, name)))
 
 
@@ -64,7 +55,7 @@ def only_authority(pki: Path) -> ClientTls:
 # Clients
 
 
-def test_a_client_with_a_certificate_writes_and_reads_at_every_member(secure: Cluster, pki: Path) -> None:
+def test_a_client_with_a_certificate_writes_and_reads_at_every_member(secure: ChainFire, pki: Path) -> None:
     with client_of(secure, pki) as client:
         client.put("a", "1")
         members = client.member_list().members
@@ -73,7 +64,7 @@ def test_a_client_with_a_certificate_writes_and_reads_at_every_member(secure: Cl
     assert {key: value for key, (value, _, _) in secure.wait_converged().items()}[b"a"] == b"1"
 
 
-def test_a_client_hears_why_it_is_not_served(secure: Cluster, pki: Path, tmp_path: Path) -> None:
+def test_a_client_hears_why_it_is_not_served(secure: ChainFire, pki: Path, tmp_path: Path) -> None:
     init_authority(tmp_path / "other")
     issue(tmp_path / "other", "client", client_only=True)
     stranger = TlsFiles(tmp_path / "other" / "client.crt", tmp_path / "other" / "client.key", pki / "ca.crt")
@@ -102,10 +93,10 @@ def _etcdctl() -> str:
     return found
 
 
-def ask_etcdctl(cluster: Cluster, *arguments: str) -> subprocess.CompletedProcess[str]:
+def ask_etcdctl(cluster: ChainFire, *arguments: str) -> subprocess.CompletedProcess[str]:
     endpoints = ",".join(f"https://{endpoint}" for endpoint in cluster.endpoints)
     return subprocess.run(
-        [_etcdctl(), "--endpoints", endpoints, "--dial-timeout=2s", "--command-timeout=3s", *arguments],
+        [_etcdctl(), "--endpoints", endpoints, "--dial-timeout=60s", "--command-timeout=60s", *arguments],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
@@ -114,7 +105,7 @@ def ask_etcdctl(cluster: Cluster, *arguments: str) -> subprocess.CompletedProces
     )
 
 
-def test_etcdctl_with_and_without_a_certificate(secure: Cluster, pki: Path) -> None:
+def test_etcdctl_with_and_without_a_certificate(secure: ChainFire, pki: Path) -> None:
     files = [f"--cacert={pki}/ca.crt", f"--cert={pki}/client.crt", f"--key={pki}/client.key"]
     assert ask_etcdctl(secure, *files, "put", "c", "1").stdout == "OK\n"
     assert ask_etcdctl(secure, *files, "get", "c").stdout == "c\n1\n"
@@ -125,12 +116,12 @@ def test_etcdctl_with_and_without_a_certificate(secure: Cluster, pki: Path) -> N
     assert added.returncode == 0, added.stderr
     member_id = added.stdout.split("Member ")[1].split()[0]  # a short one is padded
     assert ask_etcdctl(secure, *files, "member", "remove", member_id).returncode == 0
-    refused = ask_etcdctl(secure, files[0], "put", "c", "2")
+    refused = ask_etcdctl(secure, files[0], "--dial-timeout=2s", "--command-timeout=2s", "put", "c", "2")
     assert refused.returncode != 0
     assert ask_etcdctl(secure, *files, "get", "c").stdout == "c\n1\n"
 
 
-def test_curl_with_and_without_a_certificate(secure: Cluster, pki: Path) -> None:
+def test_curl_with_and_without_a_certificate(secure: ChainFire, pki: Path) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
@@ -139,7 +130,9 @@ def test_curl_with_and_without_a_certificate(secure: Cluster, pki: Path) -> None
     url = f"https://{secure.endpoints[1]}/grpc.health.v1.Health/Check"
 
     def ask(*more: str) -> subprocess.CompletedProcess[bytes]:
-        return subprocess.run([*argv, *more, url], input=b"\0\0\0\0\0", capture_output=True, timeout=30, check=False)
+        return subprocess.run(
+            [*argv, *more, url], input=b"\0\0\0\0\0", capture_output=True, timeout=DEADLINE_S, check=False
+        )
 
     shown = ask("--cert", f"{pki}/client.crt", "--key", f"{pki}/client.key")
     assert (shown.returncode, shown.stdout) == (0, b"200"), shown.stderr
@@ -148,28 +141,29 @@ def test_curl_with_and_without_a_certificate(secure: Cluster, pki: Path) -> None
     assert b"certificate required" in refused.stderr, "the alert of TLS arrives"
 
 
-def test_the_pages_are_behind_tls_too(secure: Cluster, pki: Path) -> None:
+def test_the_pages_are_behind_tls_too(secure: ChainFire, pki: Path) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
     files = ["--cacert", f"{pki}/ca.crt", "--cert", f"{pki}/client.crt", "--key", f"{pki}/client.key"]
     for version in ("--http1.1", "--http2"):
         argv = [curl, "-sS", version, "--max-time", "20", *files, f"https://{secure.endpoints[0]}/health"]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=False)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
         assert '"health"' in done.stdout, done.stderr
 
 
-def test_curl_in_plaintext_is_told_to_use_https(secure: Cluster) -> None:
+def test_curl_in_plaintext_is_told_to_use_https(secure: ChainFire) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
     argv = [curl, "-sS", "--max-time", "20", f"http://{secure.endpoints[1]}/health"]
     assert (
-        "this port speaks TLS: use https://" in subprocess.run(argv, capture_output=True, text=True, timeout=30).stdout
+        "this port speaks TLS: use https://"
+        in subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S).stdout
     )
 
 
-def test_grpcio_with_a_certificate(secure: Cluster, pki: Path) -> None:
+def test_grpcio_with_a_certificate(secure: ChainFire, pki: Path) -> None:
     read = {name: (pki / name).read_bytes() for name in ("ca.crt", "client.crt", "client.key")}
     credentials = grpc.ssl_channel_credentials(read["ca.crt"], read["client.key"], read["client.crt"])
     with grpc.secure_channel(secure.endpoints[2], credentials) as channel:
@@ -206,7 +200,7 @@ def greet_as(node: Node, pki: Path, certificate: str, hello: Hello) -> tuple[Ref
     return refusal.code, refusal.reason
 
 
-def test_nobody_takes_a_members_id_without_its_certificate(secure: Cluster, pki: Path) -> None:
+def test_nobody_takes_a_members_id_without_its_certificate(secure: ChainFire, pki: Path) -> None:
     with client_of(secure, pki) as client:
         listed = client.member_list()
     ids = {member.name: member.id for member in listed.members}
@@ -256,7 +250,7 @@ def shown_serial(address: str, pki: Path) -> int:
     return int(str(shown["serialNumber"]), 16)
 
 
-def test_certificates_are_replaced_under_load_without_a_failed_request(secure: Cluster, pki: Path) -> None:
+def test_certificates_are_replaced_under_load_without_a_failed_request(secure: ChainFire, pki: Path) -> None:
     stop = threading.Event()
     failures: list[str] = []
     written = [0, 0, 0]
@@ -279,17 +273,17 @@ def test_certificates_are_replaced_under_load_without_a_failed_request(secure: C
     for thread in threads:
         thread.start()
     try:
-        wait_until("some load", lambda: min(written) >= 40 or failures)
+        wait_until(lambda: min(written) >= 40 or failures, "some load")
         renewed = {name: issue(pki, name, ["127.0.0.1", "localhost"], replace=True).serial for name in MEMBERS}
         issue(pki, "client", client_only=True, replace=True)
         for node in secure.nodes:
             for address in (node.client, node.peer):
                 wait_until(
-                    f"the new certificate of {node.name} at {address}",
                     lambda address=address, node=node: shown_serial(address, pki) == renewed[node.name],
+                    f"the new certificate of {node.name} at {address}",
                 )
         before = list(written)
-        wait_until("more load", lambda: min(n - b for n, b in zip(written, before, strict=True)) >= 40 or failures)
+        wait_until(lambda: min(n - b for n, b in zip(written, before, strict=True)) >= 40 or failures, "more load")
     finally:
         stop.set()
         for thread in threads:
@@ -304,69 +298,39 @@ def test_certificates_are_replaced_under_load_without_a_failed_request(secure: C
 # Ways into a cluster
 
 
-class Starting:
-    """Members with flags of their own."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.nodes: list[Node] = []
-
-    def launch(self, name: str, *flags: str) -> Node:
-        client, peer = free_ports(2)
-        node = Node(name, self.directory, client, peer, [])
-        self.nodes.append(node)
-        return self.run(node, *flags)
-
-    def run(self, node: Node, *flags: str) -> Node:
-        argv = [*SERVE, "--name", node.name, "--data-dir", str(node.data_dir)]
-        argv += ["--listen-client", node.client, "--listen-peer", node.peer, *flags]
-        node.process = ManagedProcess(node.name, argv, log_path=node.log_path)
-        node.process.start()
-        return node
-
-
-@pytest.fixture
-def starting(tmp_path: Path) -> Iterator[Starting]:
-    made = Starting(tmp_path)
-    with contextlib.ExitStack() as stack:
-        stack.callback(lambda: [node.process.kill() for node in made.nodes if node.process is not None])
-        yield made
-
-
 @pytest.mark.extended
-def test_a_member_joins_over_tls_and_is_known_by_its_name(starting: Starting, tmp_path: Path) -> None:
+def test_a_member_joins_over_tls_and_is_known_by_its_name(growing: Growing, tmp_path: Path) -> None:
     pki = make_pki(tmp_path / "pki")
     secured = ("--tls", str(pki), "--client-auth")
-    first = starting.launch("n1", "--bootstrap", *secured)
+    first = growing.launch(growing.node("n1"), "--bootstrap", *secured)
     first.wait_for_log("ready to serve clients")
-    second = starting.launch("n2", "--join", f"https://{first.client}", *secured)
+    second = growing.launch(growing.node("n2"), "--join", f"https://{first.client}", *secured)
     second.wait_for_log("ready to serve clients")
     tls = ClientTls(TlsFiles.of(pki, "client"))
     with SyncClient([first.client], timeout=DEADLINE_S, tls=tls) as client:
-        wait_until("two voters", lambda: [m.role for m in client.cluster_view().members] == ["voter"] * 2)
-    plain = starting.launch("n3", "--join", first.client, "--join-timeout", "2s")
-    assert plain.process is not None
+        wait_until(lambda: [m.role for m in client.cluster_view().members] == ["voter"] * 2, "two voters")
+    plain = growing.launch(growing.node("n3"), "--join", first.client, "--join-timeout", "2s")
     assert plain.process.wait(DEADLINE_S) != 0
     assert "this port speaks TLS" in plain.log
 
 
-def test_machines_find_each_other_over_tls(starting: Starting, tmp_path: Path) -> None:
+def test_machines_find_each_other_over_tls(growing: Growing, tmp_path: Path) -> None:
     pki = make_pki(tmp_path / "pki")
     ports = free_ports(6)
     nodes = [Node(name, tmp_path, *ports[2 * n : 2 * n + 2], []) for n, name in enumerate(MEMBERS)]
-    starting.nodes += nodes
+    growing.nodes += nodes
     for node in nodes:
         flags = ("--bootstrap-expect", "3", "--seeds", nodes[0].client, "--seeds", nodes[1].client)
-        starting.run(node, "--tls", str(pki), "--client-auth", *flags)
+        growing.launch(node, "--tls", str(pki), "--client-auth", *flags)
     for node in nodes:
         node.wait_for_log("ready to serve clients")
     with SyncClient([nodes[2].client], timeout=DEADLINE_S, tls=ClientTls(TlsFiles.of(pki, "client"))) as client:
         assert {member.name for member in client.member_list().members} == set(MEMBERS)
 
 
-def test_without_client_auth_the_authority_is_all_a_client_needs(starting: Starting, tmp_path: Path) -> None:
+def test_without_client_auth_the_authority_is_all_a_client_needs(growing: Growing, tmp_path: Path) -> None:
     pki = make_pki(tmp_path / "pki")
-    node = starting.launch("n1", "--tls", str(pki))
+    node = growing.launch(growing.node("n1"), "--tls", str(pki))
     node.wait_for_log("ready to serve clients")
     with SyncClient([node.client], timeout=DEADLINE_S, tls=only_authority(pki)) as client:
         client.put("k", "v")

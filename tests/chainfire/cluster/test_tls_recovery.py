@@ -4,25 +4,20 @@ import json
 import re
 import shlex
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import DEADLINE_S, Cluster, Node, wait_until
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import SyncClient
+from support.cli import PLASMA, run_process
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
-PLASMA = [sys.executable, "-m", "plasmacloud"]
 KEYS = {f"key/{number}".encode(): f"value {number}".encode() for number in range(300)}
-
-
-def plasma(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*PLASMA, *arguments], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
 
 
 @pytest.fixture
@@ -33,19 +28,17 @@ def pki(tmp_path: Path) -> Path:
     commands += [["issue", name, "--dir", directory, "--host", "127.0.0.1"] for name in ("n1", "n2", "n3")]
     commands += [["issue", "operator", "--dir", directory, "--client"]]
     for command in commands:
-        done = plasma("pki", *command)
+        done = run_process("pki", *command)
         assert done.returncode == 0, done.stderr
     return tmp_path / "pki"
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, pki: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path, extra=["--tls", str(pki), "--client-auth"], tls=ClientTls(TlsFiles.of(pki, "operator")))
-    try:
-        made.start()
+def cluster(tmp_path: Path, pki: Path) -> Iterator[ChainFire]:
+    with ChainFire(
+        tmp_path, members=3, flags=["--tls", str(pki), "--client-auth"], tls=ClientTls(TlsFiles.of(pki, "operator"))
+    ) as made:
         yield made
-    finally:
-        made.stop()
 
 
 def flags(pki: Path) -> list[str]:
@@ -65,7 +58,7 @@ def run_printed(command: str, node: Node, directory: Path, pki: Path) -> Managed
     ]
     assert words[0] == "plasma"
     if words[2] != "serve":
-        done = plasma(*words[1:])
+        done = run_process(*words[1:])
         assert done.returncode == 0, (command, done.stderr)
         return None
     node.client = words[words.index("--listen-client") + 1]
@@ -79,8 +72,10 @@ def voters(client: SyncClient) -> list[str]:
 
 
 @pytest.mark.extended
-def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Cluster, pki: Path, tmp_path: Path) -> None:
-    with SyncClient(cluster.endpoints, timeout=DEADLINE_S, tls=cluster.tls) as client:
+def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(
+    cluster: ChainFire, pki: Path, tmp_path: Path
+) -> None:
+    with cluster.client() as client:
         for key, value in KEYS.items():
             client.put(key, value)
     cluster.wait_converged()
@@ -89,7 +84,7 @@ def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Clus
     assert cluster.terminate(survivor) == 0
     recover = ["chainfire", "recover", "--data-dir", str(survivor.data_dir)]
     for how, found in ((flags(pki), "serves clients at"), ([], "a process is listening on its peer address")):
-        refused = plasma(*recover, *how, "--yes")
+        refused = run_process(*recover, *how, "--yes")
         assert refused.returncode == ExitCode.CONFIG, refused.stderr
         assert "the majority is not lost: n2 answered" in refused.stderr
         assert found in refused.stdout, "with certificates and without"
@@ -97,7 +92,7 @@ def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Clus
     for node in others:
         shutil.rmtree(node.data_dir)
 
-    done = plasma(*recover, *flags(pki), "--yes", "-o", "json")
+    done = run_process(*recover, *flags(pki), "--yes", "-o", "json")
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     start, *grow = report["commands"]
@@ -113,7 +108,7 @@ def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Clus
             assert f"--name {node.name} " in serve
             run_printed(add, node, tmp_path, pki)
             assert run_printed(serve, node, tmp_path / f"new-{node.name}", pki) is not None
-            wait_until(f"{node.name} votes", lambda node=node: node.name in voters(client))
+            wait_until(lambda node=node: node.name in voters(client), f"{node.name} votes")
         assert voters(client) == ["n1", "n2", "n3"]
         members = client.member_list().members
     assert all(url.startswith("https://") for m in members for url in (*m.client_urls, *m.peer_urls))
@@ -130,12 +125,12 @@ def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Clus
 @pytest.mark.extended
 @pytest.mark.parametrize("same_name", [True, False])
 def test_a_member_whose_disk_is_lost_is_replaced_over_tls(
-    cluster: Cluster, pki: Path, tmp_path: Path, same_name: bool
+    cluster: ChainFire, pki: Path, tmp_path: Path, same_name: bool
 ) -> None:
     """By a machine of the same name, with the certificate that is there, or of another name, with one of its own."""
     name = "n3" if same_name else "n4"
-    assert plasma("pki", "issue", "n4", "--dir", str(pki), "--host", "127.0.0.1").returncode == 0
-    with SyncClient(cluster.endpoints, timeout=DEADLINE_S, tls=cluster.tls) as client:
+    assert run_process("pki", "issue", "n4", "--dir", str(pki), "--host", "127.0.0.1").returncode == 0
+    with cluster.client() as client:
         for key, value in KEYS.items():
             client.put(key, value)
     lost = cluster.nodes[2]
@@ -157,7 +152,7 @@ def test_a_member_whose_disk_is_lost_is_replaced_over_tls(
             members = client.cluster_view().members
             return [m.role for m in members] == ["voter"] * 3 and sorted(m.name for m in members) == ["n1", "n2", name]
 
-    wait_until("the new member votes and the old one is gone", replaced)
+    wait_until(replaced, "the new member votes and the old one is gone")
     assert {key: value for key, (value, _, _) in cluster.wait_converged().items()} == KEYS
     cluster.kill(cluster.nodes[1])
     with SyncClient([asked, lost.client], timeout=DEADLINE_S, tls=ClientTls(TlsFiles.of(pki, "operator"))) as client:

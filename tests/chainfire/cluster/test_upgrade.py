@@ -5,18 +5,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import DEADLINE_S, SERVE, Cluster, Node, wait_until
-from test_tls_cluster import make_pki
+from member_certificates import make_pki
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import ClusterView, RequestRefused, SyncClient
 from plasmacloud.lab.targets.chainfire.previous_release import RELEASE, released_command, why_missing
+from support.cli import PLASMA
+from support.store import SLOW_TIMERS, ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 _WHY = why_missing(None)
-TODAY = SERVE[:-2]
+TODAY = PLASMA
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.skipif(_WHY is not None, reason=str(_WHY))]
+pytestmark = [pytest.mark.extended, pytest.mark.real_starts, pytest.mark.skipif(_WHY is not None, reason=str(_WHY))]
 
 
 @pytest.fixture(scope="module")
@@ -26,16 +28,13 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 
 @contextlib.contextmanager
-def old_cluster(directory: Path, released: list[str]) -> Iterator[Cluster]:
+def old_cluster(directory: Path, released: list[str]) -> Iterator[ChainFire]:
     """Three members of the released program, which serve."""
-    cluster = Cluster(directory)
+    cluster = ChainFire(directory, members=3)
     for node in cluster.nodes:
         node.program = released
-    try:
-        cluster.start()
+    with cluster:
         yield cluster
-    finally:
-        cluster.stop()
 
 
 class Asking(Node):
@@ -55,20 +54,20 @@ def joiner(name: str, asked: Node) -> Asking:
     return node
 
 
-def replace(cluster: Cluster, node: Node, program: list[str], *flags: str) -> None:
+def replace(cluster: ChainFire, node: Node, program: list[str], *flags: str) -> None:
     """Stop a member and start it again with another program."""
     assert cluster.terminate(node) == 0
-    node.program, node.extra = program, [*node.extra[:2], *flags]
+    node.program, node.flags = program, [*SLOW_TIMERS, *flags]
     cluster.start(node)
 
 
 def view(node: Node) -> ClusterView:
-    with SyncClient([node.client]) as client:
+    with SyncClient([node.client], timeout=DEADLINE_S) as client:
         return client.cluster_view(node.client)
 
 
 def test_the_version_rises_when_the_last_member_is_upgraded(tmp_path: Path, released: list[str]) -> None:
-    with old_cluster(tmp_path, released) as cluster, SyncClient(cluster.endpoints) as client:
+    with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
         for number, node in enumerate(cluster.nodes):
             client.put(f"before/{number}", "kept")
             replace(cluster, node, TODAY)
@@ -77,21 +76,24 @@ def test_the_version_rises_when_the_last_member_is_upgraded(tmp_path: Path, rele
                 seen = view(node)
                 assert seen.cluster_version == 1
                 assert {member.program for member in seen.members} >= {RELEASE}
-                with SyncClient([node.client]) as new, pytest.raises(RequestRefused, match="no leases yet"):
+                with (
+                    SyncClient([node.client], timeout=DEADLINE_S) as new,
+                    pytest.raises(RequestRefused, match="no leases yet"),
+                ):
                     new.lease_grant(60)
-        wait_until("all members have version 2", lambda: {view(n).cluster_version for n in cluster.nodes} == {2})
+        wait_until(lambda: {view(n).cluster_version for n in cluster.nodes} == {2}, "all members have version 2")
         lease = client.lease_grant(60).id
         client.put("leased", "value", lease=lease)
         kept = cluster.wait_converged()
         assert {b"before/0", b"before/1", b"before/2", b"after/0", b"after/1", b"after/2", b"leased"} == kept.keys()
 
 
-def versions(cluster: Cluster) -> set[int]:
+def versions(cluster: ChainFire) -> set[int]:
     return {view(node).cluster_version for node in cluster.nodes}
 
 
 def test_one_can_go_back_until_the_version_rises_and_not_behind(tmp_path: Path, released: list[str]) -> None:
-    with old_cluster(tmp_path, released) as cluster, SyncClient(cluster.endpoints) as client:
+    with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
         n1, n2, n3 = cluster.nodes
         replace(cluster, n1, TODAY, "--hold-cluster-version")
         replace(cluster, n2, TODAY)
@@ -100,17 +102,17 @@ def test_one_can_go_back_until_the_version_rises_and_not_behind(tmp_path: Path, 
         client.put("written", "by the old one again")
         replace(cluster, n2, TODAY)
         replace(cluster, n3, TODAY)
-        wait_until("the leader knows of all", lambda: all(member.program for member in client.cluster_view().members))
+        wait_until(lambda: all(member.program for member in client.cluster_view().members), "the leader knows of all")
         assert versions(cluster) == {1}, "held by n1"
         replace(cluster, n3, released)
         client.put("written", "when all had been upgraded")
         replace(cluster, n3, TODAY)
         replace(cluster, n1, TODAY)
-        wait_until("the version has risen", lambda: versions(cluster) == {2})
+        wait_until(lambda: versions(cluster) == {2}, "the version has risen")
         assert cluster.wait_converged()[b"written"][:2] == (b"when all had been upgraded", 3)
 
         assert cluster.terminate(n3) == 0
-        n3.program, n3.extra = released, n3.extra[:2]
+        n3.program = released
         process = cluster.launch(n3)
         assert process.wait(DEADLINE_S) != 0
         assert "has format 3, this version reads format 2" in n3.log
@@ -125,13 +127,12 @@ def test_one_can_go_back_until_the_version_rises_and_not_behind(tmp_path: Path, 
         try:
             late.wait_for_log("too old for this cluster: start it with the version that the other members run")
         finally:
-            assert late.process is not None
             late.process.kill()
 
 
 def test_machines_of_either_release_join_a_cluster_that_is_being_upgraded(tmp_path: Path, released: list[str]) -> None:
     """Each is brought a snapshot: by a leader of the release, and by one of today's program."""
-    with old_cluster(tmp_path, released) as cluster, SyncClient(cluster.endpoints) as client:
+    with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
         founders = list(cluster.nodes)
         client.put("written", "before")
         new, old = joiner("n4", founders[0]), joiner("n5", founders[0])
@@ -139,13 +140,13 @@ def test_machines_of_either_release_join_a_cluster_that_is_being_upgraded(tmp_pa
         cluster.nodes.append(new)
         cluster.start(new)
         assert cluster.wait_converged()[b"written"][0] == b"before"
-        wait_until("it votes", lambda: all(member.role == "voter" for member in client.cluster_view().members))
+        wait_until(lambda: all(member.role == "voter" for member in client.cluster_view().members), "it votes")
         leader = client.cluster_view().leader_id
-        with SyncClient([new.client]) as asked:
+        with SyncClient([new.client], timeout=DEADLINE_S) as asked:
             own = asked.status(new.client).header.member_id
         leading = next(node for node in cluster.nodes if view(node).member_id == leader)
         client.move_leader(own, endpoint=leading.client)
-        wait_until("it leads", lambda: view(new).leader_id == own)
+        wait_until(lambda: view(new).leader_id == own, "it leads")
         cluster.nodes.append(old)
         cluster.start(old)
         client.put("written", "when both were there")
@@ -153,14 +154,14 @@ def test_machines_of_either_release_join_a_cluster_that_is_being_upgraded(tmp_pa
         for node in (*founders, old):
             assert versions(cluster) <= {0, 1}, "0.1.0 does not tell"
             replace(cluster, node, TODAY)
-        wait_until("the version has risen", lambda: versions(cluster) == {2})
+        wait_until(lambda: versions(cluster) == {2}, "the version has risen")
 
 
 def test_a_founder_that_starts_for_the_first_time_when_the_others_are_upgraded_has_to_join(
     tmp_path: Path, released: list[str]
 ) -> None:
     """It would found a cluster of its own, of another version, and read the others' log differently."""
-    cluster = Cluster(tmp_path)
+    cluster = ChainFire(tmp_path, members=3)
     n1, n2, late = cluster.nodes
     try:
         for program in (released, TODAY):
@@ -171,7 +172,7 @@ def test_a_founder_that_starts_for_the_first_time_when_the_others_are_upgraded_h
             cluster.start(n1, n2)
         cluster.launch(late)
         late.wait_for_log("an initial member that first starts after an upgrade has to join")
-        with SyncClient([n1.client, n2.client]) as client:
+        with SyncClient([n1.client, n2.client], timeout=DEADLINE_S) as client:
             client.put("served", "all the while")
             seen = client.cluster_view()
             assert seen.cluster_version == 1
@@ -182,39 +183,36 @@ def test_a_founder_that_starts_for_the_first_time_when_the_others_are_upgraded_h
 
 def test_machines_of_either_release_found_a_cluster_together(tmp_path: Path, released: list[str]) -> None:
     """Its version is one that all of them understand, and rises as any other."""
-    cluster = Cluster(tmp_path)
+    cluster = ChainFire(tmp_path, members=3)
     nodes = [Asking(f"n{number}", tmp_path, *free_ports(2), ["--log-level", "debug"]) for number in (1, 2, 3)]
     for node in nodes:
         node.how = ["--bootstrap-expect", "3", "--seeds", nodes[0].client, "--seeds", nodes[1].client]
     nodes[1].program = released
     cluster.nodes[:] = nodes
-    try:
-        cluster.start()
+    with cluster:
         assert versions(cluster) == {0, 1}, "0.1.0 does not tell"
-        with SyncClient(cluster.endpoints) as client:
+        with cluster.client() as client:
             client.put("founded", "together")
         replace(cluster, nodes[1], TODAY)
-        wait_until("the version has risen", lambda: versions(cluster) == {2})
+        wait_until(lambda: versions(cluster) == {2}, "the version has risen")
         assert cluster.wait_converged().keys() == {b"founded"}
-    finally:
-        cluster.stop()
 
 
 def test_members_with_certificates_are_upgraded_as_well(tmp_path: Path, released: list[str]) -> None:
     pki = make_pki(tmp_path / "pki")
     tls = ClientTls(TlsFiles.of(pki, "client"))
-    cluster = Cluster(tmp_path, extra=["--tls", str(pki), "--client-auth"], tls=tls)
+    cluster = ChainFire(tmp_path, members=3, flags=["--tls", str(pki), "--client-auth"], tls=tls)
     try:
         for node in cluster.nodes:
             node.program = released
         cluster.start()
-        with SyncClient(cluster.endpoints, tls=tls) as client:
+        with SyncClient(cluster.endpoints, tls=tls, timeout=DEADLINE_S) as client:
             for number, node in enumerate(cluster.nodes):
                 client.put(f"before/{number}", "kept")
                 assert cluster.terminate(node) == 0
                 node.program = TODAY
                 cluster.start(node)
-            wait_until("the version has risen", lambda: client.cluster_view().cluster_version == 2)
+            wait_until(lambda: client.cluster_view().cluster_version == 2, "the version has risen")
             client.put("leased", "value", lease=client.lease_grant(60).id)
             assert len(cluster.wait_converged()) == 4
     finally:

@@ -7,18 +7,19 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from chainfire_cluster import DEADLINE_S, Cluster, running_cluster, wait_until
 from watch_client import WatchCall
 
-from plasmacloud.client import Client, Compacted, SyncClient
+from plasmacloud.client import Client, Compacted
 from reference_etcd import etcd_binary
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 WRITES = 400
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("watched")) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
+    with ChainFire(tmp_path_factory.mktemp("watched"), members=3) as running:
         yield running
 
 
@@ -43,7 +44,7 @@ class Etcdctl:
 
     def prints(self, *lines: str) -> None:
         """Wait until it has printed these lines, and nothing else since the last time."""
-        wait_until(f"etcdctl prints {lines}", lambda: len(self.lines) >= len(lines) or None, DEADLINE_S)
+        wait_until(lambda: len(self.lines) >= len(lines), f"etcdctl prints {lines}")
         printed, self.lines[: len(lines)] = self.lines[: len(lines)], []
         assert printed == list(lines)
 
@@ -57,9 +58,9 @@ class Etcdctl:
             pass
 
 
-def test_etcdctl_watches_as_it_watches_etcd(cluster: Cluster) -> None:
+def test_etcdctl_watches_as_it_watches_etcd(cluster: ChainFire) -> None:
     endpoint = f"--endpoints={cluster.followers()[0].client}"
-    with SyncClient(cluster.endpoints, timeout=DEADLINE_S) as client:
+    with cluster.client() as client:
         first = client.put("ctl/a", "1").header.revision
         client.put("ctl/a", "2")
         with Etcdctl(endpoint, "watch", "ctl/", "--prefix", f"--rev={first}", "--prev-kv") as watch:
@@ -72,12 +73,12 @@ def test_etcdctl_watches_as_it_watches_etcd(cluster: Cluster) -> None:
             watch.prints("PUT", "ctl/b", "3")
 
 
-def test_watchers_hear_everything_once_whoever_dies(cluster: Cluster) -> None:
+def test_watchers_hear_everything_once_whoever_dies(cluster: ChainFire) -> None:
     """One at each member, resuming elsewhere by itself, and one that lags, while leaders are killed."""
 
     async def follow(endpoints: list[str], start: int, pause_s: float) -> list[tuple[int, bytes]]:
         heard: list[tuple[int, bytes]] = []
-        async with Client(endpoints) as client:
+        async with Client(endpoints, timeout=DEADLINE_S) as client:
             async for batch in client.watch("w/", prefix=True, start_revision=start):
                 heard += [(event.kv.mod_revision, event.kv.value) for event in batch.events]
                 if heard[-1][1] == b"last":
@@ -102,7 +103,7 @@ def test_watchers_hear_everything_once_whoever_dies(cluster: Cluster) -> None:
         return written
 
     async def main() -> None:
-        async with Client(cluster.endpoints) as client, asyncio.timeout(100):
+        async with Client(cluster.endpoints, timeout=DEADLINE_S) as client, asyncio.timeout(DEADLINE_S):
             start = (await client.put("w/begin", "")).header.revision + 1
             turned = [cluster.endpoints[at:] + cluster.endpoints[:at] for at in range(3)]
             watchers = [asyncio.create_task(follow(endpoints, start, 0)) for endpoints in turned]
@@ -117,12 +118,12 @@ def test_watchers_hear_everything_once_whoever_dies(cluster: Cluster) -> None:
     asyncio.run(main())
 
 
-def test_a_reader_that_stands_still_holds_up_nobody(cluster: Cluster) -> None:
+def test_a_reader_that_stands_still_holds_up_nobody(cluster: ChainFire) -> None:
     address = cluster.leader().client
     small = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
     frozen = WatchCall(address, options=small, reading=False)
     quick = [WatchCall(address, options=[("grpc.use_local_subchannel_pool", 1)]) for _ in range(3)]
-    with SyncClient(cluster.endpoints, timeout=DEADLINE_S) as client:
+    with cluster.client() as client:
         start = client.put("f/begin", "").header.revision + 1
         for call in (frozen, *quick):
             call.create(b"f/", b"f0", start_revision=start)

@@ -7,25 +7,25 @@ from contextlib import contextmanager, suppress
 
 import grpc
 import pytest
-from chainfire_cluster import Cluster, Node, wait_until
-from lease_client import Store
+from lease_client import LeaseClient
 
-from plasmacloud.client import SyncClient
 from plasmacloud.rpc.proto.rpc_pb2 import LeaseGrantRequest, MoveLeaderRequest, PutRequest, RangeRequest
+from support.store import ChainFire, Node
+from support.wait import wait_until
 
-TTL_S = 2
+TTL_S = 4
 
 
 @contextmanager
-def client(node: Node) -> Iterator[Store]:
-    store = Store(node.client)
+def client(node: Node) -> Iterator[LeaseClient]:
+    store = LeaseClient(node.client)
     try:
         yield store
     finally:
         store.channel.close()
 
 
-def hold(store: Store, lease: int) -> float:
+def hold(store: LeaseClient, lease: int) -> float:
     """Grant a lease with a key, and renew it once; returns until when it has to live, as its holder counts."""
     assert store.call(LeaseGrantRequest(ID=lease, TTL=TTL_S)).TTL == TTL_S
     store.call(PutRequest(key=b"%d" % lease, value=b"v", lease=lease))
@@ -34,20 +34,19 @@ def hold(store: Store, lease: int) -> float:
     return sent_at + TTL_S
 
 
-def is_there(store: Store, lease: int) -> bool:
+def is_there(store: LeaseClient, lease: int) -> bool:
     return bool(store.call(RangeRequest(key=b"%d" % lease)).count)
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_when_the_leader_is_gone_its_leases_live_on_for_their_full_time_and_not_for_ever(
-    cluster: Cluster, how: signal.Signals
+    cluster: ChainFire, how: signal.Signals
 ) -> None:
     old = cluster.leader()
     other = next(node for node in cluster.nodes if node is not old)
     with client(other) as store:
         forgotten_until = hold(store, 1)
         hold(store, 2)
-        assert old.process is not None
         old.process.signal(how)
 
         def forgotten_is_gone() -> bool:
@@ -55,28 +54,28 @@ def test_when_the_leader_is_gone_its_leases_live_on_for_their_full_time_and_not_
             assert [answer.TTL for answer in store.keep_alive(2)] == [TTL_S]
             return not is_there(store, 1)
 
-        wait_until("the end of the lease that nobody renews", forgotten_is_gone)
+        wait_until(forgotten_is_gone, "the end of the lease that nobody renews")
         assert time.monotonic() >= forgotten_until
         assert is_there(store, 2)
         if how is signal.SIGSTOP:
             old.process.signal(signal.SIGCONT)
             with client(old) as late:
-                wait_until("the old leader follows", lambda: cluster.leader() is not old)
+                wait_until(lambda: cluster.leader() is not old, "the old leader follows")
                 assert [answer.TTL for answer in late.keep_alive(1, 2)] == [0, TTL_S]
-        wait_until("the end of the other one", lambda: not is_there(store, 2))
+        wait_until(lambda: not is_there(store, 2), "the end of the other one")
 
 
-def test_leases_outlive_a_loss_of_power_of_all_members(cluster: Cluster) -> None:
+def test_leases_outlive_a_loss_of_power_of_all_members(cluster: ChainFire) -> None:
     with client(cluster.nodes[0]) as store:
         hold(store, 1)
         cluster.kill(*cluster.nodes)
     cluster.start()
     with client(cluster.nodes[0]) as store:
         assert is_there(store, 1)
-        wait_until("the end of the lease", lambda: not is_there(store, 1))
+        wait_until(lambda: not is_there(store, 1), "the end of the lease")
 
 
-def test_without_a_quorum_no_renewal_is_confirmed(cluster: Cluster) -> None:
+def test_without_a_quorum_no_renewal_is_confirmed(cluster: ChainFire) -> None:
     survivor, *others = cluster.nodes
     with client(survivor) as store:
         hold(store, 1)
@@ -88,20 +87,20 @@ def test_without_a_quorum_no_renewal_is_confirmed(cluster: Cluster) -> None:
             assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
             return refused.value.details() == "etcdserver: no leader"
 
-        wait_until("etcd's word for it", is_refused)
+        wait_until(is_refused, "etcd's word for it")
 
 
 @pytest.mark.extended
-def test_an_idle_lease_is_not_restarted_by_new_leaders_and_a_renewed_one_is(cluster: Cluster) -> None:
+def test_an_idle_lease_is_not_restarted_by_new_leaders_and_a_renewed_one_is(cluster: ChainFire) -> None:
     """Leaders change far more often than the TTL, so a lease that each of them restarted would never end."""
     ttl_s = 8
-    with SyncClient(cluster.endpoints, timeout=30) as plain, client(cluster.nodes[0]) as store:
+    with cluster.client() as plain, client(cluster.nodes[0]) as store:
         granted_at = time.monotonic()
         for lease in (1, 2):
             store.call(LeaseGrantRequest(ID=lease, TTL=ttl_s))
             store.call(PutRequest(key=b"%d" % lease, value=b"v", lease=lease))
         granted_index = plain.status(cluster.endpoints[0]).raft_index
-        wait_until("the leases are marked", lambda: plain.status(cluster.endpoints[0]).raft_index > granted_index)
+        wait_until(lambda: plain.status(cluster.endpoints[0]).raft_index > granted_index, "the leases are marked")
 
         def ends_under_the_next_leader() -> bool:
             assert [answer.TTL for answer in store.keep_alive(2)] == [ttl_s]
@@ -111,6 +110,6 @@ def test_an_idle_lease_is_not_restarted_by_new_leaders_and_a_renewed_one_is(clus
             time.sleep(1.0)  # each leader's term of office
             return not plain.get("1").count
 
-        wait_until("the idle lease ends", ends_under_the_next_leader, 90)
+        wait_until(ends_under_the_next_leader, "the idle lease ends")
         assert time.monotonic() >= granted_at + ttl_s
         assert plain.get("2").count

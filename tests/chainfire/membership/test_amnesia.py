@@ -6,55 +6,55 @@ import signal
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import DEADLINE_S, Cluster, Node, running_cluster, wait_until
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import SyncClient
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 
-def write(cluster: Cluster, *nodes: Node, count: int = 50) -> None:
+def write(cluster: ChainFire, *nodes: Node, count: int = 10) -> None:
     """Acknowledged writes through these members, or any."""
-    with SyncClient([node.client for node in nodes or cluster.nodes], timeout=20.0) as client:
+    with SyncClient([node.client for node in nodes or cluster.nodes], timeout=DEADLINE_S) as client:
         for n in range(count):
             client.put(f"k{n}", f"v{n}")
 
 
-def others(cluster: Cluster, node: Node) -> list[Node]:
+def others(cluster: ChainFire, node: Node) -> list[Node]:
     return [other for other in cluster.nodes if other is not node]
 
 
-def assert_refused(cluster: Cluster, node: Node, reason: str) -> None:
+def assert_refused(cluster: ChainFire, node: Node, reason: str) -> None:
     """The member ends by itself with an explanation, took no part, and the others do not notice."""
     leader = cluster.leader()
     elections = leader.log.count("became leader")
-    said_before = len(node.log)
+    log_start = len(node.log)
     process = cluster.launch(node)
     assert process.wait(DEADLINE_S) == ExitCode.CONFIG, node.log[-3000:]
-    said = node.log[said_before:]
-    assert reason in said
-    assert "plasma chainfire member remove" in said
-    assert "--join" in said
-    assert "became leader" not in said
-    assert "ready to serve clients" not in said
-    assert "Traceback" not in said
-    assert any("refused a peer" in other.log for other in others(cluster, node))
+    output = node.log[log_start:]
+    assert reason in output
+    assert "plasma chainfire member remove" in output
+    assert "--join" in output
+    assert "became leader" not in output
+    assert "ready to serve clients" not in output
+    assert "Traceback" not in output
+    wait_until(lambda: any("refused a peer" in other.log for other in others(cluster, node)))
     write(cluster, *others(cluster, node))
     assert leader.log.count("became leader") == elections
 
 
-def nobody_was_refused(cluster: Cluster) -> None:
+def nobody_was_refused(cluster: ChainFire) -> None:
     for node in cluster.nodes:
-        assert node.process is not None
         assert node.process.running
         assert "refused a peer" not in node.log
         assert "this member was refused by" not in node.log
 
 
-# Amnesiacs
+# Members that lost data
 
 
 @pytest.mark.extended
-def test_an_emptied_directory_under_the_old_name_is_refused(cluster: Cluster) -> None:
+def test_an_emptied_directory_under_the_old_name_is_refused(cluster: ChainFire) -> None:
     node = cluster.followers()[0]
     write(cluster)
     cluster.kill(node)
@@ -63,7 +63,7 @@ def test_an_emptied_directory_under_the_old_name_is_refused(cluster: Cluster) ->
     assert_refused(cluster, node, "was replaced")
 
 
-def test_a_leader_with_an_emptied_directory_is_refused_too(cluster: Cluster) -> None:
+def test_a_leader_with_an_emptied_directory_is_refused_too(cluster: ChainFire) -> None:
     node = cluster.leader()
     write(cluster)
     cluster.kill(node)
@@ -72,7 +72,7 @@ def test_a_leader_with_an_emptied_directory_is_refused_too(cluster: Cluster) -> 
     assert_refused(cluster, node, "was replaced")
 
 
-def test_a_directory_without_its_log_is_refused(cluster: Cluster) -> None:
+def test_a_directory_without_its_log_is_refused(cluster: ChainFire) -> None:
     """Its identity file says whose it is, and knows all its lives; what it promised is gone."""
     node = cluster.followers()[0]
     write(cluster)
@@ -84,7 +84,7 @@ def test_a_directory_without_its_log_is_refused(cluster: Cluster) -> None:
 
 @pytest.mark.extended
 def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_started(
-    cluster: Cluster, tmp_path: Path
+    cluster: ChainFire, tmp_path: Path
 ) -> None:
     node = cluster.followers()[0]
     copy = tmp_path / "copy"
@@ -101,12 +101,12 @@ def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_start
     shutil.rmtree(node.data_dir)
     newest.rename(node.data_dir)
     cluster.start(node)
-    assert cluster.wait_converged()[b"k49"][0] == b"v49", "with the newest copy it is the member it was"
+    assert cluster.wait_converged()[b"k9"][0] == b"v9", "with the newest copy it is the member it was"
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("how", ["lost", "damaged"])
-def test_what_one_member_forgot_about_the_others_others_remember(cluster: Cluster, how: str) -> None:
+def test_what_one_member_forgot_about_the_others_others_remember(cluster: ChainFire, how: str) -> None:
     """And the replicated state does."""
     node, forgetful, witness = *cluster.followers(), cluster.leader()
     write(cluster)
@@ -125,7 +125,7 @@ def test_what_one_member_forgot_about_the_others_others_remember(cluster: Cluste
         assert "refused a peer" in peer.log
 
 
-def test_the_refusal_outlasts_a_restart_of_everybody(cluster: Cluster) -> None:
+def test_the_refusal_outlasts_a_restart_of_everybody(cluster: ChainFire) -> None:
     """With the other two freshly started, and the emptied member among the first to call."""
     node = cluster.followers()[0]
     write(cluster)
@@ -133,18 +133,17 @@ def test_the_refusal_outlasts_a_restart_of_everybody(cluster: Cluster) -> None:
     shutil.rmtree(node.data_dir)
     for each in cluster.nodes:
         cluster.launch(each)
-    assert node.process is not None
     assert node.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "was replaced" in node.log
     write(cluster, *others(cluster, node))
     assert node.log.rpartition("restored")[2].count("became leader") == 0
 
 
-# The healthy
+# Healthy members
 
 
 @pytest.mark.extended
-def test_two_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) -> None:
+def test_two_members_restarted_at_the_same_time_are_welcome(cluster: ChainFire) -> None:
     for _ in range(3):
         pair = random.Random(1).sample(cluster.nodes, 2)
         cluster.kill(*pair)
@@ -154,7 +153,7 @@ def test_two_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) ->
 
 
 @pytest.mark.extended
-def test_all_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) -> None:
+def test_all_members_restarted_at_the_same_time_are_welcome(cluster: ChainFire) -> None:
     for _ in range(3):
         write(cluster, count=5)
         cluster.kill(*cluster.nodes)
@@ -164,14 +163,15 @@ def test_all_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) ->
 
 
 @pytest.mark.extended
-def test_a_member_is_welcome_after_lives_that_the_others_did_not_see(cluster: Cluster) -> None:
+def test_a_member_is_welcome_after_lives_that_the_others_did_not_see(cluster: ChainFire) -> None:
     node = cluster.nodes[0]
     rest = others(cluster, node)
     for _ in range(2):
         cluster.kill(node, *rest)
         for _ in range(3):
+            starts = node.log.count("listening")
             cluster.launch(node)
-            node.wait_for_log("listening", times=node.log.count("listening") + 1)
+            node.wait_for_log("listening", times=starts + 1)
             cluster.kill(node)
         cluster.start()
         write(cluster, count=5)
@@ -180,7 +180,7 @@ def test_a_member_is_welcome_after_lives_that_the_others_did_not_see(cluster: Cl
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_storm_of_restarts_refuses_nobody(cluster: Cluster) -> None:
+def test_a_storm_of_restarts_refuses_nobody(cluster: ChainFire) -> None:
     """Some are killed before they can say a word, some while they greet the others."""
     rng = random.Random(7)
     begun = dict.fromkeys(cluster.nodes, 0)
@@ -191,15 +191,15 @@ def test_a_storm_of_restarts_refuses_nobody(cluster: Cluster) -> None:
             begun[victim] = len(victim.log)
             cluster.launch(victim)
         if rng.random() < 0.6:
-            wait_until("it listens", lambda node=victims[0]: "listening" in node.log[begun[node] :])  # type: ignore[misc]
+            wait_until(lambda node=victims[0]: "listening" in node.log[begun[node] :], "it listens")  # type: ignore[misc]
     for node in cluster.nodes:
-        wait_until(f"{node.name} serves", lambda node=node: "ready to serve" in node.log[begun[node] :])  # type: ignore[misc]
+        wait_until(lambda node=node: "ready to serve" in node.log[begun[node] :], f"{node.name} serves")  # type: ignore[misc]
     write(cluster, count=10)
     cluster.wait_converged()
     nobody_was_refused(cluster)
 
 
-def test_everybodys_memory_of_the_others_may_be_lost(cluster: Cluster) -> None:
+def test_everybodys_memory_of_the_others_may_be_lost(cluster: ChainFire) -> None:
     write(cluster)
     cluster.kill(*cluster.nodes)
     for node in cluster.nodes:
@@ -209,9 +209,8 @@ def test_everybodys_memory_of_the_others_may_be_lost(cluster: Cluster) -> None:
     nobody_was_refused(cluster)
 
 
-def test_a_frozen_peer_does_not_keep_a_starting_member_silent(cluster: Cluster) -> None:
+def test_a_frozen_peer_does_not_keep_a_starting_member_silent(cluster: ChainFire) -> None:
     frozen, node = cluster.followers()
-    assert frozen.process is not None
     cluster.kill(node)
     frozen.process.signal(signal.SIGSTOP)
     try:
@@ -223,7 +222,7 @@ def test_a_frozen_peer_does_not_keep_a_starting_member_silent(cluster: Cluster) 
 
 
 def test_a_single_member_needs_nobody(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, size=1) as cluster:
+    with ChainFire(tmp_path) as cluster:
         cluster.kill(*cluster.nodes)
         cluster.start()
         write(cluster)

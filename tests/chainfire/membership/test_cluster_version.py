@@ -32,6 +32,7 @@ from plasmacloud.storage.snapshot import write_snapshot
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal_errors import UnsupportedFormat
 from plasmacloud.storage.wal_format import Identity
+from support.wait import DEADLINE_S
 
 ONE = found_cluster("n1=127.0.0.1:11", "old")
 WRITTEN_BY_0_1_0 = bytes.fromhex(
@@ -228,7 +229,7 @@ def test_who_is_too_old_for_a_cluster_is_told_before_it_is_a_member() -> None:
 
         async def join() -> None:
             where, peer = parse_address(host.endpoint), Address("127.0.0.1", 2)
-            await ask_to_join([where], name="n2", peer=peer, learner=False, timeout_s=5.0, now=time.monotonic)
+            await ask_to_join([where], name="n2", peer=peer, learner=False, timeout_s=DEADLINE_S, now=time.monotonic)
 
         with pytest.raises(UnsupportedFormat, match="the cluster has version 3") as refused:
             asyncio.run(join())

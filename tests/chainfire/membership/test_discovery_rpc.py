@@ -15,6 +15,7 @@ from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.storage.disk import OsDisk
+from support.wait import DEADLINE_S
 
 GARBAGE = b"\xff\xff\xff"
 NO_ADDRESS = formation_pb2.FormationReport(
@@ -50,7 +51,7 @@ def test_what_is_no_answer_of_a_machine_is_as_good_as_none(tmp_path: Path, answe
         server = Server(table)
         _, seed = await server.start("127.0.0.1", 0)
         try:
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 formed = await form(config_for(tmp_path, *free_ports(2), f"127.0.0.1:{seed}"), disk=OsDisk())
         finally:
             await server.close(0)
@@ -69,7 +70,7 @@ def test_reports_that_are_none_are_refused_and_their_number_is_bounded(tmp_path:
         try:
             for body in (GARBAGE, NO_ADDRESS):
                 with pytest.raises(RpcError) as refused:
-                    await channel.unary(EXCHANGE, body, timeout=10)
+                    await channel.unary(EXCHANGE, body, timeout=DEADLINE_S)
                 assert refused.value.code is StatusCode.INVALID_ARGUMENT
             for number in range(400):
                 place = formation_pb2.Founder(name=f"m{number}", peer=f"10.0.0.1:{number + 1}", client="10.0.0.2:1")
@@ -80,7 +81,7 @@ def test_reports_that_are_none_are_refused_and_their_number_is_bounded(tmp_path:
                 report = formation_pb2.FormationReport(sender=place, expect=3, known=others)
                 refused = pytest.raises(RpcError, match="more than") if number >= 256 else contextlib.nullcontext()
                 with refused:
-                    await channel.unary(EXCHANGE, report.SerializeToString(), timeout=10)
+                    await channel.unary(EXCHANGE, report.SerializeToString(), timeout=DEADLINE_S)
             assert len(forming._reports) == len(forming._known) == 256
         finally:
             await channel.close()

@@ -2,75 +2,37 @@
 
 import shutil
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import DEADLINE_S, SERVE, Cluster, Node, wait_until
+from growing_cluster import Growing
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.process import free_ports
 from plasmacloud.client import ClusterView, RequestRefused, SyncClient
 from plasmacloud.storage.snapshot import verify
-
-
-class Growing:
-    """Members that are started with flags of their own, and always stopped."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.nodes: list[Node] = []
-
-    def node(self, name: str) -> Node:
-        client, peer = free_ports(2)
-        self.nodes.append(Node(name, self.directory, client, peer, []))
-        return self.nodes[-1]
-
-    def launch(self, node: Node, *flags: str) -> Node:
-        argv = [*SERVE, "--name", node.name, "--data-dir", str(node.data_dir), "--log-level", "debug"]
-        argv += ["--listen-client", node.client, "--listen-peer", node.peer, *flags]
-        node.process = ManagedProcess(node.name, argv, log_path=node.log_path)
-        node.process.start()
-        return node
-
-    def start(self, name: str, *flags: str) -> Node:
-        node = self.launch(self.node(name), *flags)
-        node.wait_for_log("ready to serve clients")
-        return node
-
-    def stop(self) -> None:
-        for node in self.nodes:
-            if node.process is not None:
-                node.process.kill()
-
-
-@pytest.fixture
-def growing(tmp_path: Path) -> Iterator[Growing]:
-    made = Growing(tmp_path)
-    try:
-        yield made
-    finally:
-        made.stop()
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 
 def view(node: Node) -> ClusterView:
-    with SyncClient([node.client], timeout=10.0) as client:
+    with SyncClient([node.client], timeout=DEADLINE_S) as client:
         return client.cluster_view()
 
 
 def wait_for_voters(node: Node, count: int) -> None:
     wait_until(
-        f"{count} voters", lambda: [m.role for m in view(node).members].count("voter") == count and not view(node).joint
+        lambda: [m.role for m in view(node).members].count("voter") == count and not view(node).joint, f"{count} voters"
     )
 
 
 def put(node: Node, key: str, value: str = "v") -> None:
-    with SyncClient([node.client], timeout=15.0) as client:
+    with SyncClient([node.client], timeout=DEADLINE_S) as client:
         client.put(key, value)
 
 
 def held(node: Node) -> set[bytes]:
-    with SyncClient([node.client], timeout=15.0) as client:
+    with SyncClient([node.client], timeout=DEADLINE_S) as client:
         return {kv.key for kv in client.get(b"\0", range_end=b"\0", serializable=True).kvs}
 
 
@@ -82,8 +44,7 @@ def test_one_bootstraps_two_join_and_all_three_vote(growing: Growing) -> None:
     wait_for_voters(first, 3)
     put(third, "after")
     for node in (first, second, third):
-        wait_until("both keys", lambda node=node: held(node) == {b"before", b"after"})
-    assert first.process is not None
+        wait_until(lambda node=node: held(node) == {b"before", b"after"}, "both keys")
     first.process.signal(signal.SIGKILL)
     put(second, "without the first")
 
@@ -91,7 +52,7 @@ def test_one_bootstraps_two_join_and_all_three_vote(growing: Growing) -> None:
 def test_a_member_that_never_starts_blocks_neither_writes_nor_other_joins(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
     (nobody,) = free_ports(1)
-    with SyncClient([first.client], timeout=10.0) as client:
+    with SyncClient([first.client], timeout=DEADLINE_S) as client:
         absent = client.add_member([f"http://127.0.0.1:{nobody}"], name="ghost")
     put(first, "one")
     second = growing.start("n2", "--join", first.client)
@@ -99,7 +60,7 @@ def test_a_member_that_never_starts_blocks_neither_writes_nor_other_joins(growin
     put(second, "two")
     ghost = next(m for m in view(first).members if m.id == absent.id)
     assert (ghost.role, ghost.started, ghost.match) == ("learner", False, 0)
-    with SyncClient([first.client], timeout=10.0) as client:
+    with SyncClient([first.client], timeout=DEADLINE_S) as client:
         client.member_remove(absent.id)
     assert absent.id not in [m.id for m in view(first).members]
 
@@ -109,7 +70,6 @@ def test_a_member_that_dies_while_it_joins_goes_on_where_it_was(growing: Growing
     put(first, "k")
     second = growing.launch(growing.node("n2"), "--join", first.client)
     second.wait_for_log("added to the cluster as a learner")
-    assert second.process is not None
     second.process.kill()
     put(first, "while it was dead")
     growing.launch(second, "--join", first.client)
@@ -123,9 +83,8 @@ def test_a_removed_member_says_so_and_ends(growing: Growing) -> None:
     second = growing.start("n2", "--join", first.client)
     third = growing.start("n3", "--join", first.client)
     wait_for_voters(first, 3)
-    with SyncClient([first.client], timeout=10.0) as client:
+    with SyncClient([first.client], timeout=DEADLINE_S) as client:
         client.member_remove(next(m.id for m in view(first).members if m.name == "n3"))
-    assert third.process is not None
     assert third.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "removed from the cluster" in third.log
     assert "Traceback" not in third.log
@@ -144,9 +103,8 @@ def test_a_leader_that_is_removed_hands_over_first(growing: Growing) -> None:
         node for node in growing.nodes for m in view(second).members if m.id == leader_id and m.name == node.name
     )
     other = next(node for node in growing.nodes if node is not leader)
-    with SyncClient([other.client], timeout=15.0) as client:
+    with SyncClient([other.client], timeout=DEADLINE_S) as client:
         client.member_remove(leader_id)
-    assert leader.process is not None
     assert leader.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "transferring leadership before leaving" in leader.log
     put(other, "after")
@@ -162,10 +120,9 @@ def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
     )
     other = next(node for node in growing.nodes if node is not leader)
     heir = growing.node("n3")
-    with SyncClient([other.client], timeout=15.0) as client:
+    with SyncClient([other.client], timeout=DEADLINE_S) as client:
         client.add_member([f"http://{heir.peer}"], name="n3", replaces=leader_id)
     growing.launch(heir, "--join", other.client)
-    assert leader.process is not None
     assert leader.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "transferring leadership before leaving" in leader.log
     put(other, "after")
@@ -174,7 +131,6 @@ def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
 def test_joining_nobody_ends_with_an_explanation(growing: Growing) -> None:
     (nobody,) = free_ports(1)
     node = growing.launch(growing.node("n1"), "--join", f"127.0.0.1:{nobody}", "--join-timeout", "1s")
-    assert node.process is not None
     assert node.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "could not join" in node.log
     assert "Traceback" not in node.log
@@ -184,7 +140,6 @@ def test_a_directory_of_another_cluster_is_not_joined_with(growing: Growing) -> 
     first = growing.start("n1", "--bootstrap")
     other = growing.start("n2", "--bootstrap")
     put(other, "elsewhere")
-    assert other.process is not None
     assert other.process.stop() == 0
     growing.launch(other, "--join", first.client)
     assert other.process.wait(DEADLINE_S) == ExitCode.CONFIG
@@ -203,7 +158,6 @@ def test_a_lone_founder_that_lost_its_disk_hears_of_the_others_before_it_serves(
     third = growing.start("n3", "--join", first.client)
     wait_for_voters(first, 3)
     put(first, "k")
-    assert first.process is not None
     first.process.kill()
     shutil.rmtree(first.data_dir)
     put(second, "without the first")
@@ -220,7 +174,6 @@ def test_an_empty_directory_does_not_take_the_place_of_a_member(growing: Growing
     second = growing.start("n2", "--join", first.client)
     growing.start("n3", "--join", first.client)
     wait_for_voters(first, 3)
-    assert second.process is not None
     assert second.process.stop() == 0
     second.data_dir.rename(second.data_dir.with_name("lost"))
     growing.launch(second, "--join", first.client)
@@ -244,7 +197,6 @@ def test_machines_that_expect_each_other_found_one_cluster(growing: Growing, cou
 
 def test_flags_that_exclude_each_other_are_refused(growing: Growing) -> None:
     node = growing.launch(growing.node("n1"), "--bootstrap", "--join", "127.0.0.1:1")
-    assert node.process is not None
     assert node.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "are mutually exclusive" in node.log
 
@@ -253,24 +205,24 @@ def test_a_permanent_learner_follows_and_is_promoted_by_hand(growing: Growing) -
     first = growing.start("n1", "--bootstrap")
     second = growing.start("n2", "--join", first.client, "--learner")
     put(first, "k")
-    wait_until("the key", lambda: held(second) == {b"k"})
+    wait_until(lambda: held(second) == {b"k"}, "the key")
     learner = next(m for m in view(first).members if m.name == "n2")
     assert learner.role == "learner"
 
     def promoted() -> bool:
-        with SyncClient([first.client], timeout=10.0) as client:
+        with SyncClient([first.client], timeout=DEADLINE_S) as client:
             try:
                 client.member_promote(learner.id)
             except RequestRefused:
                 return False
             return True
 
-    wait_until("promotion", promoted)
+    wait_until(promoted, "promotion")
     wait_for_voters(first, 2)
 
 
-def test_a_snapshot_saved_by_etcdctls_call_holds_everything(cluster: Cluster, tmp_path: Path) -> None:
-    with SyncClient(cluster.endpoints[:1], timeout=15.0) as client:
+def test_a_snapshot_saved_by_etcdctls_call_holds_everything(tmp_path: Path) -> None:
+    with ChainFire(tmp_path) as cluster, cluster.client() as client:
         for n in range(100):
             client.put(f"k{n}", "v" * 100)
         with (tmp_path / "backup").open("wb") as file:

@@ -23,6 +23,7 @@ from plasmacloud.chainfire.membership.peer_identity import (
 )
 from plasmacloud.rpc.peer.wire import MAX_EARLIER, PeerClaim, PeerRefusal, RefusalCode
 from plasmacloud.sim.runtime.disk import SimDisk
+from support.wait import DEADLINE_S
 
 CLUSTER = 0xC1
 MEMBER = 0xA
@@ -319,7 +320,7 @@ async def admitted(register: PeerRegistry, *claims: PeerClaim) -> None:
         if verdict is not None:
             waits.append(verdict)
     for wait in waits:
-        await asyncio.wait_for(asyncio.shield(wait), 30)
+        await asyncio.wait_for(asyncio.shield(wait), DEADLINE_S)
 
 
 def test_a_member_is_let_in_when_it_is_remembered_durably(tmp_path: Path) -> None:
@@ -332,10 +333,10 @@ def test_a_member_is_let_in_when_it_is_remembered_durably(tmp_path: Path) -> Non
         assert isinstance(again, asyncio.Future), "its file is still being written"
         late = register.judge(claim(7, 100, member_id=0xB))
         assert isinstance(late, asyncio.Future)
-        await asyncio.wait_for(first, 30)
+        await asyncio.wait_for(first, DEADLINE_S)
         assert open_register(path, []).memory.known(MEMBER) == KnownIdentity(7, 100)
-        await asyncio.wait_for(again, 30)
-        await asyncio.wait_for(late, 30)
+        await asyncio.wait_for(again, DEADLINE_S)
+        await asyncio.wait_for(late, DEADLINE_S)
         assert open_register(path, []).memory.known(0xB) == KnownIdentity(7, 100)
         assert register.judge(claim(7, 100)) is None, "nothing is written twice"
 
@@ -374,13 +375,13 @@ def test_a_disk_that_takes_no_memory_ends_the_member(tmp_path: Path) -> None:
         for wait in waits:
             assert isinstance(wait, asyncio.Future)
             with pytest.raises(StorageError, match=r"peers\.json"):
-                await asyncio.wait_for(wait, 30)
+                await asyncio.wait_for(wait, DEADLINE_S)
         assert [type(error) for error in fatal] == [StorageError]
         for late in (claim(7, 100), claim(7, 100, member_id=0xC)):  # while the member comes to its end
             verdict = register.judge(late)
             assert isinstance(verdict, asyncio.Future)
             with pytest.raises(StorageError, match=r"peers\.json"):
-                await asyncio.wait_for(verdict, 30)
+                await asyncio.wait_for(verdict, DEADLINE_S)
         assert len(fatal) == 1
 
     asyncio.run(main())

@@ -6,13 +6,14 @@ from contextlib import closing
 from functools import partial
 
 import pytest
-from chainfire_cluster import Cluster, Node, running_cluster, wait_until
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from plasmacloud.chainfire.replica.auto_compaction import HistoryLimit
-from plasmacloud.client import ClientError, SyncClient
+from plasmacloud.client import ClientError
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 MIB = 1 << 20
 
@@ -51,21 +52,21 @@ def test_never_less_than_the_limit_is_kept_and_seldom_much_more(steps: list[tupl
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("history"), 3, ["--history-limit", "1MiB"]) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
+    with ChainFire(tmp_path_factory.mktemp("history"), members=3, flags=["--history-limit", "1MiB"]) as running:
         yield running
 
 
 def metrics(address: str) -> dict[str, float]:
-    with closing(http.client.HTTPConnection(address, timeout=10)) as connection:
+    with closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
         connection.request("GET", "/metrics")
         families = text_string_to_metric_families(connection.getresponse().read().decode())
         return {sample.name: sample.value for family in families for sample in family.samples}
 
 
-def test_members_keep_a_bounded_past_of_a_few_keys_and_nobody_compacts(cluster: Cluster) -> None:
+def test_members_keep_a_bounded_past_of_a_few_keys_and_nobody_compacts(cluster: ChainFire) -> None:
     value = "v" * 20_000
-    with SyncClient(cluster.endpoints, timeout=30.0) as client:
+    with cluster.client() as client:
         for number in range(400):  # eight MiB
             client.put(f"key/{number % 7}", value)
 
@@ -74,7 +75,7 @@ def test_members_keep_a_bounded_past_of_a_few_keys_and_nobody_compacts(cluster: 
             return metrics(node.client)["plasma_chainfire_past_versions"] < 2 * MIB // 20_000
 
         for node in cluster.nodes:
-            wait_until("a short past", partial(past_is_short, node))
+            wait_until(partial(past_is_short, node), "a short past")
             seen = metrics(node.client)
             assert seen["etcd_debugging_mvcc_keys_total"] == 7
             assert seen["etcd_debugging_mvcc_compact_revision"] > 200

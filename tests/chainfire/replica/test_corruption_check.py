@@ -1,17 +1,17 @@
 """A member whose data was altered behind its back is named, serves nobody, and is rebuilt with one command."""
 
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import Cluster, Node, running_cluster, wait_until
-from test_full_disk import health
+from member_health import health
 
 from plasmacloud.client import NotExecuted, SyncClient, Unavailable
 from plasmacloud.rpc.proto.kv_pb2 import KeyValue
 from plasmacloud.storage.state import StateStore
+from support.cli import invoke
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 _OFTEN = ["--corrupt-check-time", "1s"]
 
@@ -31,21 +31,20 @@ def alter(node: Node) -> None:
     raise AssertionError("no such record")
 
 
-def plasma(cluster: Cluster, command: str) -> str:
-    """What a command says on both channels."""
-    words = [sys.executable, "-m", *shlex.split(command.replace("plasma", "plasmacloud", 1))]
-    words += ["--endpoints", ",".join(cluster.endpoints)]
-    done = subprocess.run(words, check=True, capture_output=True, text=True, timeout=60)
-    return done.stdout + done.stderr
+def plasma(cluster: ChainFire, command: str) -> str:
+    """Run a command line that must succeed, and return its standard output and error."""
+    result = invoke(*shlex.split(command)[1:], "--endpoints", cluster.address, "--timeout", "60s")
+    assert result.exit_code == 0, result.output
+    return result.output
 
 
-def fill(cluster: Cluster) -> None:
-    with SyncClient(cluster.endpoints, timeout=20.0) as client:
+def fill(cluster: ChainFire) -> None:
+    with cluster.client() as client:
         for number in range(10):
             client.put(f"k{number}", f"v{number}")
 
 
-def restart_altered(cluster: Cluster, node: Node) -> None:
+def restart_altered(cluster: ChainFire, node: Node) -> None:
     assert cluster.terminate(node) == 0
     alter(node)
     cluster.start(node)
@@ -53,12 +52,12 @@ def restart_altered(cluster: Cluster, node: Node) -> None:
 
 @pytest.mark.extended
 def test_who_holds_other_data_is_named_and_rebuilt_with_the_printed_command(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 3, _OFTEN) as cluster, SyncClient(cluster.endpoints, timeout=20.0) as client:
+    with ChainFire(tmp_path, members=3, flags=_OFTEN) as cluster, cluster.client() as client:
         fill(cluster)
         wrong = cluster.leader()
         restart_altered(cluster, wrong)
         wrong.wait_for_log("this member's data is corrupt")
-        corrupt = wait_until("everybody knows", client.alarms)
+        corrupt = wait_until(client.alarms, "everybody knows")
         assert {alarm.kind.name for alarm in corrupt} == {"CORRUPT"}
         with SyncClient([wrong.client], timeout=2.0) as alone:
             assert [alarm.member_id for alarm in corrupt] == [alone.status(wrong.client).header.member_id]
@@ -71,37 +70,37 @@ def test_who_holds_other_data_is_named_and_rebuilt_with_the_printed_command(tmp_
 
         cluster.terminate(wrong)
         cluster.launch(wrong)
-        wait_until("it knows after a restart", lambda: health(wrong)["reason"] == "ALARM CORRUPT" or None)
+        wait_until(lambda: health(wrong)["reason"] == "ALARM CORRUPT", "it knows after a restart")
         told = plasma(cluster, "plasma chainfire members")
         command = f"plasma chainfire member rebuild {wrong.name}"
         assert "CORRUPT" in told
         assert command in told
         assert command in wrong.log
         plasma(cluster, command)
-        wait_until("it serves", lambda: health(wrong)["health"] == "true" or None)
+        wait_until(lambda: health(wrong)["health"] == "true", "it serves")
         assert cluster.wait_converged()[b"k5"][0] == b"v5"
-        wait_until("no alarm is left", lambda: client.alarms() == ())
+        wait_until(lambda: client.alarms() == (), "no alarm is left")
         assert cluster.leader().name in {"n1", "n2", "n3"}
 
 
 @pytest.mark.extended
 def test_of_two_that_differ_an_operator_says_whose_data_is_wrong(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 2, _OFTEN) as cluster, SyncClient(cluster.endpoints, timeout=20.0) as client:
+    with ChainFire(tmp_path, members=2, flags=_OFTEN) as cluster, cluster.client() as client:
         fill(cluster)
         wrong = cluster.followers()[0]
         restart_altered(cluster, wrong)
-        assert [alarm.member_id for alarm in wait_until("the dispute is known", client.alarms)] == [0]
+        assert [alarm.member_id for alarm in wait_until(client.alarms, "the dispute is known")] == [0]
         assert "no majority agrees" in plasma(cluster, "plasma chainfire members")
         client.put("both", "serve")
-        with SyncClient([wrong.client], timeout=20.0) as alone:
+        with SyncClient([wrong.client], timeout=DEADLINE_S) as alone:
             assert alone.get("k5").kvs[0].value == b"altered"
         plasma(cluster, f"plasma chainfire member rebuild {wrong.name}")
-        wait_until("no alarm is left", lambda: client.alarms() == ())
+        wait_until(lambda: client.alarms() == (), "no alarm is left")
         assert cluster.wait_converged()[b"k5"][0] == b"v5"
 
 
 def test_healthy_members_stay_so_across_restarts_and_compactions(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 3, _OFTEN) as cluster, SyncClient(cluster.endpoints, timeout=20.0) as client:
+    with ChainFire(tmp_path, members=3, flags=_OFTEN) as cluster, cluster.client() as client:
         for node in cluster.nodes:
             fill(cluster)
             client.compact(client.get("k5").header.revision)

@@ -1,29 +1,28 @@
 """Real members on disks that fill up. Needs the right to mount."""
 
-import json
 import os
 import shutil
 import signal
 import subprocess
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import Cluster, Node, wait_until
+from member_health import health
 
 from plasmacloud.client import NotExecuted, RequestRefused, SyncClient, Txn, put
 from plasmacloud.rpc.status import StatusCode
+from support.store import ChainFire, Node
+from support.wait import DEADLINE_S, wait_until
 
 _SIZE = "400m"  # the log takes up to 128 of them, and the state as much
 _VALUE = bytes(200_000)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[ChainFire]:
     """Three members, each with a volume of its own."""
-    members = Cluster(tmp_path)
+    members = ChainFire(tmp_path, members=3)
     mounted = []
     try:
         for node in members.nodes:
@@ -42,8 +41,8 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 def fill(node: Node) -> None:
     """Something else takes the rest of the volume, as soon as the log has reserved what it needs."""
-    wait_until(f"{node.name} has its next segment", lambda: list((node.data_dir / "wal").glob("*.tmp")) or None)
-    wait_until("it is whole", lambda: _allocated(node) >= 64 << 20)
+    wait_until(lambda: list((node.data_dir / "wal").glob("*.tmp")), f"{node.name} has its next segment")
+    wait_until(lambda: _allocated(node) >= 64 << 20, "it is whole")
     free = shutil.disk_usage(node.data_dir).free
     with (node.data_dir / "ballast").open("wb") as ballast:
         os.posix_fallocate(ballast.fileno(), 0, free - 400_000)
@@ -52,17 +51,6 @@ def fill(node: Node) -> None:
 def _allocated(node: Node) -> int:
     """Bytes of the log's segments."""
     return sum(file.stat().st_blocks * 512 for file in (node.data_dir / "wal").iterdir())
-
-
-def health(node: Node, query: str = "") -> dict[str, str]:
-    try:
-        with urllib.request.urlopen(f"http://{node.client}/health{query}", timeout=10) as answer:
-            return json.load(answer)  # type: ignore[no-any-return]
-    except urllib.error.HTTPError as error:
-        with error:
-            return json.load(error)  # type: ignore[no-any-return]
-    except OSError as error:
-        return {"health": "false", "reason": str(error)}
 
 
 def write_until_refused(client: SyncClient) -> tuple[list[str], RequestRefused]:
@@ -78,10 +66,10 @@ def write_until_refused(client: SyncClient) -> tuple[list[str], RequestRefused]:
 
 
 @pytest.mark.extended
-def test_on_full_disks_writes_are_refused_and_go_on_by_themselves(cluster: Cluster) -> None:
+def test_on_full_disks_writes_are_refused_and_go_on_by_themselves(cluster: ChainFire) -> None:
     for node in cluster.nodes:
         fill(node)
-    with SyncClient(cluster.endpoints, timeout=20.0) as client:
+    with cluster.client() as client:
         acknowledged, refusal = write_until_refused(client)
         assert (refusal.code, refusal.reason) == (
             StatusCode.RESOURCE_EXHAUSTED,
@@ -103,15 +91,15 @@ def test_on_full_disks_writes_are_refused_and_go_on_by_themselves(cluster: Clust
         cluster.kill(old)
         assert client.get(acknowledged[0]).kvs[0].value == _VALUE
         cluster.launch(old)
-        wait_until("the old leader serves", lambda: health(old, "?exclude=NOSPACE")["health"] == "true" or None)
+        wait_until(lambda: health(old, "?exclude=NOSPACE")["health"] == "true", "the old leader serves")
         with pytest.raises(RequestRefused, match="space exceeded"):
             client.put("k", "v")
 
         for node in cluster.nodes:
             (node.data_dir / "ballast").unlink()
-        wait_until("writes go on", lambda: _is_taken(client))
+        wait_until(lambda: _is_taken(client), "writes go on")
         assert {kv.key.decode() for kv in client.get("k", prefix=True)} == {*acknowledged, "k"}
-    wait_until("nobody complains", lambda: all(health(node)["health"] == "true" for node in cluster.nodes) or None)
+    wait_until(lambda: all(health(node)["health"] == "true" for node in cluster.nodes), "nobody complains")
     assert all(node.process is not None and node.process.running for node in cluster.nodes)
     assert cluster.terminate(cluster.nodes[0], signal.SIGTERM) == 0
 
@@ -125,10 +113,10 @@ def _is_taken(client: SyncClient) -> bool:
 
 
 @pytest.mark.extended
-def test_one_full_disk_holds_nobody_up_and_does_not_lead(cluster: Cluster) -> None:
+def test_one_full_disk_holds_nobody_up_and_does_not_lead(cluster: ChainFire) -> None:
     leader = cluster.leader()
     fill(leader)
-    with SyncClient([node.client for node in cluster.nodes if node is not leader], timeout=20.0) as client:
+    with SyncClient([node.client for node in cluster.nodes if node is not leader], timeout=DEADLINE_S) as client:
         for number in range(400):
             client.put(f"k{number % 20}", _VALUE)
         assert cluster.leader() is not leader
@@ -136,7 +124,6 @@ def test_one_full_disk_holds_nobody_up_and_does_not_lead(cluster: Cluster) -> No
         with SyncClient([leader.client], timeout=2.0) as alone, pytest.raises(NotExecuted):
             alone.put("k", "v")
         (leader.data_dir / "ballast").unlink()
-    with SyncClient([leader.client], timeout=60.0) as alone:
+    with SyncClient([leader.client], timeout=DEADLINE_S) as alone:
         assert len(alone.get("k", prefix=True).kvs) == 20
-    assert leader.process is not None
     assert leader.process.running

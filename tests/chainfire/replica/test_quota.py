@@ -1,16 +1,16 @@
 """Members whose state outgrows its quota: writes are refused while a majority has that alarm, and go on again."""
 
-import subprocess
-import sys
 import urllib.request
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import Cluster, running_cluster, wait_until
 
 from plasmacloud.chainfire.replica.quota import Quota
 from plasmacloud.cli.chainfire.etcd_values import Interval, QuotaSize
 from plasmacloud.client import RequestRefused, SyncClient
+from support.cli import Cli
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 _MIB = 1 << 20
 _VALUE = bytes(100_000)
@@ -41,12 +41,6 @@ def test_without_a_quota_any_state_is_right() -> None:
     assert not quota.check(1 << 50)
 
 
-def plasma(cluster: Cluster, *words: str) -> str:
-    """What a command says."""
-    command = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(cluster.endpoints), "chainfire", *words]
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
-
-
 def fill(client: SyncClient) -> int:
     """Put keys until that is refused; returns how many there are."""
     for number in range(400):
@@ -67,8 +61,8 @@ def is_taken(client: SyncClient, key: str = "again", value: bytes = b"v") -> boo
 
 def test_deleting_and_compacting_is_all_it_takes(tmp_path: Path) -> None:
     with (
-        running_cluster(tmp_path, 1, ["--quota-backend-bytes", str(8 * _MIB)]) as cluster,
-        SyncClient(cluster.endpoints, timeout=20.0) as client,
+        ChainFire(tmp_path, flags=["--quota-backend-bytes", str(8 * _MIB)]) as cluster,
+        cluster.client() as client,
     ):
         (node,) = cluster.nodes
         keys = fill(client)
@@ -77,41 +71,38 @@ def test_deleting_and_compacting_is_all_it_takes(tmp_path: Path) -> None:
         status = client.status(node.client)
         assert status.db_size_quota == 8 * _MIB
         assert any("NOSPACE" in error for error in status.errors)
-        assert "leader, NOSPACE" in plasma(cluster, "members")
-        with urllib.request.urlopen(f"http://{node.client}/metrics", timeout=10) as answer:
+        assert "leader, NOSPACE" in Cli("--endpoints", cluster.address).ok("chainfire", "members")
+        with urllib.request.urlopen(f"http://{node.client}/metrics", timeout=DEADLINE_S) as answer:
             metrics = answer.read().decode()
         assert "etcd_server_quota_backend_bytes 8.388608e+06" in metrics
         assert 'alarm_type="NOSPACE"' in metrics
 
-        wait_until("the keys have reached the file", lambda: client.status(node.client).db_size > 4 * _MIB)
+        wait_until(lambda: client.status(node.client).db_size > 4 * _MIB, "the keys have reached the file")
         client.delete("k", prefix=True)
         assert not is_taken(client), "what was deleted is there until a compaction"
         client.compact(client.get("k").header.revision)
-        wait_until("writes are taken again", lambda: is_taken(client))
+        wait_until(lambda: is_taken(client), "writes are taken again")
         assert client.alarms() == ()
-        wait_until("the compaction is through", lambda: client.status(node.client).db_size_in_use < _MIB)
+        wait_until(lambda: client.status(node.client).db_size_in_use < _MIB, "the compaction is through")
         assert client.status(node.client).db_size > 4 * _MIB, "the file keeps its size, for what comes next"
         assert fill(client) > keys // 2
 
 
 def test_one_small_quota_of_three_stops_nobody(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = ChainFire(tmp_path, members=3)
     small = cluster.nodes[2]
-    small.extra += ["--quota-backend-bytes", "4MiB"]
-    try:
-        cluster.start()
-        with SyncClient(cluster.endpoints, timeout=20.0) as client:
+    small.flags += ["--quota-backend-bytes", "4MiB"]
+    with cluster:
+        with cluster.client() as client:
             for number in range(100):
                 client.put(f"k{number:03}", _VALUE)
-            wait_until("its alarm is known", client.alarms)
+            wait_until(client.alarms, "its alarm is known")
             small_id = client.status(small.client).header.member_id
             assert {alarm.member_id for alarm in client.alarms()} == {small_id}
-        with SyncClient([small.client], timeout=20.0) as client:
+        with SyncClient([small.client], timeout=DEADLINE_S) as client:
             client.put("k", "v")
             assert len(client.get("k", prefix=True, serializable=True).kvs) == 101
         assert "transferring leadership" not in small.log
-    finally:
-        cluster.stop()
 
 
 @pytest.mark.parametrize(

@@ -7,21 +7,22 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import Cluster
 from etcd_server import running_etcd
 from node_packages import install
 
+from support.store import ChainFire
+from support.wait import DEADLINE_S
+
 HERE = Path(__file__).parent
-_INSTALL_S = 90.0
-_RUN_S = 60.0
+_INSTALL_S = 240.0
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["etcd", "chainfire"])
+@pytest.fixture(params=[pytest.param("etcd", marks=pytest.mark.release("third-party")), "chainfire"])
 def endpoints(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[str]]:
     if request.param == "chainfire":
-        cluster: Cluster = request.getfixturevalue("calm_cluster")
+        cluster: ChainFire = request.getfixturevalue("calm_cluster")
         yield cluster.endpoints
         return
     with running_etcd(tmp_path) as etcd:
@@ -52,7 +53,7 @@ def etcd3gw(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def passed(argv: list[str], **environment: str) -> list[str]:
     """The names of the checks that the program prints."""
     surroundings = {**os.environ, "no_proxy": "127.0.0.1", **environment}
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=_RUN_S, env=surroundings, check=False)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, env=surroundings, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout.split()
 

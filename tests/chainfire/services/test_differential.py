@@ -75,7 +75,9 @@ class RestlessMember:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release("third-party")) for seed in (1, 2))]
+)
 def test_random_requests_are_answered_as_etcd_answers_them(etcd: GrpcExecutor, seed: int) -> None:
     member = RestlessMember(seed)
     seen = run(member, etcd, RequestSource(seed), 4000)

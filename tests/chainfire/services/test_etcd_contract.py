@@ -8,7 +8,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from chainfire_cluster import Cluster, running_cluster, wait_until
 from etcd_server import running_etcd
 from google.protobuf.message import Message
 from prometheus_client.parser import text_string_to_metric_families
@@ -17,6 +16,8 @@ from plasmacloud import __version__
 from plasmacloud.client import ClientError, RequestRefused, SyncClient
 from plasmacloud.rpc.proto import rpc_pb2
 from reference_etcd import as_upstream
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 LEADER_REQUIRED = [("hasleader", "true")]
 
@@ -24,12 +25,12 @@ LEADER_REQUIRED = [("hasleader", "true")]
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a new member."""
-    with running_cluster(tmp_path_factory.mktemp("contract"), 1) as cluster:
+    with ChainFire(tmp_path_factory.mktemp("contract")) as cluster:
         yield cluster.endpoints[0]
 
 
 def ask(address: str, method: str, path: str, body: str | None = None) -> tuple[int, dict[str, str], bytes]:
-    with closing(http.client.HTTPConnection(address, timeout=10)) as connection:
+    with closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
         connection.request(method, path, None if body is None else body.encode())
         response = connection.getresponse()
         return response.status, {name.lower(): value for name, value in response.getheaders()}, response.read()
@@ -40,7 +41,7 @@ def test_versions_are_numbers_that_clients_can_parse(member: str) -> None:
     for name in ("etcdserver", "etcdcluster"):
         assert tuple(map(int, answer[name].split("."))) >= (3, 5, 0)
     assert answer["plasmacloud"] == __version__
-    with SyncClient([member]) as client:
+    with SyncClient([member], timeout=DEADLINE_S) as client:
         status = client.status(member)
     assert status.version == answer["etcdserver"]
     assert status.plasmacloud_version == __version__
@@ -48,7 +49,7 @@ def test_versions_are_numbers_that_clients_can_parse(member: str) -> None:
 
 def test_a_new_member_was_never_compacted(member: str, tmp_path: Path) -> None:
     def compacted(address: str) -> list[int]:
-        with SyncClient([address]) as client:
+        with SyncClient([address], timeout=DEADLINE_S) as client:
             client.put("a", "1")
             return [client.hash_kv(address, revision=revision).compact_revision for revision in (0, 1, 2)]
 
@@ -57,7 +58,7 @@ def test_a_new_member_was_never_compacted(member: str, tmp_path: Path) -> None:
 
 
 def test_a_request_above_the_limit_of_grpc_is_refused_and_not_in_doubt(member: str) -> None:
-    with SyncClient([member]) as client:
+    with SyncClient([member], timeout=DEADLINE_S) as client:
         for size in (1_700_000, 3_000_000):
             with pytest.raises(RequestRefused):
                 client.put("big", b"v" * size)
@@ -87,7 +88,7 @@ def test_clients_with_a_password_are_told_that_they_need_none(member: str, tmp_p
 
 def test_calls_are_counted_as_etcd_counts_them(member: str, tmp_path: Path) -> None:
     def counted(address: str) -> dict[tuple[str, ...], float]:
-        with SyncClient(address) as client:
+        with SyncClient(address, timeout=DEADLINE_S) as client:
             client.put("a", "1")
             client.get("a")
             with pytest.raises(RequestRefused):
@@ -132,31 +133,24 @@ CALLS = (
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a member without a leader."""
-    cluster = Cluster(tmp_path_factory.mktemp("alone"), 3)
+    cluster = ChainFire(tmp_path_factory.mktemp("alone"), members=3)
     first = cluster.nodes[0]
     cluster.launch(first)
     try:
-        wait_until("the member listens", lambda: _answers(first.client))
+        with cluster.client(first) as client:
+            wait_until(lambda: client.status(first.client), "the member listens", tolerate=ClientError)
         yield first.client
     finally:
         cluster.stop()
-
-
-def _answers(address: str) -> bool:
-    with SyncClient([address], timeout=1.0) as client:
-        try:
-            return bool(client.status(address).version)
-        except ClientError:
-            return False
 
 
 @pytest.mark.parametrize(("path", "request_"), CALLS, ids=[path for path, _ in CALLS])
 def test_hasleader_holds_for_every_call(alone: str, path: str, request_: Message) -> None:
     with grpc.insecure_channel(alone) as channel:
         method = channel.unary_unary(f"/etcdserverpb.{path}")
-        assert method(request_.SerializeToString(), timeout=10)
+        assert method(request_.SerializeToString(), timeout=DEADLINE_S)
         with pytest.raises(grpc.RpcError) as refused:
-            method(request_.SerializeToString(), timeout=10, metadata=LEADER_REQUIRED)
+            method(request_.SerializeToString(), timeout=DEADLINE_S, metadata=LEADER_REQUIRED)
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
     assert refused.value.details() == "etcdserver: no leader"
 
@@ -164,7 +158,9 @@ def test_hasleader_holds_for_every_call(alone: str, path: str, request_: Message
 @pytest.mark.parametrize("path", ["Watch/Watch", "Lease/LeaseKeepAlive"])
 def test_hasleader_holds_for_streams(alone: str, path: str) -> None:
     with grpc.insecure_channel(alone) as channel:
-        answers = channel.stream_stream(f"/etcdserverpb.{path}")(iter([b""]), timeout=10, metadata=LEADER_REQUIRED)
+        answers = channel.stream_stream(f"/etcdserverpb.{path}")(
+            iter([b""]), timeout=DEADLINE_S, metadata=LEADER_REQUIRED
+        )
         with pytest.raises(grpc.RpcError) as refused:
             next(answers)
     assert refused.value.details() == "etcdserver: no leader"

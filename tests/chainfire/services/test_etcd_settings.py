@@ -5,7 +5,6 @@ import http.client
 import json
 import os
 import ssl
-import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
@@ -13,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chainfire_cluster import DEADLINE_S, SERVE, wait_until
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
@@ -26,6 +24,9 @@ from plasmacloud.chainfire.security import make_policy
 from plasmacloud.chainfire.wal_directory import check_link, place_log
 from plasmacloud.cli.chainfire.etcd_flags import listen_urls, members_to_join, read_config_file, translate
 from plasmacloud.client import ClientError, Compacted, SyncClient, Txn, put
+from support.cli import PLASMA, run_process
+from support.store import SERVE
+from support.wait import DEADLINE_S, wait_until
 
 
 def revoke(pki: Path, *names: str) -> Path:
@@ -77,7 +78,7 @@ class Member:
         process = ManagedProcess("member", self.argv, log_path=self.log, env=dict(os.environ))
         process.start()
         try:
-            wait_until("the member is ready", lambda: not process.running or "ready to serve" in self.log.read_text())
+            wait_until(lambda: not process.running or "ready to serve" in self.log.read_text(), "the member is ready")
             assert process.running, self.log.read_text()
             yield
         finally:
@@ -139,7 +140,7 @@ def test_history_older_than_the_retention_is_compacted(member: Member) -> None:
                 return True
             return False
 
-        wait_until("the old revision is compacted", compacted)
+        wait_until(compacted, "the old revision is compacted")
 
 
 def test_the_metrics_address_serves_health_checks_and_no_data(member: Member) -> None:
@@ -165,7 +166,9 @@ def test_a_quiet_watch_gets_progress_notifications_and_outlives_several_pings(me
 def test_old_tls_versions_and_revoked_clients_are_refused(member: Member) -> None:
     def admitted(name: str, policy: TlsPolicy) -> bool:
         context = ClientTls(TlsFiles.of(member.pki, name), protocols=("http/1.1",), policy=policy).context
-        with closing(http.client.HTTPSConnection("127.0.0.1", member.client, context=context, timeout=30)) as https:
+        with closing(
+            http.client.HTTPSConnection("127.0.0.1", member.client, context=context, timeout=DEADLINE_S)
+        ) as https:
             try:
                 https.request("GET", "/version")
                 return https.getresponse().status == 200
@@ -175,7 +178,7 @@ def test_old_tls_versions_and_revoked_clients_are_refused(member: Member) -> Non
     assert admitted("leaver", TlsPolicy())
     assert not admitted("leaver", TlsPolicy(max_version=ssl.TLSVersion.TLSv1_2))
     revoke(member.pki, "leaver")
-    wait_until("the revoked client is refused", lambda: not admitted("leaver", TlsPolicy()))
+    wait_until(lambda: not admitted("leaver", TlsPolicy()), "the revoked client is refused")
     assert admitted("client", TlsPolicy())
 
 
@@ -205,7 +208,7 @@ def test_a_second_member_joins_as_with_kubeadm_and_keeps_its_log_elsewhere(tmp_p
                 assert client_of_second.get("k", serializable=True).kvs[0].value == b"v"
         assert len({segment.parent for segment in (tmp_path / "disk").glob("*/*.wal")}) == 1
         (tmp_path / "disk").rename(tmp_path / "unmounted")
-        refused = subprocess.run(second.argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+        refused = run_process(*second.argv[len(PLASMA) :])
         assert (refused.returncode, "mount that disk" in refused.stderr) == (6, True)
         (tmp_path / "unmounted").rename(tmp_path / "disk")
         with second.running():
@@ -214,7 +217,7 @@ def test_a_second_member_joins_as_with_kubeadm_and_keeps_its_log_elsewhere(tmp_p
         refusal = ManagedProcess("n2", second.argv, log_path=second.log, env=dict(os.environ))
         refusal.start()
         try:
-            wait_until("the revoked peer is refused", lambda: "revoked" in first.log.read_text())
+            wait_until(lambda: "revoked" in first.log.read_text(), "the revoked peer is refused")
         finally:
             refusal.kill()
 

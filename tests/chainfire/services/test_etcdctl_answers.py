@@ -7,10 +7,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import running_cluster
 from etcd_server import running_etcd
 
 from reference_etcd import etcd_binary
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 COMMANDS = """
 put a 1
@@ -122,10 +123,7 @@ SAME = (
 def answer(program: Path, address: str, command: str) -> tuple[object, str, str]:
     words = [program, "--endpoints", address, *shlex.split(command)]
     environment = {**os.environ, "ETCDCTL_API": "3"}
-    try:
-        done = subprocess.run(words, capture_output=True, text=True, timeout=15, env=environment, input=TXN)
-    except subprocess.TimeoutExpired:
-        return "no end", "", ""
+    done = subprocess.run(words, capture_output=True, text=True, timeout=DEADLINE_S, env=environment, input=TXN)
     return done.returncode, plain(done.stdout), plain(done.stderr)
 
 
@@ -138,7 +136,7 @@ def plain(text: str) -> str:
 @pytest.mark.extended
 def test_both_answer_alike(tmp_path: Path) -> None:
     program = etcd_binary().with_name("etcdctl")
-    with running_etcd(tmp_path) as etcd, running_cluster(tmp_path, 1) as cluster:
+    with running_etcd(tmp_path, "--bcrypt-cost=4") as etcd, ChainFire(tmp_path, flags=["--bcrypt-cost=4"]) as cluster:
         for command in COMMANDS.strip().splitlines():
             ours, theirs = (answer(program, address, command) for address in (cluster.endpoints[0], etcd.address))
             assert ours == theirs, command

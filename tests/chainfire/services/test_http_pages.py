@@ -10,12 +10,13 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import running_cluster
 from etcd_server import running_etcd
 from prometheus_client.parser import text_string_to_metric_families
 
 from plasmacloud.client import SyncClient
 from reference_etcd import as_upstream
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 Answer = tuple[int, str, object]
 
@@ -31,12 +32,12 @@ class Pair:
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     directory: Path = tmp_path_factory.mktemp("pages")
-    with running_etcd(directory) as etcd, running_cluster(directory, 1) as cluster:
+    with running_etcd(directory) as etcd, ChainFire(directory) as cluster:
         yield Pair(cluster.endpoints[0], etcd.address)
 
 
 def ask(address: str, method: str, path: str, body: str | None = None) -> Answer:
-    with closing(http.client.HTTPConnection(address, timeout=10)) as connection:
+    with closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
         connection.request(method, path, None if body is None else body.encode())
         response = connection.getresponse()
         raw = response.read()
@@ -162,7 +163,7 @@ def test_writes_by_json_are_read_by_grpc_and_counted(pair: Pair) -> None:
 
     before = metrics()
     assert ask(pair.chainfire, "POST", "/v3/kv/put", '{"key": "anNvbg==", "value": "Z3JwYw=="}')[0] == 200
-    with SyncClient([pair.chainfire], timeout=10) as client:
+    with SyncClient([pair.chainfire], timeout=DEADLINE_S) as client:
         assert client.get(b"json").kvs[0].value == b"grpc"
     after = metrics()
     assert after["etcd_server_has_leader"] == after["etcd_server_is_leader"] == 1
@@ -189,7 +190,7 @@ def test_curl(pair: Pair, version: str) -> None:
 
     def curl(*arguments: str) -> str:
         command = ["curl", "-sS", "--fail", "--max-time", "10", version, *arguments]
-        return subprocess.run(command, capture_output=True, text=True, check=True, timeout=20).stdout
+        return subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S).stdout
 
     base = f"http://{pair.chainfire}"
     assert curl(f"{base}/health") == '{"health":"true","reason":""}'
@@ -202,7 +203,7 @@ def test_curl(pair: Pair, version: str) -> None:
     large = "QUJD" * 100_000  # beyond every window, and beyond where curl asks before it sends
     body = json.dumps({"key": "Y3VybA==", "value": large})
     command = ["curl", "-sS", "--max-time", "20", version, "-X", "POST", f"{base}/v3/kv/put", "-d", "@-"]
-    done = subprocess.run(command, input=body, capture_output=True, text=True, check=True, timeout=30)
+    done = subprocess.run(command, input=body, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
     assert "header" in json.loads(done.stdout), done.stdout
     found = json.loads(curl("-X", "POST", f"{base}/v3/kv/range", "-d", '{"key":"Y3VybA=="}'))
     assert found["kvs"][0]["value"] == large

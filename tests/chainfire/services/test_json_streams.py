@@ -11,18 +11,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chainfire_cluster import Cluster, running_cluster, wait_until
 from etcd_server import running_etcd
 
 from plasmacloud.client import SyncClient
 from reference_etcd import as_upstream
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
 
 Document = dict[str, Any]
 
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with running_cluster(tmp_path_factory.mktemp("streams"), 1) as cluster:
+    with ChainFire(tmp_path_factory.mktemp("streams")) as cluster:
         yield cluster.endpoints[0]
 
 
@@ -34,7 +35,7 @@ def both(member: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tupl
 
 @contextmanager
 def stream(address: str, path: str, body: str) -> Iterator[http.client.HTTPResponse]:
-    with closing(http.client.HTTPConnection(address, timeout=20)) as connection:
+    with closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
         connection.request("POST", path, body.encode())
         yield connection.getresponse()
 
@@ -123,7 +124,7 @@ def test_a_filter_that_does_not_exist_is_refused_in_etcds_words(both: tuple[str,
 
 def test_a_client_that_has_gone_is_watched_for_no_longer(member: str) -> None:
     def open_now() -> int:
-        with closing(http.client.HTTPConnection(member, timeout=10)) as connection:
+        with closing(http.client.HTTPConnection(member, timeout=DEADLINE_S)) as connection:
             connection.request("GET", "/metrics")
             text = connection.getresponse().read().decode()
         return int(float(text.split("\nplasma_rpc_connections ")[1].split("\n")[0]))
@@ -132,13 +133,13 @@ def test_a_client_that_has_gone_is_watched_for_no_longer(member: str) -> None:
     with stream(member, "/v3/watch", '{"create_request":{"key":"cXVpZXQ="}}') as answer:
         assert json.loads(answer.readline())["result"]["created"]
         assert open_now() > before
-    wait_until("the watch has ended", lambda: open_now() <= before)
+    wait_until(lambda: open_now() <= before, "the watch has ended")
 
 
 def test_a_client_that_reads_slowly_gets_everything(member: str) -> None:
     value = b"v" * 100_000
     with (
-        SyncClient([member], timeout=20) as client,
+        SyncClient([member], timeout=DEADLINE_S) as client,
         stream(member, "/v3/watch", '{"create_request":{"key":"c2xvdw=="}}') as answer,
     ):
         answer.readline()
@@ -159,17 +160,17 @@ def test_http2_carries_streams_too(member: str) -> None:
             input=b'{"ID":"1"}' * count,
             capture_output=True,
             check=True,
-            timeout=110,
+            timeout=DEADLINE_S,
         )
         assert len(done.stdout.splitlines()) == count
 
 
 def test_watches_end_in_words_when_the_member_leaves(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as cluster:
+    with ChainFire(tmp_path) as cluster:
         _ends_with_an_error(cluster)
 
 
-def _ends_with_an_error(cluster: Cluster) -> None:
+def _ends_with_an_error(cluster: ChainFire) -> None:
     with stream(cluster.endpoints[0], "/v3/watch", '{"create_request":{"key":"YQ=="}}') as answer:
         answer.readline()
         assert cluster.terminate(cluster.nodes[0]) == 0
@@ -179,7 +180,7 @@ def _ends_with_an_error(cluster: Cluster) -> None:
 def test_a_closed_side_of_the_client_is_a_client_that_has_gone(member: str) -> None:
     host, port = member.split(":")
     body = b'{"create_request":{"key":"YQ=="}}'
-    with socket.create_connection((host, int(port)), timeout=10) as raw:
+    with socket.create_connection((host, int(port)), timeout=DEADLINE_S) as raw:
         raw.sendall(b"POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
         heard = b""
         while b"created" not in heard:
@@ -251,8 +252,8 @@ def test_a_client_that_hangs_up_is_out_of_the_queue(member: str, path: str) -> N
 
     with stream(member, path, json.dumps({"name": "aHU=", "lease": first})) as answer:
         assert answer.status == 200
-    with closing(http.client.HTTPConnection(member, timeout=20)) as connection:
+    with closing(http.client.HTTPConnection(member, timeout=DEADLINE_S)) as connection:
         connection.request("POST", path, json.dumps({"name": "aHU=", "lease": second}).encode())
-        wait_until("the second one waits", lambda: waiting() == 2)
-    wait_until("it is out of the queue", lambda: waiting() == 1)
+        wait_until(lambda: waiting() == 2, "the second one waits")
+    wait_until(lambda: waiting() == 1, "it is out of the queue")
     post(member, "/v3/lease/revoke", {"ID": first})

@@ -1,14 +1,11 @@
 """``etcdserverpb.Lease`` as clients see it: the same calls to a cluster of ours and to a real etcd."""
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from chainfire_cluster import Cluster
-from etcd_server import running_etcd
 from google.protobuf.message import Message
-from lease_client import Store
+from lease_client import LeaseClient
 
 from plasmacloud.rpc.proto.rpc_pb2 import (
     Compare,
@@ -22,11 +19,12 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
 )
 from reference_etcd import as_upstream
+from support.store import ChainFire, Etcd
 
 
 class Stores(NamedTuple):
-    ours: Store
-    etcd: Store
+    ours: LeaseClient
+    etcd: LeaseClient
 
     def call(self, request: Message) -> Any:
         """What both answer."""
@@ -35,16 +33,22 @@ class Stores(NamedTuple):
         return ours
 
 
+@pytest.fixture(scope="module")
+def etcd_address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with Etcd(tmp_path_factory.mktemp("etcd")) as etcd:
+        yield etcd.address
+
+
 @pytest.fixture(params=["leader", "follower"])
-def stores(request: pytest.FixtureRequest, cluster: Cluster, tmp_path: Path) -> Iterator[Stores]:
-    node = cluster.leader() if request.param == "leader" else cluster.followers()[0]
-    with running_etcd(tmp_path) as etcd:
-        both = Stores(Store(node.client), Store(etcd.address))
-        try:
-            yield both
-        finally:
-            for store in both:
-                store.channel.close()
+def stores(request: pytest.FixtureRequest, calm_cluster: ChainFire, etcd_address: str) -> Iterator[Stores]:
+    """Clients of both shared stores. Every test makes the same writes to both, so their revisions stay equal."""
+    node = calm_cluster.leader() if request.param == "leader" else calm_cluster.followers()[0]
+    both = Stores(LeaseClient(node.client), LeaseClient(etcd_address))
+    yield both
+    for store in both:
+        for lease in store.call(LeaseLeasesRequest()).leases:
+            store.call(LeaseRevokeRequest(ID=lease.ID))
+        store.channel.close()
 
 
 def test_a_lease_from_its_grant_to_its_end(stores: Stores) -> None:

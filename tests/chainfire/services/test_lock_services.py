@@ -5,13 +5,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chainfire_cluster import Cluster, running_cluster, wait_until
 from etcd_server import running_etcd
 from lock_client import LockClient, outcome
 
 from plasmacloud.rpc.proto.auth_pb2 import Permission
 from plasmacloud.rpc.proto.election_pb2 import CampaignResponse, LeaderKey
 from plasmacloud.rpc.proto.lock_pb2 import LockResponse
+from support.store import ChainFire
+from support.wait import wait_until
 
 EXPIRED = ("UNKNOWN", "mutex: session is expired")
 
@@ -19,7 +20,7 @@ EXPIRED = ("UNKNOWN", "mutex: session is expired")
 @pytest.fixture
 def clients(tmp_path: Path) -> Iterator[tuple[LockClient, LockClient]]:
     """Of an etcd and of a member, both new: their revisions are the same as long as their keys are."""
-    with running_etcd(tmp_path) as etcd, running_cluster(tmp_path, 1) as cluster:
+    with running_etcd(tmp_path) as etcd, ChainFire(tmp_path) as cluster:
         both = LockClient(etcd.address), LockClient(cluster.endpoints[0])
         try:
             yield both
@@ -29,7 +30,7 @@ def clients(tmp_path: Path) -> Iterator[tuple[LockClient, LockClient]]:
 
 
 @pytest.fixture
-def ours(calm_cluster: Cluster) -> Iterator[LockClient]:
+def ours(calm_cluster: ChainFire) -> Iterator[LockClient]:
     client = LockClient(calm_cluster.followers()[0].client)
     client.grant(7, 8, 9)
     try:
@@ -177,7 +178,7 @@ def test_a_proclamation_that_names_no_lease_keeps_the_leaders(ours: LockClient) 
     assert (now.value, now.lease) == (b"2", 7)
 
 
-def test_turns_come_in_the_order_of_arrival_through_whichever_member(calm_cluster: Cluster, ours: LockClient) -> None:
+def test_turns_come_in_the_order_of_arrival_through_whichever_member(calm_cluster: ChainFire, ours: LockClient) -> None:
     others = [LockClient(endpoint) for endpoint in calm_cluster.endpoints]
     leases = range(100, 130)
     ours.grant(*leases)
@@ -234,7 +235,7 @@ def test_who_comes_back_keeps_its_place(ours: LockClient) -> None:
         kv = ours.kv(b"back/8")
         return kv.version == 2
 
-    wait_until("the second call has the place", taken_over)
+    wait_until(taken_over, "the second call has the place")
     broken.cancel()
     ours.unlock(key=b"back/7")
     assert outcome(again, LockResponse).key == b"back/8"
@@ -243,7 +244,7 @@ def test_who_comes_back_keeps_its_place(ours: LockClient) -> None:
     assert outcome(third, LockResponse).key == b"back/9"
 
 
-def test_a_wait_outlives_the_leader_and_a_place_the_member(cluster: Cluster) -> None:
+def test_a_wait_outlives_the_leader_and_a_place_the_member(cluster: ChainFire) -> None:
     leader, (asked, other) = cluster.leader(), cluster.followers()
     client = LockClient(asked.client)
     client.grant(7, 8)
@@ -302,5 +303,5 @@ def test_the_holder_unlocks_on_a_connection_with_more_waiters_than_streams(ours:
         waiting += [ours.begin_lock(b"crowd", 0) for _ in range(50)]
         ours.until_keys(b"crowd/", 1 + len(waiting))
     assert not isinstance(ours.unlock(key=b"crowd/7"), tuple)
-    wait_until("a waiter has the lock", lambda: any(call.done() for call in waiting))
+    wait_until(lambda: any(call.done() for call in waiting), "a waiter has the lock")
     ours.delete(b"crowd/", b"crowd0")

@@ -28,8 +28,7 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.storage.wal_errors import DiskFull, WriteFailed
-
-DEADLINE_S = 20.0
+from support.wait import DEADLINE_S, wait_until_async
 
 T = TypeVar("T")
 
@@ -304,11 +303,11 @@ def test_snapshots_for_clients_are_made_one_at_a_time_also_when_they_give_up(tmp
         try:
             impatient = [asyncio.create_task(save(channel)) for _ in range(5)]
             patient = [asyncio.create_task(save(channel)) for _ in range(3)]
-            await until(lambda: making.now == 1)
+            await wait_until_async(lambda: making.now == 1)
             for task in impatient:
                 task.cancel()
             await asyncio.wait(impatient)
-            await until(lambda: len(server._tasks) == 3)
+            await wait_until_async(lambda: len(server._tasks) == 3)
             assert (making.most, making.made) == (1, 0), "nobody waits for it, and it is not over yet"
             making.go_on.set()
             assert await asyncio.gather(*patient) == [100] * 3
@@ -358,9 +357,3 @@ def test_hashes_are_computed_one_at_a_time(tmp_path: Path, monkeypatch: pytest.M
 
     asyncio.run(main())
     assert (open_now, most) == (0, 1)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():
-            await asyncio.sleep(0.002)

@@ -19,8 +19,8 @@ from plasmacloud.client import RequestRefused, SyncClient, Unavailable
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
 from reference_etcd import each_etcdctl
+from support.wait import DEADLINE_S
 
-DEADLINE_S = 30.0
 ETCD_DEADLINE_S = 10.0
 THREE = "n1=127.0.0.1:2380,n2=127.0.0.1:2381,n3=127.0.0.1:2382"
 
@@ -190,7 +190,7 @@ def api_compact(api: Api, revision: int) -> None:
 
 
 def test_adding_a_voter_returns_a_learner_at_once_and_blocks_nobody(three: MembershipServer) -> None:
-    with SyncClient([three.endpoint]) as client:
+    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
         for n in range(5):
             added = client.member_add([f"http://127.0.0.1:{3000 + n}"])
             assert added.member.is_learner
@@ -204,7 +204,7 @@ def test_adding_a_voter_returns_a_learner_at_once_and_blocks_nobody(three: Membe
 
 
 def test_too_many_learners(host: MembershipServer) -> None:
-    with SyncClient([host.endpoint]) as client:
+    with SyncClient([host.endpoint], timeout=DEADLINE_S) as client:
         for n in range(MAX_LEARNERS):
             client.member_add([f"http://127.0.0.1:{3000 + n}"], learner=True)
         with pytest.raises(RequestRefused, match="too many learner members in cluster"):
@@ -212,7 +212,7 @@ def test_too_many_learners(host: MembershipServer) -> None:
 
 
 def test_a_learner_is_promoted_when_it_is_in_sync(three: MembershipServer) -> None:
-    with SyncClient([three.endpoint]) as client:
+    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
         learner = client.member_add(["http://127.0.0.1:3000"], learner=True).member
         three.seen[learner.id] = LAGS
         with pytest.raises(RequestRefused, match="in sync with leader") as refused:
@@ -234,14 +234,14 @@ def test_a_change_that_would_cost_the_quorum_is_refused(three: MembershipServer)
 
 
 def test_the_client_knows_that_a_refusal_changed_nothing(host: MembershipServer) -> None:
-    with SyncClient([host.endpoint]) as client, pytest.raises(RequestRefused) as refused:
+    with SyncClient([host.endpoint], timeout=DEADLINE_S) as client, pytest.raises(RequestRefused) as refused:
         client.member_remove(host.member_id)
     assert (refused.value.code, refused.value.reason) == (NOT_ENOUGH_STARTED.code, NOT_ENOUGH_STARTED.message)
 
 
 def test_admin_adds_by_name_and_replaces(three: MembershipServer) -> None:
     names = {member.name: member.id for member in three.cluster.members}
-    with SyncClient([three.endpoint]) as client:
+    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
         new = client.add_member(["http://127.0.0.1:3000"], name="n4", replaces=names["n3"])
         assert (new.name, new.role, new.promote, new.replaces) == ("n4", "learner", True, names["n3"])
         with pytest.raises(RequestRefused, match="is already named n4"):
@@ -255,7 +255,7 @@ def test_admin_adds_by_name_and_replaces(three: MembershipServer) -> None:
 
 def test_a_follower_tells_what_it_knows(three: MembershipServer) -> None:
     three.leads = False
-    with SyncClient([three.endpoint]) as client:
+    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
         view = client.cluster_view()
     assert not view.from_leader
     assert len(view.members) == 3
@@ -266,8 +266,8 @@ def test_hashes_agree_on_what_agrees() -> None:
     with (
         running_membership_server() as one,
         running_membership_server() as other,
-        SyncClient([one.endpoint]) as first,
-        SyncClient([other.endpoint]) as second,
+        SyncClient([one.endpoint], timeout=DEADLINE_S) as first,
+        SyncClient([other.endpoint], timeout=DEADLINE_S) as second,
     ):
         for n in range(700):  # more than a slice
             for client in (first, second):

@@ -7,10 +7,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from chainfire_cluster import running_cluster
 from etcd_server import running_etcd
 
 from reference_etcd import as_upstream
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 Document = dict[str, Any]
 DIFFERS = {"cluster_id", "member_id", "raft_term"}
@@ -58,7 +59,7 @@ REQUESTS: list[tuple[str, Document]] = [
 
 
 def ask(address: str, path: str, body: Document) -> tuple[int, Any]:
-    with closing(http.client.HTTPConnection(address, timeout=20)) as connection:
+    with closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
         connection.request("POST", f"/v3/{path}", json.dumps(body).encode())
         answer = connection.getresponse()
         return answer.status, plain(json.loads(answer.read()))
@@ -71,7 +72,7 @@ def plain(answer: Any) -> Any:
 
 
 def test_every_answer_is_etcds(tmp_path: Path) -> None:
-    with running_etcd(tmp_path) as etcd, running_cluster(tmp_path, 1) as cluster:
+    with running_etcd(tmp_path) as etcd, ChainFire(tmp_path) as cluster:
         for path, body in REQUESTS:
             ours, theirs = (ask(address, path, body) for address in (cluster.endpoints[0], etcd.address))
             if path == "cluster/member/list":

@@ -14,6 +14,7 @@ from plasmacloud.chainfire.services.watch import LEAVING, WatchService
 from plasmacloud.rpc.proto.kv_pb2 import KeyValue
 from plasmacloud.rpc.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from plasmacloud.rpc.status import RpcError
+from support.wait import DEADLINE_S
 
 
 class Queue:
@@ -51,7 +52,7 @@ async def settled() -> None:
 
 def run(story: Callable[[Queue], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             await story(Queue())
 
     asyncio.run(main())

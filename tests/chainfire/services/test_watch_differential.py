@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chainfire_cluster import running_cluster, wait_until
 from differential import GrpcExecutor, compare
 from differential_requests import ENDS, KEYS, RequestSource
 from etcd_server import running_etcd
@@ -21,6 +20,8 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     RangeResponse,
     WatchResponse,
 )
+from support.store import ChainFire
+from support.wait import wait_until
 
 CHANGES = frozenset({"Put", "DeleteRange", "Txn"})
 
@@ -59,12 +60,12 @@ class Pair:
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[GrpcExecutor, GrpcExecutor]]:
     directory: Path = tmp_path_factory.mktemp("watches")
-    with running_etcd(directory) as etcd, running_cluster(directory, 1) as cluster:
+    with running_etcd(directory) as etcd, ChainFire(directory) as cluster:
         chainfire = GrpcExecutor(cluster.nodes[0].client)
         nothing = CompactionRequest(revision=0).SerializeToString()
         wait_until(
-            "both compacted the empty store",
             lambda: etcd.call("Compact", nothing).code == chainfire.call("Compact", nothing).code != 0,
+            "both compacted the empty store",
         )
         yield etcd, chainfire
         chainfire.close()
@@ -100,7 +101,9 @@ def same(pair: Pair) -> dict[int, list[Any]]:
     return told(etcd.answers)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release("third-party")) for seed in (2, 3))]
+)
 def test_the_same_watches_hear_the_same(pair: Pair, seed: int) -> None:
     rng = random.Random(seed)
     pair.write("Put", PutRequest(key=b"a", value=b"begin").SerializeToString())

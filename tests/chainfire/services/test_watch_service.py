@@ -11,6 +11,7 @@ from plasmacloud.chainfire.mvcc.watch_hub import WatchHub
 from plasmacloud.chainfire.services.watch import LEAVING, UNREADABLE
 from plasmacloud.chainfire.services.watch_stream import WatchLimits
 from plasmacloud.rpc.proto.rpc_pb2 import PutRequest, WatchResponse
+from support.wait import wait_until
 
 SMALL_WINDOW = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
 """A connection of its own, with a window that does not grow."""
@@ -152,7 +153,7 @@ def test_a_reader_that_stands_still_for_too_long_is_left(call: WatchCall) -> Non
         for number in range(200):
             server.put(b"a", b"%d" % number + b"x" * 20_000)
         streams = server.service._streams
-        frozen.wait_for(lambda: server.do(lambda: not streams))
+        wait_until(lambda: server.do(lambda: not streams))
         frozen.go_on()
         assert frozen.until_ended().code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         frozen.close()
@@ -205,7 +206,7 @@ def test_a_deadline_ends_a_stream_and_its_watches(server: WatchServer) -> None:
     call = WatchCall(server.address, timeout=0.3)
     call.create(b"a")
     assert call.until_ended().code() is grpc.StatusCode.DEADLINE_EXCEEDED
-    call.wait_for(lambda: server.do(lambda: not server.store.watches.feeds))
+    wait_until(lambda: server.do(lambda: not server.store.watches.feeds))
 
 
 def test_a_member_that_cannot_read_its_history_says_so(server: WatchServer, call: WatchCall) -> None:

@@ -1,12 +1,9 @@
 """A new cluster begins with a database of etcd, and its clients find everything where it was."""
 
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from chainfire_cluster import Cluster
 from etcd_server import running_etcd
 
 from plasmacloud.client import (
@@ -21,6 +18,9 @@ from plasmacloud.client import (
     delete,
     put,
 )
+from support.cli import Cli
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 TOKEN = "from-etcd"
 History = tuple[list[list[KeyValue]], list[tuple[int, tuple[Event, ...]]], int]
@@ -57,34 +57,32 @@ def read(client: SyncClient, cut: int) -> History:
     return states, events, newest
 
 
-def restore(cluster: Cluster, file: Path) -> None:
+def restore(cluster: ChainFire, file: Path) -> None:
     for node in cluster.nodes:
         words = ["--name", node.name, "--data-dir", str(node.data_dir), "--listen-peer", node.peer]
         words += ["--initial-cluster", cluster.initial_cluster, "--cluster-token", TOKEN]
-        command = [sys.executable, "-m", "plasmacloud", "chainfire", "snapshot", "restore", str(file), *words]
-        subprocess.run(command, check=True, capture_output=True, timeout=60)
+        Cli().ok("chainfire", "snapshot", "restore", file, *words)
 
 
 @pytest.mark.extended
 def test_revisions_versions_leases_and_the_past_are_those_of_etcd(tmp_path: Path) -> None:
-    with running_etcd(tmp_path) as etcd, SyncClient(etcd.address, timeout=20) as client:
+    with running_etcd(tmp_path) as etcd, SyncClient(etcd.address, timeout=DEADLINE_S) as client:
         cut = write(client)
         told = read(client, cut)
         file = tmp_path / "etcd.db"
         with file.open("wb") as output:
             for chunk in client.snapshot(etcd.address):
                 output.write(chunk.blob)
-    cluster = Cluster(tmp_path, 3, ["--cluster-token", TOKEN])
+    cluster = ChainFire(tmp_path, members=3, flags=["--cluster-token", TOKEN])
     restore(cluster, file)
     assert not list(tmp_path.glob(".n*")), "nothing is left behind"
-    try:
-        cluster.start()
+    with cluster:
         for node in cluster.nodes:
-            with SyncClient(node.client, timeout=20) as client:
+            with SyncClient(node.client, timeout=DEADLINE_S) as client:
                 assert read(client, cut) == told
                 with pytest.raises(Compacted):
                     client.get("a", revision=cut - 1)
-        with SyncClient(cluster.endpoints, timeout=20) as client:
+        with cluster.client() as client:
             assert client.put("new", "1").header.revision == told[2] + 1
             assert client.lease_keep_alive(7).ttl_s == 600
             assert client.lease_time_to_live(8, keys=True).keys == (b"a/9",)
@@ -95,18 +93,15 @@ def test_revisions_versions_leases_and_the_past_are_those_of_etcd(tmp_path: Path
             hashes = {client.hash_kv(node.client, revision=told[2] + 1).hash for node in cluster.nodes}
             assert len(hashes) == 1
         for node in cluster.nodes:  # what they have written by themselves they read again
-            assert node.process is not None
             node.process.signal(signal.SIGKILL)
-            node.process.wait(20)
+            node.process.wait(DEADLINE_S)
         cluster.start()
-        with SyncClient(cluster.endpoints, timeout=20) as client:
+        with cluster.client() as client:
             assert {kv.key for kv in client.scan()} == left
-    finally:
-        cluster.stop()
 
 
 def test_users_come_along_with_their_passwords_and_rights(tmp_path: Path) -> None:
-    with running_etcd(tmp_path, "--bcrypt-cost=4") as etcd, SyncClient(etcd.address, timeout=20) as client:
+    with running_etcd(tmp_path, "--bcrypt-cost=4") as etcd, SyncClient(etcd.address, timeout=DEADLINE_S) as client:
         client.put("b", "1")
         for name in ("root", "ann"):
             client.auth.user_add(name, f"{name}'s")
@@ -121,19 +116,16 @@ def test_users_come_along_with_their_passwords_and_rights(tmp_path: Path) -> Non
         with file.open("wb") as output:
             for chunk in client.snapshot(etcd.address):
                 output.write(chunk.blob)
-    cluster = Cluster(tmp_path, 1, ["--cluster-token", TOKEN])
+    cluster = ChainFire(tmp_path, flags=["--cluster-token", TOKEN])
     restore(cluster, file)
-    try:
-        cluster.start()
-        with SyncClient(cluster.endpoints, timeout=20) as client, pytest.raises(RequestRefused, match="name is empty"):
+    with cluster:
+        with cluster.client() as client, pytest.raises(RequestRefused, match="name is empty"):
             client.get("b")
-        with SyncClient(cluster.endpoints, timeout=20, user=("ann", "ann's")) as client:
+        with SyncClient(cluster.endpoints, timeout=DEADLINE_S, user=("ann", "ann's")) as client:
             client.put("a", "1")
             with pytest.raises(RequestRefused, match="permission denied"):
                 client.get("b")
-        with SyncClient(cluster.endpoints, timeout=20, user=("root", "root's")) as client:
+        with SyncClient(cluster.endpoints, timeout=DEADLINE_S, user=("root", "root's")) as client:
             assert client.auth.status().revision == status.revision
             assert client.auth.role_get("clerk") == (Permission(Access.READWRITE, b"a"),)
             assert client.get("b").count == 1
-    finally:
-        cluster.stop()

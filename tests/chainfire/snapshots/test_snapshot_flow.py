@@ -17,6 +17,7 @@ from plasmacloud.storage.snapshot import SnapshotInfo, write_snapshot
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal_errors import DiskFull
 from plasmacloud.storage.wal_format import Identity, LogMark
+from support.wait import DEADLINE_S, wait_until_async
 
 CONFIG = TransferConfig(repeat_s=0.01)
 
@@ -92,7 +93,7 @@ def test_a_snapshot_that_could_not_be_prepared_is_prepared_when_there_is_room(tm
         sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, FullForAWhile)
         sender.other, receiver.other = receiver, sender
         sender.flow.request(2)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             while not receiver.received.done() or not sender.reports:
                 sender.flow.tick()
                 receiver.flow.tick()
@@ -117,7 +118,7 @@ def test_what_was_sent_and_what_was_installed_is_removed(tmp_path: Path) -> None
         for _ in range(2):  # the next one that wants a snapshot gets one
             sender.flow.request(2)
             sender.reports.clear()
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 while not sender.reports or list((tmp_path / "a" / "snapshots").iterdir()):
                     sender.flow.tick()
                     receiver.flow.tick()
@@ -156,14 +157,13 @@ def test_a_member_without_space_is_not_sent_one_after_the_other(
             while not sender.flow._failures or sender.flow.percent():
                 await asyncio.sleep(0)
             monkeypatch.setattr(sender.flow._loop, "call_later", later)
-            while not sender.reports:
-                await asyncio.sleep(0.001)
+            await wait_until_async(lambda: sender.reports)
             assert sender.reports == [(2, False)]
         assert delays == [0.01, 0.02, 0.04]
         assert not list((tmp_path / "b" / "snapshots").iterdir())
         receiver.has_space = True
         sender.flow.request(2)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             await receiver.received
         await sender.flow.close()
         await receiver.flow.close()
@@ -187,9 +187,7 @@ def test_who_was_receiving_an_old_snapshot_is_offered_the_new_one(tmp_path: Path
         sender = ToNobody(tmp_path / "a", 1, StateStore)
 
         async def until_offered(*members: int) -> None:
-            async with asyncio.timeout(30):
-                while sorted(set(sender.offered())) != sorted(members):
-                    await asyncio.sleep(0.002)
+            await wait_until_async(lambda: sorted(set(sender.offered())) == sorted(members))
 
         sender.flow.request(2)
         sender.sent = []
@@ -213,7 +211,7 @@ def test_the_log_is_kept_for_who_has_just_received_a_snapshot(tmp_path: Path) ->
         sender.other, receiver.other = receiver, sender
         assert sender.flow.floor is None
         sender.flow.request(2)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             while not sender.reports:
                 sender.flow.tick()
                 receiver.flow.tick()
@@ -237,7 +235,7 @@ def test_a_snapshot_that_is_here_already_is_not_fetched_again(tmp_path: Path) ->
         sender.other, receiver.other = receiver, sender
         receiver.applied = 5
         sender.flow.request(2)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             while not sender.reports:
                 sender.flow.tick()
                 await asyncio.sleep(0.002)
@@ -257,9 +255,7 @@ def test_a_defect_is_told_and_not_the_end_of_all_transfers_in_silence(tmp_path: 
     async def main() -> None:
         side = Defective(tmp_path / "a", 1, StateStore)
         side.flow.request(2)
-        async with asyncio.timeout(30):
-            while not side.defects:
-                await asyncio.sleep(0.002)
+        await wait_until_async(lambda: side.defects)
         assert [str(error) for error in side.defects] == ["outgoing.snapshot cannot be"]
         await side.flow.close()
         assert len(side.defects) == 1

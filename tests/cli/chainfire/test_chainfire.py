@@ -2,28 +2,36 @@
 
 import json
 
+import pytest
 import yaml
-from cli_runner import Plasma, Store
 
 from plasmacloud.base.errors import ExitCode
+from support.cli import Cli
+from support.store import Store
 
 DEAD = "127.0.0.1:1"
 
 
-def test_members(kv: Plasma, cluster: Store) -> None:
+@pytest.fixture
+def store(cluster: Store) -> Store:
+    """Point `kv` at three members, so that the leader can move."""
+    return cluster
+
+
+def test_members(kv: Cli, cluster: Store) -> None:
     members = json.loads(kv("chainfire", "members", "-o", "json").stdout)["members"]
-    assert {member["name"] for member in members} == {"m1", "m2", "m3"}
+    assert {member["name"] for member in members} == {"n1", "n2", "n3"}
     assert {url for member in members for url in member["client_urls"]} == {
         f"http://{endpoint}" for endpoint in cluster.endpoints
     }
     lines = kv("chainfire", "members").stdout.splitlines()
     assert lines[0].split()[:3] == ["ID", "NAME", "ROLE"]
     assert lines[0].split()[-2:] == ["PEERS", "CLIENTS"]
-    assert sorted(line.split()[1] for line in lines[1:]) == ["m1", "m2", "m3"]
+    assert sorted(line.split()[1] for line in lines[1:]) == ["n1", "n2", "n3"]
     assert {line.split()[2] for line in lines[1:]} == {"voter"}
 
 
-def test_status_of_every_endpoint(kv: Plasma, cluster: Store) -> None:
+def test_status_of_every_endpoint(kv: Cli, cluster: Store) -> None:
     result = kv("chainfire", "status", "-o", "json")
     assert result.exit_code == 0
     rows = json.loads(result.stdout)
@@ -31,7 +39,7 @@ def test_status_of_every_endpoint(kv: Plasma, cluster: Store) -> None:
     assert sum(row["leader"] for row in rows) == 1
     [leader_id] = {row["leader_id"] for row in rows}
     assert [row["id"] for row in rows if row["leader"]] == [leader_id]
-    assert {row["name"] for row in rows} == {"m1", "m2", "m3"}
+    assert {row["name"] for row in rows} == {"n1", "n2", "n3"}
     assert yaml.safe_load(kv("chainfire", "status", "-o", "yaml").stdout)[0]["ok"] is True
     table = kv("chainfire", "status").stdout
     assert table.splitlines()[0].startswith("ENDPOINT")
@@ -39,12 +47,12 @@ def test_status_of_every_endpoint(kv: Plasma, cluster: Store) -> None:
     assert table.count(" follower ") == 2
 
 
-def test_status_of_all_members_from_one_endpoint(kv: Plasma, cluster: Store) -> None:
+def test_status_of_all_members_from_one_endpoint(kv: Cli, cluster: Store) -> None:
     result = kv("chainfire", "status", "--all", "-o", "json", "--endpoints", cluster.endpoints[0])
     assert {row["endpoint"] for row in json.loads(result.stdout)} == set(cluster.endpoints)
 
 
-def test_status_with_one_dead_endpoint_exits_1_and_names_it(kv: Plasma, cluster: Store) -> None:
+def test_status_with_one_dead_endpoint_exits_1_and_names_it(kv: Cli, cluster: Store) -> None:
     endpoints = f"{cluster.endpoints[0]},{DEAD}"
     result = kv("chainfire", "status", "-o", "json", "--endpoints", endpoints)
     assert result.exit_code == ExitCode.FAILED
@@ -57,18 +65,18 @@ def test_status_with_one_dead_endpoint_exits_1_and_names_it(kv: Plasma, cluster:
     assert "no answer" in table.stdout
 
 
-def test_status_with_only_dead_endpoints_exits_5(kv: Plasma) -> None:
+def test_status_with_only_dead_endpoints_exits_5(kv: Cli) -> None:
     assert kv("chainfire", "status", "--endpoints", DEAD).exit_code == ExitCode.UNAVAILABLE
 
 
-def test_move_leader_by_name_and_by_id(kv: Plasma) -> None:
+def test_move_leader_by_name_and_by_id(kv: Cli) -> None:
     def leader() -> tuple[str, str]:
         rows = json.loads(kv("chainfire", "status", "-o", "json").stdout)
         [found] = [(row["name"], row["id"]) for row in rows if row["leader"]]
         return found
 
     old_name, old_id = leader()
-    target = next(name for name in ("m1", "m2", "m3") if name != old_name)
+    target = next(name for name in ("n1", "n2", "n3") if name != old_name)
     moved = kv("chainfire", "move-leader", target, "-o", "json")
     assert moved.exit_code == 0, moved.output
     assert leader()[0] == target
@@ -79,7 +87,7 @@ def test_move_leader_by_name_and_by_id(kv: Plasma) -> None:
     assert leader()[0] == old_name
 
 
-def test_move_leader_to_nobody_exits_2_and_names_the_members(kv: Plasma) -> None:
-    result = kv("chainfire", "move-leader", "m9")
+def test_move_leader_to_nobody_exits_2_and_names_the_members(kv: Cli) -> None:
+    result = kv("chainfire", "move-leader", "n9")
     assert result.exit_code == ExitCode.USAGE
-    assert "m1 (" in result.stderr
+    assert "n1 (" in result.stderr

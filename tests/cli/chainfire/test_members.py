@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from cli_runner import Etcd, Plasma
 from membership_server import NEVER_CAME, MembershipServer, running_membership_server
 
 from plasmacloud.base.errors import ExitCode
+from support.cli import Cli
+from support.store import Etcd
 
 THREE = "n1=127.0.0.1:2380,n2=127.0.0.1:2381,n3=127.0.0.1:2382"
 
@@ -21,7 +22,7 @@ def host() -> Iterator[MembershipServer]:
 
 
 @pytest.fixture
-def run(plasma: Plasma, host: MembershipServer, monkeypatch: pytest.MonkeyPatch) -> Plasma:
+def run(plasma: Cli, host: MembershipServer, monkeypatch: pytest.MonkeyPatch) -> Cli:
     monkeypatch.setenv("PLASMA_ENDPOINTS", host.endpoint)
     return plasma
 
@@ -38,7 +39,7 @@ def rows(table: str) -> dict[str, dict[str, str]]:
     return found
 
 
-def test_the_table_shows_who_leads_and_who_follows(run: Plasma) -> None:
+def test_the_table_shows_who_leads_and_who_follows(run: Cli) -> None:
     table = rows(run("chainfire", "members").stdout)
     assert {name: row["STATE"] for name, row in table.items()} == {"n1": "leader", "n2": "follows", "n3": "follows"}
     assert {row["ROLE"] for row in table.values()} == {"voter"}
@@ -46,7 +47,7 @@ def test_the_table_shows_who_leads_and_who_follows(run: Plasma) -> None:
     assert table["n2"]["CONTACT"] == "0.0s"
 
 
-def test_the_way_of_a_new_member(run: Plasma, host: MembershipServer) -> None:
+def test_the_way_of_a_new_member(run: Cli, host: MembershipServer) -> None:
     added = run("chainfire", "member", "add", "n4", "127.0.0.1:3000")
     assert added.exit_code == 0, added.output
     (new,) = host.cluster.conf.learners
@@ -87,7 +88,7 @@ def test_the_way_of_a_new_member(run: Plasma, host: MembershipServer) -> None:
     assert "n4" not in rows(run("chainfire", "members").stdout)
 
 
-def test_a_replacement(run: Plasma, host: MembershipServer) -> None:
+def test_a_replacement(run: Cli, host: MembershipServer) -> None:
     added = run("chainfire", "member", "add", "n3b", "127.0.0.1:3000", "--replace", "n3", "-o", "json")
     shown = json.loads(added.stdout)
     assert shown["is_learner"] is True
@@ -97,7 +98,7 @@ def test_a_replacement(run: Plasma, host: MembershipServer) -> None:
     assert set(rows(run("chainfire", "members").stdout)) == {"n1", "n2", "n3b"}
 
 
-def test_output_for_programs(run: Plasma) -> None:
+def test_output_for_programs(run: Cli) -> None:
     added = yaml.safe_load(run("chainfire", "member", "add", "r", "127.0.0.1:3000", "--learner", "-o", "yaml").stdout)
     assert (added["name"], added["promote"], added["is_learner"]) == ("r", False, True)
     assert json.loads(run("chainfire", "member", "remove", "r", "-o", "json").stdout)["id"] == added["id"]
@@ -121,13 +122,13 @@ def test_output_for_programs(run: Plasma) -> None:
         (["update", "n2"], ExitCode.USAGE, "HOST:PORT"),
     ],
 )
-def test_refusals_are_readable(run: Plasma, args: list[str], code: int, words: str) -> None:
+def test_refusals_are_readable(run: Cli, args: list[str], code: int, words: str) -> None:
     result = run("chainfire", "member", *args)
     assert result.exit_code == code, result.output
     assert words in result.stderr
 
 
-def test_a_cluster_without_leader_shows_what_is_known(run: Plasma, host: MembershipServer) -> None:
+def test_a_cluster_without_leader_shows_what_is_known(run: Cli, host: MembershipServer) -> None:
     host.leads = False
     result = run("chainfire", "members")
     assert result.exit_code == 0
@@ -135,7 +136,7 @@ def test_a_cluster_without_leader_shows_what_is_known(run: Plasma, host: Members
     assert "no leader is known" in result.stderr
 
 
-def test_help_tells_the_whole_story(plasma: Plasma) -> None:
+def test_help_tells_the_whole_story(plasma: Cli) -> None:
     for args in (("member", "--help"), ("member", "add", "--help")):
         text = plasma("chainfire", *args).stdout
         for line in ("A new member joins in three steps", "--join 10.0.0.1:2379", "not count toward the quorum"):
@@ -143,11 +144,9 @@ def test_help_tells_the_whole_story(plasma: Plasma) -> None:
 
 
 def test_etcd_is_looked_after_with_the_same_commands(
-    plasma: Plasma, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    plasma: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    etcd = Etcd(tmp_path, members=1)
-    try:
-        etcd.start()
+    with Etcd(tmp_path, members=1) as etcd:
         monkeypatch.setenv("PLASMA_ENDPOINTS", ",".join(etcd.endpoints))
         monkeypatch.setenv("PLASMA_TIMEOUT", "10s")
         added = plasma("chainfire", "member", "add", "m2", "127.0.0.1:9", "--learner", "-o", "json")
@@ -161,5 +160,3 @@ def test_etcd_is_looked_after_with_the_same_commands(
         assert plasma("chainfire", "member", "add", "m3", "127.0.0.1:11", "--replace", new).exit_code == ExitCode.USAGE
         assert plasma("chainfire", "member", "remove", new).exit_code == 0
         assert len(json.loads(plasma("chainfire", "members", "-o", "json").stdout)["members"]) == 1
-    finally:
-        etcd.stop()

@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cli_runner import Etcd, Plasma
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.rpc.proto import rpc_pb2
@@ -21,19 +20,18 @@ from plasmacloud.storage.snapshot import verify, write_snapshot
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal_format import LogMark
 from reference_etcd import each_etcdctl
+from support.cli import Cli
+from support.store import Etcd
+from support.wait import DEADLINE_S
 
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    store = Etcd(tmp_path_factory.mktemp("etcd"), members=1)
-    try:
-        store.start()
+    with Etcd(tmp_path_factory.mktemp("etcd"), members=1) as store:
         yield store
-    finally:
-        store.stop()
 
 
-def test_save_writes_the_whole_file_with_its_hash(plasma: Plasma, etcd: Etcd, tmp_path: Path) -> None:
+def test_save_writes_the_whole_file_with_its_hash(plasma: Cli, etcd: Etcd, tmp_path: Path) -> None:
     target = tmp_path / "backup"
     result = plasma(
         "chainfire", "snapshot", "save", str(target), "--endpoints", etcd.endpoints[0], "-o", "json", "--timeout", "20s"
@@ -45,7 +43,7 @@ def test_save_writes_the_whole_file_with_its_hash(plasma: Plasma, etcd: Etcd, tm
     assert [path.name for path in tmp_path.iterdir()] == ["backup"]
 
 
-def test_a_backup_is_its_owners_alone_and_replaces_files_only(plasma: Plasma, etcd: Etcd, tmp_path: Path) -> None:
+def test_a_backup_is_its_owners_alone_and_replaces_files_only(plasma: Cli, etcd: Etcd, tmp_path: Path) -> None:
     save = ("chainfire", "snapshot", "save", "--endpoints", etcd.endpoints[0], "--timeout", "20s")
     file, link, pipe = tmp_path / "file", tmp_path / "link", tmp_path / "pipe"
     file.write_text("old, and everybody's to read")
@@ -59,7 +57,7 @@ def test_a_backup_is_its_owners_alone_and_replaces_files_only(plasma: Plasma, et
     with ThreadPoolExecutor(1) as reader:
         received = reader.submit(pipe.read_bytes)
         assert plasma(*save, str(pipe)).exit_code == 0
-        piped = received.result(timeout=30)
+        piped = received.result(timeout=DEADLINE_S)
     # The two snapshots may differ, because etcd commits its bookkeeping in the background.
     assert len(piped) >= len(data)
     assert hashlib.sha256(piped[:-32]).digest() == piped[-32:]
@@ -74,12 +72,12 @@ def test_a_backup_to_standard_output_has_nothing_else_in_it(etcd: Etcd, tmp_path
     plasma = [sys.executable, "-m", "plasmacloud", "--endpoints", etcd.endpoints[0], "--timeout", "20s"]
     argv = [*plasma, "chainfire", "snapshot", "save", "/dev/stdout"]
     for output in ("table", "json"):
-        result = subprocess.run([*argv, "-o", output], capture_output=True, timeout=60, check=True)
+        result = subprocess.run([*argv, "-o", output], capture_output=True, timeout=DEADLINE_S, check=True)
         assert hashlib.sha256(result.stdout[:-32]).digest() == result.stdout[-32:]
         assert b"verified" in result.stderr
 
 
-def test_a_failed_save_leaves_the_old_file(plasma: Plasma, tmp_path: Path) -> None:
+def test_a_failed_save_leaves_the_old_file(plasma: Cli, tmp_path: Path) -> None:
     (tmp_path / "backup").write_text("old")
     result = plasma("chainfire", "snapshot", "save", str(tmp_path / "backup"), "--endpoint", "127.0.0.1:1")
     assert result.exit_code in (ExitCode.UNAVAILABLE, ExitCode.NOT_EXECUTED)
@@ -112,7 +110,7 @@ def test_etcdctl_accepts_our_snapshot_as_one_with_a_hash(etcdctl: str, tmp_path:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
-        output, _ = await asyncio.wait_for(process.communicate(), 30)
+        output, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
         await server.close(0.0)
         assert process.returncode is not None
         return process.returncode, output

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cli_runner import Plasma
 
 from plasmacloud.base.errors import ExitCode
+from support.cli import Cli
 
 
 @pytest.fixture
-def root(kv: Plasma, tmp_path: Path) -> Iterator[list[str]]:
+def root(kv: Cli, tmp_path: Path) -> Iterator[list[str]]:
     """Users are on, for this test; the flags that make a command root's."""
     password = tmp_path / "root"
     password.write_text("root's: secret\n")
@@ -26,7 +26,7 @@ def root(kv: Plasma, tmp_path: Path) -> Iterator[list[str]]:
         kv("chainfire", "role", "delete", "root")
 
 
-def test_users_may_do_what_their_roles_say(kv: Plasma, root: list[str]) -> None:
+def test_users_may_do_what_their_roles_say(kv: Cli, root: list[str]) -> None:
     def run(*words: str, input: str | None = None) -> str:
         done = kv(*root, "chainfire", *words, input=input)
         assert done.exit_code == 0, done.stderr
@@ -56,7 +56,7 @@ def test_users_may_do_what_their_roles_say(kv: Plasma, root: list[str]) -> None:
         {"user": "root", "roles": ["root"]},
     ]
     assert kv("--user", "ann:pw", "kv", "put", "/jobs/1", "begun").exit_code == 0
-    assert kv("kv", "get", "/jobs/1", "--user", "ann", PLASMA_PASSWORD="pw").exit_code == 0
+    assert kv("kv", "get", "/jobs/1", "--user", "ann", env={"PLASMA_PASSWORD": "pw"}).exit_code == 0
     denied = kv("--user", "ann:pw", "kv", "put", "other", "1")
     assert (denied.exit_code, "permission denied" in denied.stderr) == (ExitCode.NOT_EXECUTED, True)
     assert kv("--user", "ann:pw", "chainfire", "user", "show", "ann").stdout == "ann: jobs\n"
@@ -70,7 +70,7 @@ def test_users_may_do_what_their_roles_say(kv: Plasma, root: list[str]) -> None:
     assert json.loads(run("role", "list", "-o", "json")) == ["root"]
 
 
-def test_without_a_user_or_a_password_the_error_says_what_to_do(kv: Plasma, root: list[str]) -> None:
+def test_without_a_user_or_a_password_the_error_says_what_to_do(kv: Cli, root: list[str]) -> None:
     nobody = kv("kv", "get", "a")
     assert (nobody.exit_code, "--user" in nobody.stderr) == (ExitCode.NOT_EXECUTED, True)
     no_password = kv("--user", "ann", "kv", "get", "a")

@@ -8,10 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cli_runner import Plasma
 from hypothesis import given
 from hypothesis import strategies as st
-from server_rig import Rig, eventually, running_rig
+from server_rig import Rig, new_name, running_rig
 
 from plasmacloud.election.server.backup import (
     FORMAT,
@@ -23,6 +22,8 @@ from plasmacloud.election.server.backup import (
     plan_restore,
     restore,
 )
+from support.cli import Cli
+from support.wait import DEADLINE_S, wait_until
 
 ORDER = ("--operator", "ann", "--reason", "the database was lost")
 
@@ -31,6 +32,12 @@ ORDER = ("--operator", "ann", "--reason", "the database was lost")
 def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
     with running_rig(tmp_path_factory.mktemp("backup")) as rig:
         yield rig
+
+
+@pytest.fixture(autouse=True)
+def _stop_servers(rig: Rig) -> Iterator[None]:
+    yield
+    rig.stop_servers()
 
 
 @pytest.fixture
@@ -50,13 +57,13 @@ def backend(rig: Rig) -> list[str]:
     return ["--backend", f"{rig.postgres.url()}?passfile={rig.postgres.passfile}"]
 
 
-def test_there_and_back_into_an_empty_database(plasma: Plasma, rig: Rig, other: Rig, tmp_path: Path) -> None:
+def test_there_and_back_into_an_empty_database(plasma: Cli, rig: Rig, other: Rig, tmp_path: Path) -> None:
     leader, follower = rig.pair()
     election = leader.status()["election"]
     assert (
         plasma("ha", "failover", "trigger", "--server", leader.url, "--operator", "a", "--reason", "b").exit_code == 0
     )
-    eventually("it leads", lambda: follower.leads)
+    wait_until(lambda: follower.leads, "it leads")
     file = tmp_path / "ha.backup"
     created = plasma("ha", "backup", "create", str(file), *backend(rig), "-o", "json")
     assert created.exit_code == 0, created.stderr
@@ -74,7 +81,7 @@ def test_there_and_back_into_an_empty_database(plasma: Plasma, rig: Rig, other: 
     epochs = "SELECT epoch, holder_id FROM leader_epochs WHERE election = $1 ORDER BY epoch"
     assert other.sql(epochs, election) == [*rig.sql(epochs, election), (1002, "")]
     server = other.server("n1", election=election)
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     assert server.status()["epoch"] == "1.1003"
     again = plasma("ha", "backup", "restore", str(file), *backend(other), *ORDER)
     assert again.exit_code == 3
@@ -86,8 +93,8 @@ def test_there_and_back_into_an_empty_database(plasma: Plasma, rig: Rig, other: 
     assert other.sql(same) == rig.sql(same)
 
 
-def test_a_pipe_a_device_and_a_link_stay_what_they_are(plasma: Plasma, rig: Rig, tmp_path: Path) -> None:
-    rig.pair()
+def test_a_pipe_a_device_and_a_link_stay_what_they_are(plasma: Cli, rig: Rig, tmp_path: Path) -> None:
+    rig.server("n1", election=new_name()).wait_ready()
     create = ("ha", "backup", "create")
     pipe, link, target = tmp_path / "pipe", tmp_path / "link", tmp_path / "target"
     os.mkfifo(pipe)
@@ -95,7 +102,7 @@ def test_a_pipe_a_device_and_a_link_stay_what_they_are(plasma: Plasma, rig: Rig,
     with ThreadPoolExecutor(1) as reader:
         received = reader.submit(pipe.read_bytes)
         assert plasma(*create, str(pipe), *backend(rig)).exit_code == 0
-        decode(received.result(timeout=30))
+        decode(received.result(timeout=DEADLINE_S))
     assert pipe.is_fifo()
     assert plasma(*create, str(link), *backend(rig)).exit_code == 0
     decode(target.read_bytes())
@@ -105,7 +112,7 @@ def test_a_pipe_a_device_and_a_link_stay_what_they_are(plasma: Plasma, rig: Rig,
     assert Path("/dev/full").is_char_device()
 
 
-def test_a_running_election_is_not_restored_over(plasma: Plasma, rig: Rig, tmp_path: Path) -> None:
+def test_a_running_election_is_not_restored_over(plasma: Cli, rig: Rig, tmp_path: Path) -> None:
     leader, _ = rig.pair()
     file = tmp_path / "ha.backup"
     assert plasma("ha", "backup", "create", str(file), *backend(rig)).exit_code == 0
@@ -117,7 +124,7 @@ def test_a_running_election_is_not_restored_over(plasma: Plasma, rig: Rig, tmp_p
     assert leader.leads
 
 
-def test_what_is_refused_before_anything_is_opened(plasma: Plasma, rig: Rig, tmp_path: Path) -> None:
+def test_what_is_refused_before_anything_is_opened(plasma: Cli, rig: Rig, tmp_path: Path) -> None:
     file = tmp_path / "ha.backup"
     file.write_bytes(encode(made({"jobs": 3})))
     assert plasma("ha", "backup", "restore", str(file), *backend(rig)).exit_code == 2
@@ -167,7 +174,7 @@ def test_every_changed_byte_is_noticed() -> None:
 
 
 @pytest.mark.extended
-def test_a_scheduled_backup_is_restored_into_a_database_of_its_own(other: Rig, kv: Plasma, tmp_path: Path) -> None:
+def test_a_scheduled_backup_is_restored_into_a_database_of_its_own(other: Rig, kv: Cli, tmp_path: Path) -> None:
     async def prepare() -> None:
         connection = await other.postgres.connect()
         await restore(connection, made({}), operator="ann", reason="makes the tables", force=True)

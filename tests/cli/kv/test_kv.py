@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 import yaml
-from cli_runner import Plasma
 
 from plasmacloud.base.errors import ExitCode
+from support.cli import Cli
 
 
-def as_json(kv: Plasma, *args: str, **kwargs: Any) -> Any:
+def as_json(kv: Cli, *args: str, **kwargs: Any) -> Any:
     result = kv(*args, "-o", "json", **kwargs)
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)
 
 
-def test_put_and_get(kv: Plasma) -> None:
+def test_put_and_get(kv: Cli) -> None:
     put = kv("kv", "put", "pg/a", "hello")
     assert put.exit_code == 0
     assert put.stdout.startswith("OK (revision ")
@@ -29,7 +29,7 @@ def test_put_and_get(kv: Plasma) -> None:
     assert kv("kv", "get", "pg/a", "--print-value-only").stdout_bytes == b"hello"
 
 
-def test_json_and_yaml_say_the_same(kv: Plasma) -> None:
+def test_json_and_yaml_say_the_same(kv: Cli) -> None:
     kv("kv", "put", "jy/a", "1")
     found = as_json(kv, "kv", "get", "jy/", "--prefix")
     in_yaml = yaml.safe_load(kv("kv", "get", "jy/", "--prefix", "-o", "yaml").stdout)
@@ -42,7 +42,7 @@ def test_json_and_yaml_say_the_same(kv: Plasma) -> None:
     assert int(found["header"]["cluster_id"], 16) > 0
 
 
-def test_a_missing_key_exits_1_with_nothing_on_stdout(kv: Plasma) -> None:
+def test_a_missing_key_exits_1_with_nothing_on_stdout(kv: Cli) -> None:
     result = kv("kv", "get", "none/here")
     assert (result.exit_code, result.stdout) == (ExitCode.FAILED, "")
     assert "no key 'none/here'" in result.stderr
@@ -54,7 +54,7 @@ def test_a_missing_key_exits_1_with_nothing_on_stdout(kv: Plasma) -> None:
     assert result.stderr == ""
 
 
-def test_values_that_are_not_text_survive_a_round_trip(kv: Plasma, tmp_path: Path) -> None:
+def test_values_that_are_not_text_survive_a_round_trip(kv: Cli, tmp_path: Path) -> None:
     data = bytes(range(256)) + b"\n"
     file = tmp_path / "value"
     file.write_bytes(data)
@@ -67,7 +67,7 @@ def test_values_that_are_not_text_survive_a_round_trip(kv: Plasma, tmp_path: Pat
     assert r"\x00\x01" in kv("kv", "get", "raw/file").stdout
 
 
-def test_keys_that_are_not_text(kv: Plasma) -> None:
+def test_keys_that_are_not_text(kv: Cli) -> None:
     """As a shell passes them: in the arguments Python holds other bytes as surrogates."""
     key, shown = "bin/\udcff", r"bin/\xff"
     assert kv("kv", "put", key, "v\udcfe").exit_code == 0
@@ -83,7 +83,7 @@ def test_keys_that_are_not_text(kv: Plasma) -> None:
     assert f"no key '{shown}'" in kv("kv", "get", key).stderr
 
 
-def test_ranges(kv: Plasma) -> None:
+def test_ranges(kv: Cli) -> None:
     for name in "abc":
         kv("kv", "put", f"kr/{name}", name)
 
@@ -104,12 +104,12 @@ def test_ranges(kv: Plasma) -> None:
     assert kv("kv", "get", "kr/", "--prefix", "--count-only", "--limit", "1").exit_code == 0
 
 
-def test_counting_nothing_is_an_answer(kv: Plasma) -> None:
+def test_counting_nothing_is_an_answer(kv: Cli) -> None:
     result = kv("kv", "get", "zero/", "--prefix", "--count-only")
     assert (result.exit_code, result.stdout) == (0, "0\n")
 
 
-def test_an_old_revision_and_a_compacted_one(kv: Plasma) -> None:
+def test_an_old_revision_and_a_compacted_one(kv: Cli) -> None:
     first = as_json(kv, "kv", "put", "rev/a", "1")["header"]["revision"]
     second = as_json(kv, "kv", "put", "rev/a", "2", "--prev-kv")
     assert second["prev_kv"]["value"] == "1"
@@ -121,7 +121,7 @@ def test_an_old_revision_and_a_compacted_one(kv: Plasma) -> None:
     assert "has been compacted" in result.stderr
 
 
-def test_delete(kv: Plasma) -> None:
+def test_delete(kv: Cli) -> None:
     for name in "ab":
         kv("kv", "put", f"del/{name}", name)
     assert kv("kv", "del", "del/none").stdout.startswith("deleted 0 keys")
@@ -141,7 +141,7 @@ get txn/lock
 """
 
 
-def test_txn(kv: Plasma, tmp_path: Path) -> None:
+def test_txn(kv: Cli, tmp_path: Path) -> None:
     text = TXN.lstrip()
     won = kv("kv", "txn", input=text)
     assert won.exit_code == 0, won.output
@@ -165,13 +165,13 @@ def test_txn(kv: Plasma, tmp_path: Path) -> None:
     ("text", "message"),
     [(b"\nput a\n", "line 2: put takes 2 arguments"), (b"\xff", "has no operations"), (b"{", "JSON")],
 )
-def test_a_text_that_is_no_transaction_exits_2(kv: Plasma, text: bytes, message: str) -> None:
+def test_a_text_that_is_no_transaction_exits_2(kv: Cli, text: bytes, message: str) -> None:
     result = kv("kv", "txn", input=text)
     assert (result.exit_code, result.stdout) == (ExitCode.USAGE, "")
     assert message in result.stderr
 
 
-def test_what_the_server_refuses_exits_3(kv: Plasma) -> None:
+def test_what_the_server_refuses_exits_3(kv: Cli) -> None:
     result = kv("kv", "put", "a", "b", "--lease", "1f")
     assert (result.exit_code, result.stdout) == (ExitCode.NOT_EXECUTED, "")
     assert "requested lease not found" in result.stderr

@@ -3,21 +3,23 @@
 import json
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import yaml
-from cli_runner import Plasma, Store
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.process import launch
+from support.cli import PLASMA, Cli
+from support.store import Store
+from support.wait import DEADLINE_S
 
 
 @contextmanager
-def running(cluster: Store, *args: str) -> Iterator["subprocess.Popen[str]"]:
+def running(store: Store, *args: str) -> Iterator["subprocess.Popen[str]"]:
     """The command as a process; what it prints is read line by line."""
-    argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(cluster.endpoints), *args]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    argv = [*PLASMA, "--endpoints", store.address, *args]
+    with launch(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
@@ -27,7 +29,7 @@ def running(cluster: Store, *args: str) -> Iterator["subprocess.Popen[str]"]:
 def ctrl_c(process: "subprocess.Popen[str]") -> None:
     """It ends at once and quietly: a line feed keeps the prompt off the terminal's ^C."""
     process.send_signal(signal.SIGINT)
-    rest, errors = process.communicate(timeout=30)
+    rest, errors = process.communicate(timeout=DEADLINE_S)
     assert (process.returncode, rest, errors) == (ExitCode.INTERRUPTED, "", "\n")
 
 
@@ -36,13 +38,13 @@ def lines(process: "subprocess.Popen[str]", count: int) -> list[str]:
     return [process.stdout.readline().rstrip("\n") for _ in range(count)]
 
 
-def put(kv: Plasma, key: str, value: str, *args: str) -> int:
+def put(kv: Cli, key: str, value: str, *args: str) -> int:
     return int(json.loads(kv("kv", "put", key, value, *args, "-o", "json").stdout)["header"]["revision"])
 
 
-def test_watch_prints_what_happens(kv: Plasma, cluster: Store) -> None:
+def test_watch_prints_what_happens(kv: Cli, store: Store) -> None:
     first = put(kv, "w1/a", "1")
-    with running(cluster, "kv", "watch", "--prefix", "w1/", "--from-revision", str(first), "--prev-kv") as watch:
+    with running(store, "kv", "watch", "--prefix", "w1/", "--from-revision", str(first), "--prev-kv") as watch:
         assert lines(watch, 1) == [f"{first}  put     w1/a  1"]
         second = put(kv, "w1/a", "2")
         kv("kv", "del", "w1/a")
@@ -50,10 +52,10 @@ def test_watch_prints_what_happens(kv: Plasma, cluster: Store) -> None:
         ctrl_c(watch)
 
 
-def test_watch_prints_a_line_of_json_for_each_revision(kv: Plasma, cluster: Store) -> None:
+def test_watch_prints_a_line_of_json_for_each_revision(kv: Cli, store: Store) -> None:
     kv("kv", "txn", input="\nput w2/a 1\nput w2/b 2\n\n")
     revision = put(kv, "w2/c", "3") - 1
-    with running(cluster, "kv", "watch", "--prefix", "w2/", "--from-revision", str(revision), "-o", "json") as watch:
+    with running(store, "kv", "watch", "--prefix", "w2/", "--from-revision", str(revision), "-o", "json") as watch:
         both, one = map(json.loads, lines(watch, 2))
         assert both["revision"] == revision
         assert [(event["event"], event["key"], event["value"]) for event in both["events"]] == [
@@ -64,24 +66,23 @@ def test_watch_prints_a_line_of_json_for_each_revision(kv: Plasma, cluster: Stor
         ctrl_c(watch)
 
 
-def test_watch_ends_after_so_many_revisions(kv: Plasma) -> None:
+def test_watch_ends_after_so_many_revisions(kv: Cli) -> None:
     first = put(kv, "w4", "1")
     put(kv, "w4", "2")
     result = kv("kv", "watch", "w4", "--from-revision", str(first), "--count", "1")
     assert (result.exit_code, result.stdout) == (ExitCode.OK, f"{first}  put     w4  1\n")
 
 
-def test_watch_names_the_oldest_revision_there_is(kv: Plasma, cluster: Store) -> None:
+def test_watch_names_the_oldest_revision_there_is(kv: Cli, store: Store) -> None:
     put(kv, "w3", "1")
     newest = put(kv, "w3", "2")
-    one = ("--endpoints", cluster.endpoints[0])  # another member may hear of the compaction later
-    kv("kv", "compact", str(newest), *one)
-    result = kv("kv", "watch", "w3", "--from-revision", "1", *one)
+    kv("kv", "compact", str(newest))
+    result = kv("kv", "watch", "w3", "--from-revision", "1")
     assert result.exit_code == ExitCode.NOT_EXECUTED
     assert f"the oldest available is {newest}" in result.stderr
 
 
-def test_a_key_under_a_lease(kv: Plasma) -> None:
+def test_a_key_under_a_lease(kv: Cli) -> None:
     granted = kv("kv", "lease", "grant", "60s").stdout.strip()
     put(kv, "l1/key", "here", "--lease", granted)
     shown = yaml.safe_load(kv("kv", "lease", "show", granted, "-o", "yaml").stdout)
@@ -98,16 +99,16 @@ def test_a_key_under_a_lease(kv: Plasma) -> None:
         assert "lease" in result.stderr
 
 
-def test_keep_alive_goes_on_until_ctrl_c(kv: Plasma, cluster: Store) -> None:
+def test_keep_alive_goes_on_until_ctrl_c(kv: Cli, store: Store) -> None:
     granted = kv("kv", "lease", "grant", "12s").stdout.strip()
-    with running(cluster, "kv", "lease", "keep-alive", granted) as keeping:
+    with running(store, "kv", "lease", "keep-alive", granted) as keeping:
         assert lines(keeping, 2) == [f"renewed {granted} for 12 s"] * 2
         ctrl_c(keeping)
     kv("kv", "lease", "revoke", granted)
 
 
-def test_what_makes_no_sense_is_said(plasma: Plasma) -> None:
-    for args, said in (
+def test_what_makes_no_sense_is_message(plasma: Cli) -> None:
+    for args, message in (
         (("watch", ""), "KEY must not be empty"),
         (("watch", "a", "b", "--prefix"), "are mutually exclusive"),
         (("lease", "grant", "60"), "with a unit"),
@@ -115,4 +116,4 @@ def test_what_makes_no_sense_is_said(plasma: Plasma) -> None:
     ):
         result = plasma("kv", *args)
         assert result.exit_code == ExitCode.USAGE
-        assert said in result.stderr
+        assert message in result.stderr

@@ -6,36 +6,29 @@ import select
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from cli_runner import ChainFire, Plasma, Store
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.process import launch
 from plasmacloud.client import SyncClient
-
-DEADLINE_S = 30.0
+from support.cli import PLASMA, Cli, run_process
+from support.store import ChainFire, Store
+from support.wait import DEADLINE_S, wait_until
 
 
 @contextmanager
 def locking(endpoints: list[str], *args: str) -> Iterator["subprocess.Popen[str]"]:
     """`plasma lock` as a process."""
-    argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(endpoints), "lock", *args]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    argv = [*PLASMA, "--endpoints", ",".join(endpoints), "lock", *args]
+    with launch(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
             process.kill()
-
-
-def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not in time: {what}"
-        time.sleep(0.02)
 
 
 def line(process: "subprocess.Popen[str]") -> str:
@@ -50,51 +43,44 @@ def is_running(pid: int) -> bool:
         return False
 
 
-def test_output_input_and_exit_code_are_the_commands(cluster: Store) -> None:
+def test_output_input_and_exit_code_are_the_commands(store: Store) -> None:
     for script, status in (("cat; exit 7", 7), ("exit 0", 0), ("kill -KILL $$", 128 + signal.SIGKILL)):
-        argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(cluster.endpoints), "lock", "direct"]
-        done = subprocess.run(
-            [*argv, "--", "sh", "-c", script],
-            input="said\n",
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-            check=False,
-        )
+        done = run_process("--endpoints", store.address, "lock", "direct", "--", "sh", "-c", script, input="said\n")
         assert (done.returncode, done.stderr) == (status, "")
         assert done.stdout == ("said\n" if "cat" in script else "")
 
 
-def test_options_behind_the_command_are_its_own(cluster: Store) -> None:
+def test_options_behind_the_command_are_its_own(store: Store) -> None:
     for args in (["own", "echo", "-n", "--ttl"], ["own", "--ttl", "5s", "--no-wait", "--", "echo", "-n", "--ttl"]):
-        with locking(cluster.endpoints, *args) as done:
+        with locking(store.endpoints, *args) as done:
             assert done.communicate(timeout=DEADLINE_S) == ("--ttl", "")
             assert done.returncode == 0
 
 
-def test_one_at_a_time_and_the_token_grows(cluster: Store) -> None:
-    script = 'echo "$PLASMA_LOCK_TOKEN $PLASMA_LOCK_KEY"; read wait'
+def test_one_at_a_time_and_the_token_grows(store: Store) -> None:
+    script = 'echo "$PLASMA_LOCK_TOKEN $PLASMA_LOCK_KEY"'
     with (
-        SyncClient(cluster.endpoints, timeout=20) as client,
+        store.client() as client,
         locking(
-            cluster.endpoints, "turns", "--", "sh", "-c", 'echo "$PLASMA_LOCK_TOKEN $PLASMA_LOCK_KEY"; sleep 600'
+            store.endpoints, "turns", "--", "sh", "-c", 'echo "$PLASMA_LOCK_TOKEN $PLASMA_LOCK_KEY"; sleep 600'
         ) as one,
     ):
         token, key = line(one).split()
         [held] = client.get(key)
         assert held.create_revision == int(token)
-        with locking(cluster.endpoints, "turns", "--", "sh", "-c", script) as two:
-            until("the second one waits", lambda: client.get("turns/", prefix=True).count == 2)
+        with locking(store.endpoints, "turns", "--", "sh", "-c", script) as two:
+            wait_until(lambda: client.get("turns/", prefix=True).count == 2, "the second one waits")
             assert two.stderr is not None
             assert "waiting for the lock 'turns', held by" in two.stderr.readline()
             one.send_signal(signal.SIGTERM)
             assert one.wait(DEADLINE_S) == 128 + signal.SIGTERM
             assert int(line(two).split()[0]) > int(token)
-        until("the lock is free", lambda: not client.get("turns/", prefix=True).kvs)
+            assert two.wait(DEADLINE_S) == 0
+        wait_until(lambda: not client.get("turns/", prefix=True).kvs, "the lock is free")
 
 
-def test_who_does_not_wait_is_told_who_has_the_lock(kv: Plasma, cluster: Store) -> None:
-    with SyncClient(cluster.endpoints, timeout=20) as client, client.lock("taken", value="host-1"):
+def test_who_does_not_wait_is_told_who_has_the_lock(kv: Cli, store: Store) -> None:
+    with store.client() as client, client.lock("taken", value="host-1"):
         for how in (["--no-wait"], ["--timeout", "100ms"]):
             result = kv("lock", "taken", *how, "--", "echo", "no")
             assert (result.exit_code, result.stdout) == (ExitCode.FAILED, "")
@@ -103,19 +89,19 @@ def test_who_does_not_wait_is_told_who_has_the_lock(kv: Plasma, cluster: Store) 
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_who_is_stopped_while_it_waits_is_out_of_the_queue(cluster: Store, signum: int) -> None:
-    with SyncClient(cluster.endpoints, timeout=20) as client, client.lock("patient"):
-        with locking(cluster.endpoints, "patient", "--", "echo", "no") as waiting:
-            until("it waits", lambda: client.get("patient/", prefix=True).count == 2)
+def test_who_is_stopped_while_it_waits_is_out_of_the_queue(store: Store, signum: int) -> None:
+    with store.client() as client, client.lock("patient"):
+        with locking(store.endpoints, "patient", "--", "echo", "no") as waiting:
+            wait_until(lambda: client.get("patient/", prefix=True).count == 2, "it waits")
             waiting.send_signal(signum)
             assert waiting.communicate(timeout=DEADLINE_S)[0] == ""
             assert waiting.returncode == 128 + signum
         assert client.get("patient/", prefix=True).count == 1
 
 
-def test_the_command_decides_about_signals(cluster: Store) -> None:
+def test_the_command_decides_about_signals(store: Store) -> None:
     script = 'trap "echo usr1" USR1; trap "echo term; exit 3" TERM; echo ready; while :; do sleep 0.05; done'
-    with locking(cluster.endpoints, "signals", "--", "sh", "-c", script) as running:
+    with locking(store.endpoints, "signals", "--", "sh", "-c", script) as running:
         assert line(running) == "ready"
         running.send_signal(signal.SIGUSR1)
         assert line(running) == "usr1"
@@ -124,48 +110,42 @@ def test_the_command_decides_about_signals(cluster: Store) -> None:
         assert running.wait(DEADLINE_S) == 3
 
 
-def test_a_command_whose_lock_is_deleted_is_stopped_with_all_that_it_started(cluster: Store) -> None:
+def test_a_command_whose_lock_is_deleted_is_stopped_with_all_that_it_started(store: Store) -> None:
     """Also what does not want to end."""
     script = "trap '' TERM; (trap '' TERM; sleep 600) & echo $! $$; wait; sleep 600"
     with (
-        SyncClient(cluster.endpoints, timeout=20) as client,
-        locking(cluster.endpoints, "deleted", "--ttl", "3s", "--", "sh", "-c", script) as running,
+        store.client() as client,
+        locking(store.endpoints, "deleted", "--ttl", "3s", "--", "sh", "-c", script) as running,
     ):
         pids = list(map(int, line(running).split()))
         client.delete("deleted/", prefix=True)
         _, said = running.communicate(timeout=DEADLINE_S)
         assert running.returncode == ExitCode.OUTCOME_UNKNOWN
         assert "the lock 'deleted' was lost: its lock or election key was deleted" in said
-        until("all have ended", lambda: not any(map(is_running, pids)))
+        wait_until(lambda: not any(map(is_running, pids)), "all have ended")
 
 
 def test_a_command_ends_before_others_can_have_its_lock(tmp_path: Path) -> None:
     """Its holder loses the only member that it knows, which freezes; the others give the lock away in time."""
-    members = ChainFire(tmp_path, members=3)
-    members.start()
-    try:
+    with ChainFire(tmp_path, members=3) as members:
         known, *others = members.endpoints
-        frozen = members.members[0]
+        frozen = members.nodes[0].process
         with locking([known], "cut-off", "--ttl", "3s", "--", "sh", "-c", "echo $$; sleep 600") as running:
             pid = int(line(running))
             frozen.signal(signal.SIGSTOP)
-            with SyncClient(others, timeout=20) as client, client.lock("cut-off"):
+            with SyncClient(others, timeout=DEADLINE_S) as client, client.lock("cut-off"):
                 assert not is_running(pid)
             assert running.wait(DEADLINE_S) == ExitCode.OUTCOME_UNKNOWN
-    finally:
-        members.stop()
 
 
-def test_if_plasma_is_killed_so_is_the_command(cluster: Store) -> None:
-    with locking(
-        cluster.endpoints, "killed", "--ttl", "2s", "--", "sh", "-c", "echo $$; read forever </dev/zero"
-    ) as running:
+def test_if_plasma_is_killed_so_is_the_command(store: Store) -> None:
+    with locking(store.endpoints, "killed", "--ttl", "60s", "--", "sh", "-c", "echo $$; exec sleep 600") as running:
         pid = int(line(running))
         running.kill()
-        until("the command has ended", lambda: not is_running(pid))
+        wait_until(lambda: not is_running(pid), "the command has ended")
 
 
-def test_what_makes_no_sense_is_said(plasma: Plasma, tmp_path: Path) -> None:
+def test_what_makes_no_sense_is_said(plasma: Cli, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no program")
     for args, status, said in (
         (["a"], ExitCode.USAGE, "COMMAND"),
@@ -180,10 +160,10 @@ def test_what_makes_no_sense_is_said(plasma: Plasma, tmp_path: Path) -> None:
     assert os.environ.get("PLASMA_LOCK_TOKEN") is None
 
 
-def test_ctrl_c_reaches_the_command_once(cluster: Store) -> None:
+def test_ctrl_c_reaches_the_command_once(store: Store) -> None:
     """At a terminal its signal goes to both of us."""
     script = 'trap "echo interrupted" INT; echo ready; read line; echo "said $line"'
-    argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(cluster.endpoints), "lock", "terminal"]
+    argv = [*PLASMA, "--endpoints", store.address, "lock", "terminal"]
     pid, terminal = pty.fork()
     if pid == 0:
         os.execv(sys.executable, [*argv, "--", "bash", "-c", script])

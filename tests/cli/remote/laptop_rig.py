@@ -3,24 +3,23 @@
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from click.testing import CliRunner, Result
-from iam_server import ChainFire, IamServer, until
+from iam_server import IamServer
 
 from plasmacloud.base.pki import init_authority, issue
-from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.cli.main import cli
+from plasmacloud.base.process import ManagedProcess, free_ports, launch
+from support.cli import PLASMA, Cli
+from support.store import ChainFire
+from support.wait import wait_until
 
 PASSWORD = "tundra-violin-harbour-93"
-PLASMA = (sys.executable, "-m", "plasmacloud")
 
 
-class Shell:
+class Shell(Cli):
     """Runs commands with a configuration directory of its own, and with no settings but ``variables``."""
 
     def __init__(self, directory: Path, **variables: str) -> None:
@@ -28,26 +27,19 @@ class Shell:
         directory.mkdir()
         own = {"XDG_CONFIG_HOME": str(directory), "PLASMA_SERVER_CONFIG": str(directory / "absent.toml")}
         own |= {"PLASMA_TIMEOUT": "30s", **variables}
-        self._changes: dict[str, str | None] = {name: None for name in os.environ if name.startswith("PLASMA_")} | own
-
-    def run(self, *args: object, input: str | bytes | None = None) -> Result:
-        return CliRunner().invoke(cli, list(map(str, args)), input=input, env=self._changes, catch_exceptions=False)
-
-    def ok(self, *args: object, input: str | bytes | None = None) -> str:
-        result = self.run(*args, input=input)
-        assert result.exit_code == 0, (args, result.output)
-        return result.stdout
+        super().__init__(env={name: None for name in os.environ if name.startswith("PLASMA_")} | own)
 
     def json(self, *args: object) -> Any:
-        return json.loads(self.run(*args, "-o", "json").stdout or "null")
+        """Return the output whatever the exit code, because `status` and `doctor` exit with 1 on findings."""
+        return json.loads(self(*args, "-o", "json").stdout or "null")
 
     @contextmanager
     def started(self, *args: object) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
         """Run a command in the background, and yield its process and the file with all of its output."""
-        environment = {name: value for name, value in (os.environ | self._changes).items() if value is not None}
+        environment = {name: value for name, value in (os.environ | self.env).items() if value is not None}
         output = self.directory / f"{len(list(self.directory.glob('*.out')))}.out"
         with output.open("wb") as file:
-            process = subprocess.Popen(
+            process = launch(
                 [*PLASMA, *map(str, args)], env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file
             )
         try:
@@ -72,7 +64,7 @@ class Rig:
 
     def start(self) -> None:
         self.store.start()
-        self.root = Shell(self.directory / "root", PLASMA_ENDPOINTS=",".join(self.store.endpoints))
+        self.root = Shell(self.directory / "root", PLASMA_ENDPOINTS=self.store.address)
         self.root.ok("iam", "init", "admin", "--new-password-file", "-", input=PASSWORD)
         ports = free_ports(5)
         self._serve("pool", "pool", "serve", "--data-dir", self.directory / "pool", "--listen", f"127.0.0.1:{ports[0]}")
@@ -88,12 +80,12 @@ class Rig:
         self.processes.append(self.iam.process)
         self.iam.start()
         for api in self.apis.values():
-            until(lambda api=api: "serving" in api.log_path.read_text(), "an API server does not start")  # type: ignore[misc]
+            wait_until(lambda api=api: "serving" in api.log_path.read_text(), "an API server does not start")  # type: ignore[misc]
         self.admin = self.log_in("admin")
         self.admin.ok("iam", "project", "put", "shop")
         self.sam = self.add_user("sam", "admin", "shop")
-        until(lambda: [host["state"] for host in self.root.json("host", "list")] == ["ready"] * 2, "no hosts")
-        until(lambda: bool(self.root.json("pool", "list")["pools"]), "no pool")
+        wait_until(lambda: [host["state"] for host in self.root.json("host", "list")] == ["ready"] * 2, "no hosts")
+        wait_until(lambda: bool(self.root.json("pool", "list")["pools"]), "no pool")
 
     def stop(self) -> None:
         for process in reversed(self.processes):
@@ -122,10 +114,10 @@ class Rig:
     def restart(self, api: ManagedProcess) -> None:
         before = api.log_path.read_text().count("serving")
         api.start()
-        until(lambda: api.log_path.read_text().count("serving") > before, "the API server does not start")
+        wait_until(lambda: api.log_path.read_text().count("serving") > before, "the API server does not start")
 
     def _serve(self, name: str, *args: object) -> ManagedProcess:
-        argv = [*PLASMA, *map(str, args), "--endpoints", ",".join(self.store.endpoints)]
+        argv = [*PLASMA, *map(str, args), "--endpoints", self.store.address]
         self.processes.append(process := ManagedProcess(name, argv, log_path=self.directory / f"{name}.log"))
         process.start()
         return process

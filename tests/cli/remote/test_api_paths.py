@@ -6,7 +6,6 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
 
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ServerTls, TlsFiles
@@ -19,6 +18,7 @@ from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.iam.client.credentials import Credentials, write_credentials
 from plasmacloud.iam.client.discovery import with_servers
 from plasmacloud.operations.api.networks import EditConflict, apply_edit, edit_between
+from support.cli import invoke
 
 GROUPS = ("vm", "image", "pool", "network", "host", "task", "status", "top", "doctor")
 WITHOUT_API = {
@@ -89,7 +89,7 @@ def test_the_path_follows_the_flags_and_the_login(
     monkeypatch.delenv("PLASMA_ENDPOINTS", raising=False)
     if logged_in:
         write_credentials(LOGIN)
-    assert CliRunner().invoke(cli, words.split(), env=variables).output.strip() == expected
+    assert invoke(*words.split(), env=variables).output.strip() == expected
 
 
 def test_a_login_completes_wildcard_addresses_and_never_falls_back_to_plain_text() -> None:

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from iam_server import until
 from laptop_rig import Rig, Shell
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
 from plasmacloud.guests import ticker
 from plasmacloud.vmc.qemu_programs import find_qemu
+from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 SMALL = ("--memory", "16MiB")
@@ -106,10 +106,10 @@ def _session(shell: Shell, directory: Path, *flags: str) -> list[tuple[str, int,
     """
     results = []
     for line in script.strip().splitlines():
-        done = shell.run(*flags, *line.split())
-        said = done.stdout + "".join(re.findall(r"(?m)^(?:error|hint): .*", done.stderr))
+        done = shell(*flags, *line.split())
+        result = done.stdout + "".join(re.findall(r"(?m)^(?:error|hint): .*", done.stderr))
         results.append(
-            (line.strip(), done.exit_code, re.sub(r"(after|in) [\d.]+ ?m?s|\bh[12]\b|[0-9a-f]{16}", "…", said))
+            (line.strip(), done.exit_code, re.sub(r"(after|in) [\d.]+ ?m?s|\bh[12]\b|[0-9a-f]{16}", "…", result))
         )
     return results
 
@@ -141,7 +141,7 @@ def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> Non
     for command in ("host balance --dry-run", "vm show mobile@shop", "vm list", "network status", "pool rebalance"):
         assert rig.admin.json(*command.split()) == rig.root.json(*command.split()) != None, command  # noqa: E711
     assert rig.admin.json("status")["hosts"] == rig.root.json("status")["hosts"]
-    assert rig.admin.run("status").stdout.splitlines()[0] == rig.root.run("status").stdout.splitlines()[0]
+    assert rig.admin("status").stdout.splitlines()[0] == rig.root("status").stdout.splitlines()[0]
     assert [it["command"] for it in rig.admin.json("doctor")] == [it["command"] for it in rig.root.json("doctor")]
     assert "mobile@shop" in rig.admin.ok("top")
     assert "default" in rig.admin.ok("pool", "list")
@@ -149,7 +149,7 @@ def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> Non
     host = rig.sam.json("vm", "show", "mobile")["host"]
     assert list(rig.admin.json("host", "drain", host, "--keep-disks")["moved"]) == ["mobile@shop"]
     assert rig.admin.json("host", "undrain", host, "--bring-back")["back"] == ["mobile@shop"]
-    assert "still has VMs" in rig.admin.run("host", "remove", host).stderr
+    assert "still has VMs" in rig.admin("host", "remove", host).stderr
 
     for command in (
         "vm list",
@@ -161,17 +161,15 @@ def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> Non
         "pool list",
         "task list",
     ):
-        said = rig.sam.run("--project", "*", *command.split(), *(() if command == "top" else ("-o", "json")))
-        assert said.stdout, command
-        assert "payroll" not in said.output, command
-    assert rig.sam.run("status").stdout.startswith("✓ Your VMs: 1 of 1 running; it would survive")
+        result = rig.sam("--project", "*", *command.split(), *(() if command == "top" else ("-o", "json")))
+        assert result.stdout, command
+        assert "payroll" not in result.output, command
+    assert rig.sam("status").stdout.startswith("✓ Your VMs: 1 of 1 running; it would survive")
     rig.root.ok("vm", "launch", "ticker", "filler", "--memory", "1010MiB")  # This takes the spare capacity.
     assert rig.sam.json("vm", "list") == rig.root.json("vm", "list", "--project", "shop")
-    exposed = rig.sam.run("status")
+    exposed = rig.sam("status")
     assert (exposed.exit_code, "1 would not survive" in exposed.stdout) == (ExitCode.FAILED, True), exposed.output
-    assert "filler" not in exposed.output + rig.sam.run("host", "what-if").output + rig.sam.ok(
-        "host", "list", "-o", "json"
-    )
+    assert "filler" not in exposed.output + rig.sam("host", "what-if").output + rig.sam.ok("host", "list", "-o", "json")
     rig.root.ok("vm", "delete", "filler", "--force")
     for command in (
         "vm start payroll@default",
@@ -181,15 +179,15 @@ def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> Non
         "doctor",
         "pool rebalance",
     ):
-        refused = rig.sam.run(*command.split())
+        refused = rig.sam(*command.split())
         assert (refused.exit_code, "role" in refused.stderr) == (ExitCode.NOT_EXECUTED, True), (command, refused.output)
     rig.sam.ok("vm", "delete", "mobile", "--force")
 
 
 def test_a_broken_upload_leaves_no_image(rig: Rig) -> None:
-    wrong = rig.sam.run("image", "import", "-", "--as", "piped", "--sha256", "0" * 64, input=IMAGE)
+    wrong = rig.sam("image", "import", "-", "--as", "piped", "--sha256", "0" * 64, input=IMAGE)
     assert (wrong.exit_code, "SHA-256" in wrong.stderr) == (ExitCode.NOT_EXECUTED, True)
-    assert "needs admin" in rig.sam.run("image", "import", "-", "--as", "piped@default", input=IMAGE).stderr
+    assert "needs admin" in rig.sam("image", "import", "-", "--as", "piped@default", input=IMAGE).stderr
     assert not [image for image in rig.root.json("image", "list") if image["name"].startswith("piped")]
     assert rig.sam.ok("image", "import", "-", "--as", "piped", input=IMAGE).startswith("piped@shop: raw")
     rig.sam.ok("image", "delete", "piped")
@@ -201,11 +199,11 @@ def test_a_project_admin_backs_up_and_restores_a_vm(rig: Rig) -> None:
     assert made["verified"]
     rig.sam.ok("vm", "delete", "db", "--force")
     assert rig.sam.json("vm", "backup", "list", "db") == [made]
-    assert rig.sam.run("vm", "backup", "restore", "db", made["name"], "--as", "db@default").exit_code != 0
+    assert rig.sam("vm", "backup", "restore", "db", made["name"], "--as", "db@default").exit_code != 0
     assert rig.sam.ok("vm", "backup", "restore", "db", made["name"], "--as", "back", "--start").startswith(
         "restored back@shop"
     )
-    until(lambda: "boot" in rig.sam.ok("vm", "console", "back", "--log"), "the restored VM prints nothing")
+    wait_until(lambda: "boot" in rig.sam.ok("vm", "console", "back", "--log"), "the restored VM prints nothing")
     rig.sam.ok("vm", "delete", "back", "--force")
 
 
@@ -221,7 +219,7 @@ def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission
         return [int(tick, 16) for tick in re.findall(rb"(?m)^T ?([0-9A-Fa-f]+)\r?\n", output.read_bytes())]
 
     def greeting() -> bytes:
-        with socket.create_connection(("127.0.0.1", vnc), timeout=60) as viewer:
+        with socket.create_connection(("127.0.0.1", vnc), timeout=DEADLINE_S) as viewer:
             return viewer.recv(4)
 
     with (
@@ -230,24 +228,24 @@ def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission
         olga.started("vm", "screen", "desk", "--port", vnc) as (_, screen),
         olga.started("vm", "forward", "desk", f"{forwarded}:80") as (_, forward),
     ):
-        until(lambda: bool(ticks(serial)) and b"desk@shop" in events.read_bytes(), "no console output, or no list")
-        until(lambda: b"VNC viewer" in screen.read_bytes() and b"forwards" in forward.read_bytes(), "no listeners")
+        wait_until(lambda: bool(ticks(serial)) and b"desk@shop" in events.read_bytes(), "no console output, or no list")
+        wait_until(lambda: b"VNC viewer" in screen.read_bytes() and b"forwards" in forward.read_bytes(), "no listeners")
         assert greeting() == b"RFB "
 
         first.kill()
-        until(lambda: not first.running, "the API server is still running")
+        wait_until(lambda: not first.running, "the API server is still running")
         seen = len(ticks(serial))
-        until(lambda: len(ticks(serial)) > seen + 40, "the console does not continue")
+        wait_until(lambda: len(ticks(serial)) > seen + 40, "the console does not continue")
         shown = ticks(serial)
         assert shown == list(range(shown[0], shown[0] + len(shown))), "output was lost or repeated"
         assert greeting() == b"RFB "
-        with socket.create_connection(("127.0.0.1", forwarded), timeout=60) as client:
+        with socket.create_connection(("127.0.0.1", forwarded), timeout=DEADLINE_S) as client:
             assert (
                 client.recv(1) == b""
             )  # The ticker has no network stack, so its host's reason is all that can arrive.
-        until(lambda: b"forwarded connection closed" in forward.read_bytes(), forward.read_text())
+        wait_until(lambda: b"forwarded connection closed" in forward.read_bytes(), forward.read_text())
         olga.ok("vm", "migrate", "desk")
-        until(
+        wait_until(
             lambda: b"now runs on" in serial.read_bytes() and b"  vm  " in events.read_bytes(),
             "the move is not followed",
         )
@@ -260,7 +258,7 @@ def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission
             os.kill(first.pid, signal.SIGCONT)
 
         rig.admin.ok("iam", "unbind", "olga", "shop")
-        assert (console.wait(60), watch.wait(60)) == (ExitCode.NOT_EXECUTED, ExitCode.NOT_EXECUTED)
+        assert (console.wait(DEADLINE_S), watch.wait(DEADLINE_S)) == (ExitCode.NOT_EXECUTED, ExitCode.NOT_EXECUTED)
         assert b"olga has no role" in serial.read_bytes()
         assert greeting() == b""
     rig.sam.ok("vm", "delete", "desk", "--force")

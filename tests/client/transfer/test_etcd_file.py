@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from etcd_process import Etcd
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,21 +14,23 @@ from plasmacloud.client import KeyValue, SyncClient, Txn, delete, put
 from plasmacloud.client.transfer.etcd_file import EtcdFile, NotEtcd, is_etcd_file
 from plasmacloud.storage.bbolt import DamagedBbolt
 from reference_etcd import etcd_binary
+from support.store import Etcd
+from support.wait import DEADLINE_S
 
 Saved = tuple[Path, list[KeyValue], int, set[int]]
 
 
 @contextmanager
 def running_etcd(directory: Path) -> Iterator[SyncClient]:
-    """It is ended in good order: only then its file is complete."""
+    """Run etcd and shut it down cleanly, because only then is its database file complete."""
     etcd = Etcd(directory)
     try:
         etcd.start()
-        with SyncClient(etcd.endpoints, timeout=20) as client:
+        with SyncClient(etcd.endpoints, timeout=DEADLINE_S) as client:
             yield client
     finally:
-        for member in etcd.members:
-            member.stop()
+        if etcd.nodes[0].running:
+            etcd.terminate(etcd.nodes[0])
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +76,7 @@ def test_so_has_the_file_of_a_stopped_member(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as client:
         client.put("a", "1")
         client.put("a", "2")
-    with EtcdFile(tmp_path / "m1/member/snap/db") as file:
+    with EtcdFile(tmp_path / "n1/member/snap/db") as file:
         assert [(kv.key, kv.value, kv.version) for kv in file] == [(b"a", b"2", 2), (b"ready", b"yes", 1)]
         assert not file.has_hash
 
@@ -118,5 +119,5 @@ def test_whatever_is_in_a_file_it_is_read_or_refused(saved: Saved, data: st.Data
 
 def test_etcdutl_agrees(saved: Saved) -> None:
     command = [etcd_binary().with_name("etcdutl"), "snapshot", "status", saved[0], "-w", "fields"]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
     assert f'"Revision" : {saved[2]}' in done.stdout

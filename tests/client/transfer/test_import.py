@@ -4,17 +4,15 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from etcd_process import ChainFire, Etcd, Store
 
 from plasmacloud.base import pki
+from plasmacloud.base.process import launch
 from plasmacloud.client import (
     ClientError,
     ClientTls,
@@ -27,9 +25,9 @@ from plasmacloud.client import (
     put,
 )
 from reference_etcd import etcd_binary
-
-DEADLINE_S = 60.0
-PLASMA = [sys.executable, "-m", "plasmacloud", "chainfire", "import"]
+from support.cli import PLASMA, Cli, run_process
+from support.store import ChainFire, Etcd, Store
+from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +46,7 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Store, St
 @pytest.fixture
 def etcd(stores: tuple[Store, Store]) -> Iterator[SyncClient]:
     """Of the etcd, which is empty."""
-    with SyncClient(stores[0].endpoints, timeout=20) as client:
+    with SyncClient(stores[0].endpoints, timeout=DEADLINE_S) as client:
         clear(client)
         yield client
 
@@ -56,7 +54,7 @@ def etcd(stores: tuple[Store, Store]) -> Iterator[SyncClient]:
 @pytest.fixture
 def chainfire(stores: tuple[Store, Store]) -> Iterator[SyncClient]:
     """Of the cluster, which is empty."""
-    with SyncClient(stores[1].endpoints, timeout=20) as client:
+    with SyncClient(stores[1].endpoints, timeout=DEADLINE_S) as client:
         clear(client)
         yield client
 
@@ -68,13 +66,11 @@ def clear(client: SyncClient) -> None:
 
 
 def command(source: str | Path, target: SyncClient, *more: str) -> list[str]:
-    return [*PLASMA, str(source), "--endpoints", ",".join(target.endpoints), *more]
+    return ["chainfire", "import", str(source), "--endpoints", ",".join(target.endpoints), *more]
 
 
 def run(source: str | Path, target: SyncClient, *more: str, code: int = 0) -> subprocess.CompletedProcess[str]:
-    done = subprocess.run(
-        command(source, target, *more), capture_output=True, text=True, timeout=DEADLINE_S, stdin=subprocess.DEVNULL
-    )
+    done = run_process(*command(source, target, *more), stdin=subprocess.DEVNULL)
     assert done.returncode == code, done.stdout + done.stderr
     return done
 
@@ -116,10 +112,10 @@ def fill(client: SyncClient) -> None:
 def test_everything_is_taken_over(etcd: SyncClient, chainfire: SyncClient, tmp_path: Path, kind: str) -> None:
     fill(etcd)
     source = url(etcd) if kind == "running" else save(etcd, tmp_path / "backup.db")
-    said = json.loads(run(source, chainfire, "-o", "json").stdout)
-    assert said["same"]
-    assert said["keys"] == 1005
-    assert (said["leases"], said["leased_keys"]) == (3, 3)
+    report = json.loads(run(source, chainfire, "-o", "json").stdout)
+    assert report["same"]
+    assert report["keys"] == 1005
+    assert (report["leases"], report["leased_keys"]) == (3, 3)
     assert content(chainfire) == content(etcd)
     locks = by_creation(chainfire, "lock/")
     assert [kv.key for kv in locks] == [b"lock/c", b"lock/a", b"lock/b"], "who waits longest comes first"
@@ -137,8 +133,8 @@ def test_a_cluster_with_other_data_is_left_alone(etcd: SyncClient, chainfire: Sy
     refused = run(url(etcd), chainfire, code=3)
     assert "1 keys that are not in etcd, and 1 with other values" in refused.stderr
     assert "--replace" in refused.stderr
-    said = json.loads(run(url(etcd), chainfire, "--dry-run", "-o", "json", code=1).stdout)
-    assert (said["missing"], said["changed"], said["extra"]) == (1, 1, 1)
+    report = json.loads(run(url(etcd), chainfire, "--dry-run", "-o", "json", code=1).stdout)
+    assert (report["missing"], report["changed"], report["extra"]) == (1, 1, 1)
     assert content(chainfire) == before
     run(url(etcd), chainfire, "--replace")
     assert content(chainfire) == content(etcd)
@@ -172,7 +168,7 @@ class Writer(threading.Thread):
 
     def run(self) -> None:
         number = 0
-        while not self.stopped.is_set():
+        while number < 100_000 and not self.stopped.wait(0.002):
             number += 1
             key = f"work/{number % 50}"
             match number % 5:
@@ -190,8 +186,8 @@ class Writer(threading.Thread):
 
 def followed(etcd: SyncClient, chainfire: SyncClient, *more: str) -> subprocess.Popen[str]:
     """The command, and it has caught up."""
-    process = subprocess.Popen(
-        command(url(etcd), chainfire, "--follow", *more),
+    process = launch(
+        [*PLASMA, *command(url(etcd), chainfire, "--follow", *more)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -209,7 +205,8 @@ def test_programs_work_on_until_the_cluster_has_caught_up(etcd: SyncClient, chai
     writer = Writer(etcd)
     writer.start()
     process = followed(etcd, chainfire, "-o", "json")
-    time.sleep(1.0)  # the program works on
+    revision = chainfire.get("work/n").header.revision
+    wait_until(lambda: chainfire.get("work/n").header.revision > revision + 20, "further writes are copied")
     assert process.poll() is None
     writer.stopped.set()
     writer.join()
@@ -236,7 +233,7 @@ def test_a_program_that_was_not_stopped_is_noticed(etcd: SyncClient, chainfire: 
 def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient) -> None:
     """Short ones, renewed in etcd only, outlive the time until their owners come."""
     stop = threading.Event()
-    etcd.lease_grant(2, 300)
+    etcd.lease_grant(4, 300)
     etcd.put("leader", "me", lease=300)
 
     def renew() -> None:
@@ -246,7 +243,7 @@ def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient)
     owner = threading.Thread(target=renew, daemon=True)
     owner.start()
     process = followed(etcd, chainfire)
-    time.sleep(4.0)  # two lives of the lease
+    time.sleep(5.0)  # longer than the TTL
     assert chainfire.get("leader").first is not None
     _, err = process.communicate("\n", timeout=DEADLINE_S)
     stop.set()
@@ -297,14 +294,12 @@ def etcdctl(store: Store, *arguments: str) -> None:
         env=environment,
         check=True,
         capture_output=True,
-        timeout=30,
+        timeout=DEADLINE_S,
     )
 
 
 def test_an_etcd_with_users(tmp_path: Path, chainfire: SyncClient) -> None:
-    old = Etcd(tmp_path)
-    old.start()
-    try:
+    with Etcd(tmp_path) as old:
         with SyncClient(old.endpoints) as client:
             client.put("secret", "1")
             etcdctl(old, "user", "add", "root:good word")
@@ -317,8 +312,6 @@ def test_an_etcd_with_users(tmp_path: Path, chainfire: SyncClient) -> None:
         run(source, chainfire, "--source-user", "root", "--source-password", "bad", code=3)
         run(source, chainfire, "--source-user", "root", "--source-password", "good word", "--follow")
         assert chainfire.get("secret").first is not None
-    finally:
-        old.stop()
 
 
 def test_an_etcd_with_certificates(tmp_path: Path, chainfire: SyncClient) -> None:
@@ -328,14 +321,16 @@ def test_an_etcd_with_certificates(tmp_path: Path, chainfire: SyncClient) -> Non
     pki.issue(directory, "operator", client_only=True)
     files = TlsFiles.of(directory, "operator")
     old = Etcd(tmp_path)
-    member = old.members[0]
-    member.argv = [word.replace(f"http://{old.endpoints[0]}", f"https://{old.endpoints[0]}") for word in member.argv]
-    member.argv += [f"--cert-file={directory}/etcd.crt", f"--key-file={directory}/etcd.key", "--client-cert-auth"]
-    member.argv += [f"--trusted-ca-file={directory}/ca.crt"]
-    member.start()
-    source = f"https://{old.endpoints[0]}"
+    (node,) = old.nodes
+    source = f"https://{node.client}"
+    node.flags += [f"--listen-client-urls={source}", f"--advertise-client-urls={source}"]
+    node.flags += [f"--cert-file={directory}/etcd.crt", f"--key-file={directory}/etcd.key", "--client-cert-auth"]
+    node.flags += [f"--trusted-ca-file={directory}/ca.crt"]
+    old.launch(node)
     try:
-        with SyncClient(source, timeout=20, tls=ClientTls(files), retry=RetryPolicy(unreachable_rounds=0)) as client:
+        with SyncClient(
+            source, timeout=DEADLINE_S, tls=ClientTls(files), retry=RetryPolicy(unreachable_rounds=0)
+        ) as client:
             client.put("a", "1")
         assert "certificate" in run(source, chainfire, code=5).stderr
         flags = [
@@ -352,23 +347,19 @@ def test_an_etcd_with_certificates(tmp_path: Path, chainfire: SyncClient) -> Non
 def test_what_status_says_of_an_etcd_file(etcd: SyncClient, tmp_path: Path) -> None:
     etcd.put("a", "1")
     file = save(etcd, tmp_path / "backup.db")
-    words: list[Any] = [sys.executable, "-m", "plasmacloud", "chainfire", "snapshot", "status", file]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=DEADLINE_S)
+    words = ["chainfire", "snapshot", "status", file]
+    done = run_process(*words)
     assert done.returncode == 0, done.stderr
     assert "plasma chainfire import" in done.stderr
     assert "etcd" in done.stdout
-    said = json.loads(subprocess.run([*words, "-o", "json"], capture_output=True, text=True, check=True).stdout)
-    assert said["kind"] == "etcd"
-    assert said["total_keys"] == 1
-    assert said["revision"] == etcd.get("a").header.revision
+    report = Cli().json(*words)
+    assert report["kind"] == "etcd"
+    assert report["total_keys"] == 1
+    assert report["revision"] == etcd.get("a").header.revision
 
 
-def test_the_largest_value_that_etcd_takes_is_copied(
-    stores: tuple[Store, Store], etcd: SyncClient, chainfire: SyncClient
-) -> None:
+def test_the_largest_value_that_etcd_takes_is_copied(etcd: SyncClient, chainfire: SyncClient) -> None:
     value = bytes(1536 * 1024 - 30)
     etcd.put("large", value)
-    command = [*PLASMA, f"http://{stores[0].endpoints[0]}", "--endpoints", stores[1].endpoints[0]]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert done.returncode == 0, done.stderr
+    run(url(etcd), chainfire)
     assert chainfire.get("large").kvs[0].value == value

@@ -6,13 +6,14 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from server_rig import Rig, eventually, new_name, running_rig
+from server_rig import Rig, new_name, running_rig
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.participants import DDL, DuplicateDetector, ServerIncarnation, ensure_participant_schema
 from plasmacloud.election.server.split_brain import Claim, ElectionSnapshot, judge
 from plasmacloud.election.session_names import is_candidate, session_name, session_names
+from support.wait import DEADLINE_S, wait_until
 
 OTHER = ServerIncarnation("other", "http://other", 5)
 
@@ -101,18 +102,18 @@ def test_the_second_server_with_an_id_ends_and_the_first_one_goes_on(rig: Rig) -
     election = new_name()
     first = rig.server("n1", election=election)
     first.wait_ready()
-    eventually("it leads", lambda: first.leads)
+    wait_until(lambda: first.leads, "it leads")
     second = rig.server("n1", election=election)
-    assert second.process.wait(30) == ExitCode.CONFIG
+    assert second.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert f"another server has already joined the election as 'n1': {first.url}" in second.log
     assert "--id" in second.log
-    eventually("the first one has noticed", lambda: "another server has the same id" in first.log)
+    wait_until(lambda: "another server has the same id" in first.log, "the first one has noticed")
     assert second.url in first.log
     assert first.leads
     assert first.status()["epoch"] == "1.1"
-    eventually(
-        "the row is the first one's again",
+    wait_until(
         lambda: any(row["url"] == first.url and row["alive"] for row in first.get("/v1/ha/nodes")),
+        "the row is the first one's again",
     )
 
 
@@ -134,24 +135,24 @@ def test_a_server_that_was_killed_comes_back_under_its_name(rig: Rig) -> None:
     server.wait_ready()
     instance = server.status()["instance"]
     server.process.signal(signal.SIGKILL)
-    server.process.wait(10)
+    server.process.wait(DEADLINE_S)
     server.process.start()
     server.wait_ready()
     assert server.status()["instance"] != instance
-    eventually(
-        "its row is the new run's",
+    wait_until(
         lambda: rig.sql(
             "SELECT 1 FROM election_contenders WHERE election = $1 AND instance = $2",
             election,
             server.status()["instance"],
         ),
+        "its row is the new run's",
     )
     assert "same id" not in server.log
 
 
 def test_tables_of_an_earlier_version_get_the_new_columns(rig: Rig) -> None:
     async def main() -> list[str]:
-        session = await rig.postgres.connect(timeout=20)
+        session = await rig.postgres.connect(timeout=DEADLINE_S)
         try:
             await session.execute("CREATE SCHEMA earlier; SET search_path = earlier")
             await session.execute(DDL.replace("INSERT ON leader_epochs", "INSERT ON election_holds"))

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from contest import new_server
-from server_rig import eventually, new_name, running_rig
+from server_rig import new_name, running_rig
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
@@ -19,6 +19,7 @@ from plasmacloud.election.server.manual_failover import _until_somebody_waits, r
 from plasmacloud.election.server.quorum import Health, Verdict
 from plasmacloud.election.server.service import public_url
 from plasmacloud.postgres.standby import copy_from
+from support.wait import wait_until
 
 HEALTHY = Verdict(Health.HEALTHY, write_ready=True, read_ready=True)
 LAGGING = Verdict(Health.DEGRADED, write_ready=True, read_ready=True, reasons=("behind",), lag_critical=True)
@@ -172,11 +173,11 @@ def test_a_failover_with_a_replica_far_behind(tmp_path: Path) -> None:
             asyncio.run(add_standby())
             filler = "CREATE TABLE filler AS SELECT repeat('x', 1000) AS text FROM generate_series(1, 1000)"
             asyncio.run(rig.postgres.execute(filler))
-            eventually(
-                "the replica is far behind",
+            wait_until(
                 lambda: any(each["lag_bytes"] > 65_536 for each in leader.get("/v1/ha/quorum")["replicas"]),
+                "the replica is far behind",
             )
-            eventually("it is degraded", lambda: leader.status()["quorum_health"] == "degraded")
+            wait_until(lambda: leader.status()["quorum_health"] == "degraded", "it is degraded")
             said = leader.get("/v1/ha/quorum")
             assert said["write_ready"] is True
             refused = leader.post("/v1/ha/failover", json.dumps(order).encode())
@@ -185,8 +186,8 @@ def test_a_failover_with_a_replica_far_behind(tmp_path: Path) -> None:
             forced = leader.post("/v1/ha/failover", json.dumps({**order, "force": True}).encode())
             assert forced.json()["new_leader"] == follower.node
             asyncio.run(standby.execute("SELECT pg_wal_replay_resume()"))
-            eventually("it has caught up", lambda: leader.status()["quorum_health"] == "healthy")
+            wait_until(lambda: leader.status()["quorum_health"] == "healthy", "it has caught up")
             names = rig.server("n3", "--min-sync-replicas", "1", election=new_name())
-            eventually("too few", lambda: "required" in " ".join((names.get("/v1/ha/quorum") or {}).get("reasons", [])))
+            wait_until(lambda: "required" in " ".join((names.get("/v1/ha/quorum") or {}).get("reasons", [])), "too few")
         finally:
             standby.end()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from server_rig import Rig, call, eventually, new_name, running_rig
+from server_rig import Rig, call, new_name, running_rig
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.pki import init_authority, issue
@@ -16,6 +16,7 @@ from plasmacloud.common.http_api.authentication import Authenticator, check_oper
 from plasmacloud.common.http_api.http_client import HttpFailed, client_tls
 from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.common.http_api.token_file import read_token
+from support.wait import DEADLINE_S, wait_until
 
 TOKEN = "0123456789abcdef-secret"
 ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
@@ -40,7 +41,7 @@ def test_a_token_is_asked_for_and_never_shown(rig: Rig, tmp_path: Path) -> None:
     file.write_text(TOKEN + "\n")
     server = rig.server("n1", "--token-file", str(file), "--log-level", "debug", election=new_name())
     server.wait_ready()
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     for wrong in ({}, {"authorization": "Bearer wrong"}, {"authorization": TOKEN}, {"authorization": f"Basic {TOKEN}"}):
         refused = server.post("/v1/ha/failover", ORDER, **wrong)
         assert refused.status == 401
@@ -76,7 +77,7 @@ def test_a_client_certificate_names_the_operator(rig: Rig, tmp_path: Path) -> No
             return None
         return said if said["quorum_health"] == "healthy" and said["role"] == "leader" else None
 
-    status = eventually("it leads", leading)
+    status = wait_until(leading, "it leads")
     assert status["url"].startswith("https://")
     assert call("POST", server.url + "/v1/ha/failover", ORDER, tls=anonymous).status == 401
     refused = call("POST", server.url + "/v1/ha/failover", UNNAMED, tls=ann)
@@ -105,26 +106,26 @@ def test_a_certificate_that_is_replaced_is_served_without_a_restart(rig: Rig, tm
 
     def serial() -> int | None:
         try:
-            pem = ssl.get_server_certificate(("127.0.0.1", port), timeout=10)
+            pem = ssl.get_server_certificate(("127.0.0.1", port), timeout=DEADLINE_S)
         except OSError:
             return None
         return x509.load_pem_x509_certificate(pem.encode()).serial_number
 
-    before = eventually("it serves", serial)
+    before = wait_until(serial, "it serves")
     issue(pki, "n1", hosts=["127.0.0.1"], replace=True)
-    eventually("the new one is served", lambda: serial() not in (None, before))
+    wait_until(lambda: serial() not in (None, before), "the new one is served")
     refused = call("POST", server.url + "/v1/ha/failover", UNNAMED, tls=ann)
     assert refused.status == 409, "clients' certificates are still looked at"
     assert "certificate reloaded" in server.log
     (pki / "n1.crt").write_text("no certificate")
-    eventually("the file is looked at", lambda: serial() and "keeping the old one" in server.log)
+    wait_until(lambda: serial() and "keeping the old one" in server.log, "the file is looked at")
     assert call("GET", server.url + "/livez", tls=ann).status == 200
 
 
 def test_pages_of_other_origins_change_nothing(rig: Rig) -> None:
     server = rig.server("n1", election=new_name())
     server.wait_ready()
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     refused = server.post("/v1/ha/failover", ORDER, origin="http://evil.example")
     assert refused.status == 403
     own = server.post("/v1/ha/failover", ORDER, origin=server.url)

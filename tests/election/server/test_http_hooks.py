@@ -2,14 +2,13 @@
 
 import asyncio
 import json
-import time
 from pathlib import Path
 
 import pytest
-from contest import DEADLINE_S
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.election.server.hooks import Hook, HookEvent, HookPayload, Hooks, parse_hook
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 Results = list[tuple[HookEvent, bool]]
 
@@ -19,15 +18,12 @@ def facts(event: HookEvent = HookEvent.ELECTED, number: int = 7) -> HookPayload:
 
 
 async def results(hooks: Hooks, seen: Results, count: int) -> Results:
-    deadline = time.monotonic() + DEADLINE_S
-    while len(seen) < count:
-        assert time.monotonic() < deadline, seen
-        await asyncio.sleep(0.01)
+    await wait_until_async(lambda: len(seen) >= count)
     await hooks.close()
     return seen
 
 
-def play(texts: dict[HookEvent, str], fired: list[HookPayload], *, timeout_s: float = 10.0) -> Results:
+def play(texts: dict[HookEvent, str], fired: list[HookPayload], *, timeout_s: float = DEADLINE_S) -> Results:
     """Fire, and wait for as many results."""
 
     async def main() -> Results:
@@ -70,14 +66,15 @@ def test_failures_are_counted_and_the_next_hook_runs(text: str) -> None:
 
 def test_a_command_that_hangs_is_killed_with_what_it_started(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
-    assert play({HookEvent.ELECTED: f"sh -c 'sleep 1000 & echo $! $$ > {pids}; wait'"}, [facts()], timeout_s=1.0) == [
+    assert play({HookEvent.ELECTED: f"sh -c 'sleep 1000 & echo $! $$ > {pids}; wait'"}, [facts()], timeout_s=2.0) == [
         (HookEvent.ELECTED, False)
     ]
-    deadline = time.monotonic() + DEADLINE_S
     for pid in pids.read_text().split():
-        while Path(f"/proc/{pid}/stat").exists() and Path(f"/proc/{pid}/stat").read_text().split()[2] != "Z":
-            assert time.monotonic() < deadline, pid
-            time.sleep(0.01)
+        wait_until(
+            lambda pid=pid: (
+                not (Path(f"/proc/{pid}/stat").exists() and Path(f"/proc/{pid}/stat").read_text().split()[2] != "Z")
+            )
+        )
 
 
 def test_what_a_command_leaves_in_the_background_is_not_stopped_by_its_output(tmp_path: Path) -> None:
@@ -89,10 +86,7 @@ def test_what_a_command_leaves_in_the_background_is_not_stopped_by_its_output(tm
     )
     hook.chmod(0o755)
     assert play({HookEvent.ELECTED: str(hook)}, [facts()]) == [(HookEvent.ELECTED, True)]
-    deadline = time.monotonic() + DEADLINE_S
-    while not beat.exists() or len(beat.read_text().split()) < 8:
-        assert time.monotonic() < deadline, beat.read_text()
-        time.sleep(0.01)
+    wait_until(lambda: beat.exists() and len(beat.read_text().split()) >= 8)
 
 
 def test_a_url_gets_them_as_json() -> None:

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from server_rig import ElectionServer, Rig, call, eventually, new_name, running_rig
+from server_rig import EXPIRING_FLAGS, ElectionServer, Rig, call, new_name, running_rig
 
 from plasmacloud.base.process import free_ports
+from support.wait import DEADLINE_S, wait_until
 
 ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
@@ -75,7 +76,7 @@ def test_what_curl_sees(served: ElectionServer) -> None:
     if curl is None:
         pytest.skip("curl is not installed")
     argv = [curl, "-sS", "-i", f"{served.url}/v1/nowhere"]
-    said = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=True).stdout
+    said = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
     head, _, body = said.partition("\n\n")
     assert "404" in head.splitlines()[0]
     assert "content-type: application/problem+json" in head.lower()
@@ -120,7 +121,7 @@ def test_a_failover_is_ordered_done_audited_and_done_once(rig: Rig) -> None:
     assert leader.post("/v1/ha/failover", ORDER, idempotency_key="k1").json() == done
     other = json.dumps({"operator": "ann", "reason": "another"}).encode()
     assert leader.post("/v1/ha/failover", other, idempotency_key="k1").status == 422
-    eventually("the new leader knows", lambda: follower.leads)
+    wait_until(lambda: follower.leads, "the new leader knows")
     election = leader.status()["election"]
     rows = rig.sql("SELECT node_id, operator, outcome FROM ha_audit WHERE election = $1 ORDER BY id", election)
     assert rows == [
@@ -136,7 +137,7 @@ def test_a_failover_is_ordered_done_audited_and_done_once(rig: Rig) -> None:
 def test_a_failover_to_nobody_is_refused_unless_forced(rig: Rig) -> None:
     server = rig.server("n1", election=new_name())
     server.wait_ready()
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     refused = server.post("/v1/ha/failover", ORDER)
     assert refused.status == 409
     assert refused.json()["type"] == "urn:plasma:problem:no-contender"
@@ -144,7 +145,7 @@ def test_a_failover_to_nobody_is_refused_unless_forced(rig: Rig) -> None:
     assert forced.status == 504
     assert forced.json()["type"] == "urn:plasma:problem:failover-unfinished"
     assert forced.json()["outcome"] == "unknown"
-    eventually("it leads again", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads again")
 
 
 def test_the_probe_is_fenced_by_the_epoch(rig: Rig) -> None:
@@ -161,10 +162,10 @@ def test_the_probe_is_fenced_by_the_epoch(rig: Rig) -> None:
 
 
 def test_a_frozen_leader_writes_nothing_when_it_wakes(rig: Rig) -> None:
-    leader, follower = rig.pair()
+    leader, follower = rig.pair(*EXPIRING_FLAGS)
     leader.process.signal(signal.SIGSTOP)
     try:
-        eventually("the other leads", lambda: follower.leads)
+        wait_until(lambda: follower.leads, "the other leads")
     finally:
         leader.process.signal(signal.SIGCONT)
     refused = call("PUT", f"{leader.url}/v1/probe/stale", b'{"value": "y"}')
@@ -178,14 +179,14 @@ def test_a_frozen_leader_writes_nothing_when_it_wakes(rig: Rig) -> None:
 def test_a_signal_resigns_first_and_exits_with_0(rig: Rig, signum: signal.Signals) -> None:
     leader, follower = rig.pair()
     leader.process.signal(signum)
-    assert leader.process.wait(20.0) == 0
-    eventually("the other leads", lambda: follower.leads)
+    assert leader.process.wait(DEADLINE_S) == 0
+    wait_until(lambda: follower.leads, "the other leads")
     events = [line.partition("election: ")[2].partition(" ")[0] for line in leader.log.splitlines()]
     assert events.index("stopping") < events.index("resigned") < events.index("stopped")
     gone = {row["node_id"]: row["alive"] for row in follower.get("/v1/ha/nodes")}
-    eventually(
-        "it is known to have left",
+    wait_until(
         lambda: not {r["node_id"]: r["alive"] for r in follower.get("/v1/ha/nodes")}[leader.node],
+        "it is known to have left",
     )
     assert set(gone) == {"n1", "n2"}
 
@@ -195,9 +196,9 @@ def test_a_log_that_cannot_be_written_keeps_nobody_from_leading(rig: Rig) -> Non
     server.process.log_path = Path("/dev/full")
     server.process.start()
     server.wait_ready()
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     server.process.signal(signal.SIGTERM)
-    assert server.process.wait(20.0) == 0
+    assert server.process.wait(DEADLINE_S) == 0
 
 
 def test_a_second_signal_exits_at_once(rig: Rig) -> None:
@@ -206,9 +207,9 @@ def test_a_second_signal_exits_at_once(rig: Rig) -> None:
     rig.postgres.freeze()  # so that resigning takes as long as it may
     try:
         server.process.signal(signal.SIGTERM)
-        eventually("it is stopping", lambda: "stopping" in server.log)
+        wait_until(lambda: "stopping" in server.log, "it is stopping")
         server.process.signal(signal.SIGTERM)
-        assert server.process.wait(20.0) == 130
+        assert server.process.wait(DEADLINE_S) == 130
     finally:
         rig.postgres.thaw()
 
@@ -229,7 +230,7 @@ def test_health_metrics_and_the_openapi_document(rig: Rig) -> None:
     ):
         assert line in text.splitlines()
     answered = re.compile(r"^plasma_election_keepalive_seconds_count [1-9]", re.MULTILINE)
-    eventually("a keepalive was timed", lambda: answered.search(call("GET", leader.url + "/metrics").body.decode()))
+    wait_until(lambda: answered.search(call("GET", leader.url + "/metrics").body.decode()), "a keepalive was timed")
     document = call("GET", leader.url + "/schema/openapi.json").json()
     assert {"/v1/ha/status", "/v1/ha/quorum", "/v1/ha/failover", "/v1/probe/{key}"} <= set(document["paths"])
     write = document["paths"]["/v1/probe/{key}"]["put"]["responses"]
@@ -249,34 +250,34 @@ def test_what_ends_a_server_before_it_serves(rig: Rig, tmp_path: Path) -> None:
     first = rig.server("n1", election=new_name())
     first.wait_ready()
     taken = rig.server("n2", "--listen", first.url.removeprefix("http://"), election=new_name())
-    assert taken.process.wait(30.0) == 6
+    assert taken.process.wait(DEADLINE_S) == 6
     assert "cannot listen on" in taken.log
     wrong = rig.server(
         "n3", election=new_name(), backend=f"postgres://plasma:wrong@127.0.0.1:{rig.postgres.port}/postgres"
     )
-    assert wrong.process.wait(30.0) == 6
+    assert wrong.process.wait(DEADLINE_S) == 6
     assert "password" in wrong.log
     assert "Traceback" not in wrong.log
     assert "wrong@" not in wrong.log
     open_to_all = rig.server("n4", "--listen", f"0.0.0.0:{port}", election=new_name())
-    assert open_to_all.process.wait(30.0) == 6
+    assert open_to_all.process.wait(DEADLINE_S) == 6
     assert "can be reached from other machines" in open_to_all.log
     nonsense = rig.server("n5", election=new_name(), backend="mysql://127.0.0.1/x")
-    assert nonsense.process.wait(30.0) == 6
-    timers = rig.server("n6", "--keepalive", "2s", election=new_name())
-    assert timers.process.wait(30.0) == 6
+    assert nonsense.process.wait(DEADLINE_S) == 6
+    timers = rig.server("n6", "--keepalive", "250s", election=new_name())
+    assert timers.process.wait(DEADLINE_S) == 6
     assert "must be shorter than" in timers.log
 
 
 def test_a_server_starts_before_its_database(rig: Rig) -> None:
     (port,) = free_ports(1)
     server = rig.server("n1", election=new_name(), backend=f"postgres://plasma@127.0.0.1:{port}/postgres")
-    status = eventually("it answers", server.status)
+    status = wait_until(server.status, "it answers")
     assert status["role"] in ("follower", "stopped")
     assert status["quorum_health"] == "lost"
-    assert "connection refused" in eventually(
-        "it knows why",
+    assert "connection refused" in wait_until(
         lambda: " ".join((server.get("/v1/ha/quorum") or {}).get("reasons", [])).replace("not probed yet", ""),
+        "it knows why",
     )
     ready = call("GET", server.url + "/readyz")
     assert ready.status == 503
@@ -293,26 +294,26 @@ def test_hooks_are_called_when_leadership_is_won_and_lost(rig: Rig, tmp_path: Pa
     )
     script.chmod(0o755)
     server = rig.server("n1", "--on-elected", str(script), "--on-deposed", str(script), election=new_name())
-    eventually("it was told", lambda: told.exists() and told.read_text() == "elected n1 1.1\n")
+    wait_until(lambda: told.exists() and told.read_text() == "elected n1 1.1\n", "it was told")
     server.process.signal(signal.SIGTERM)
-    assert server.process.wait(20.0) == 0
+    assert server.process.wait(DEADLINE_S) == 0
     assert told.read_text().splitlines() == ["elected n1 1.1", "deposed n1 1.1"]
 
 
 def test_a_commit_that_nobody_confirms_is_an_unknown_outcome(rig: Rig) -> None:
     """Commits wait for a standby that is not there; the write is in the table all the same."""
     server = rig.server("n1", election=new_name())
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     server.wait_ready()
     asyncio.run(rig.postgres.execute("ALTER SYSTEM SET synchronous_standby_names = 'ghost'"))
     asyncio.run(rig.postgres.execute("SELECT pg_reload_conf()"))
     try:
-        eventually("commits hang", lambda: server.status()["quorum_health"] != "healthy")
+        wait_until(lambda: server.status()["quorum_health"] != "healthy", "commits hang")
         answer = call("PUT", f"{server.url}/v1/probe/unknown", b'{"value": "x"}')
         assert answer.status == 503
         assert answer.json()["type"] == "urn:plasma:problem:outcome-unknown"
         assert answer.json()["outcome"] == "unknown"
-        eventually("the quorum is lost", lambda: server.status()["quorum_health"] == "lost")
+        wait_until(lambda: server.status()["quorum_health"] == "lost", "the quorum is lost")
         text = call("GET", server.url + "/metrics").body.decode()
         assert 'plasma_election_probe_writes_total{outcome="outcome-unknown"} 1.0' in text.splitlines()
         assert "_created" not in text
@@ -324,19 +325,19 @@ def test_a_commit_that_nobody_confirms_is_an_unknown_outcome(rig: Rig) -> None:
 
 def test_a_write_to_a_database_that_is_gone_was_certainly_not_executed(tmp_path: Path) -> None:
     with running_rig(tmp_path) as rig:
-        leader = rig.server("n1", "--demote-after", "20s", "--session-timeout", "30s", election=new_name())
+        leader = rig.server("n1", election=new_name())
         leader.wait_ready()
-        eventually("it leads", lambda: leader.leads)
+        wait_until(lambda: leader.leads, "it leads")
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').status == 200
         asyncio.run(rig.postgres.kill())
-        eventually("the quorum is lost", lambda: leader.status()["quorum_health"] == "lost")
+        wait_until(lambda: leader.status()["quorum_health"] == "lost", "the quorum is lost")
         answer = call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "y"}')
         assert answer.json()["outcome"] == "not-executed"
         refused = leader.post("/v1/ha/failover", ORDER)
         assert refused.json()["outcome"] == "not-executed"
         asyncio.run(rig.postgres.start())
         leader.wait_ready()
-        eventually("it leads again", lambda: leader.leads)
+        wait_until(lambda: leader.leads, "it leads again")
         assert call("GET", f"{leader.url}/v1/probe/a").json()["value"] == "x"
         written = "SELECT outcome FROM ha_audit ORDER BY id"  # kept while the database was gone
-        eventually("the audit is complete", lambda: [r[0] for r in rig.sql(written)] == ["requested", "refused"])
+        wait_until(lambda: [r[0] for r in rig.sql(written)] == ["requested", "refused"], "the audit is complete")

@@ -1,83 +1,23 @@
 """The election server where the election is held in a replicated store: the same surface, on etcd and on ChainFire."""
 
-import asyncio
 import json
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from contest import DEADLINE_S
-from server_rig import ElectionServer, Rig, call, eventually, new_name
+from server_rig import EXPIRING_FLAGS, ElectionServer, Rig, call
 
-from plasmacloud.client import Client, ClientError
-from plasmacloud.lab.engine.cluster import Cluster
-from plasmacloud.lab.registry.targets import find_target
+from support.store import ChainFire, Etcd, Store
+from support.wait import wait_until
 
 ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
 
-@contextmanager
-def running_store(target: str, members: int, directory: Path) -> Iterator[Cluster]:
-    """A store that answers."""
-    problem = find_target(target).missing()
-    if problem:
-        pytest.skip(f"{target}: {problem}")
-    cluster = Cluster(find_target(target), members, directory / "store", directory / "logs")
-    try:
-        for name in cluster.names:
-            cluster[name].start()
-        asyncio.run(_answers(endpoints(cluster)))
-        yield cluster
-    finally:
-        cluster.kill_all()
-
-
-def endpoints(cluster: Cluster) -> list[str]:
-    return [str(cluster[name].spec.client) for name in cluster.names]
-
-
-async def _answers(members: list[str]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    async with Client(members, timeout=2.0) as client:
-        while True:
-            try:
-                await client.put("ready", "yes")
-                return
-            except ClientError:
-                assert time.monotonic() < deadline, "the store does not answer"
-                await asyncio.sleep(0.05)
-
-
-async def _leader(cluster: Cluster) -> str:
-    """The member that leads the store."""
-    async with Client(endpoints(cluster)) as client:
-        for name in cluster.names:
-            status = await client.status(str(cluster[name].spec.client))
-            if status.leader == status.header.member_id:
-                return name
-    raise AssertionError("no member leads")
-
-
-def pair(rig: Rig, store: Cluster) -> tuple[ElectionServer, ElectionServer]:
-    """(leader, follower), which know of each other."""
-    election, backend = new_name(), f"etcd://{','.join(endpoints(store))}"
-    nodes = [rig.server(name, election=election, backend=backend) for name in ("n1", "n2")]
-    for node in nodes:
-        node.wait_ready()
-    eventually("one leads", lambda: any(node.leads for node in nodes))
-    leader, follower = sorted(nodes, key=lambda node: not node.leads)
-    eventually("they know of each other", lambda: len(leader.get("/v1/ha/nodes")) == 2)
-    return leader, follower
-
-
-@pytest.mark.parametrize("target", ["etcd", "chainfire"])
-def test_lead_write_fail_over(target: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", [Etcd, ChainFire])
+def test_lead_write_fail_over(kind: type[Store], tmp_path: Path) -> None:
     rig = Rig(tmp_path)
-    with running_store(target, 1, tmp_path) as store:
+    with kind(tmp_path) as store:
         try:
-            leader, follower = pair(rig, store)
+            leader, follower = rig.pair(backend=f"etcd://{store.address}")
             written = call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').json()
             assert written == {"key": "a", "value": "x", "epoch": "0.1", "version": 1}
             assert call("GET", f"{follower.url}/v1/probe/a").json() == written
@@ -105,15 +45,15 @@ def test_chainfire_loses_its_leader_and_then_the_election_does(tmp_path: Path) -
         return None
 
     rig = Rig(tmp_path)
-    with running_store("chainfire", 3, tmp_path) as store:
+    with ChainFire(tmp_path, members=3) as store:
         try:
-            leader, follower = pair(rig, store)
-            store[asyncio.run(_leader(store))].process.kill()
-            eventually("writes go on", lambda: written_by_the_leader([leader, follower]))
+            leader, follower = rig.pair(*EXPIRING_FLAGS, backend=f"etcd://{store.address}")
+            store.kill(store.leader())
+            wait_until(lambda: written_by_the_leader([leader, follower]), "writes go on")
             first, second = sorted((leader, follower), key=lambda node: not node.leads)
-            before = eventually("its epoch is known", lambda: second.status().get("epoch"))
+            before = wait_until(lambda: second.status().get("epoch"), "its epoch is known")
             first.process.kill()
-            epoch = eventually("the other one's writes are accepted", lambda: written_by_the_leader([second]))
+            epoch = wait_until(lambda: written_by_the_leader([second]), "the other one's writes are accepted")
             assert int(epoch.partition(".")[2]) > int(before.partition(".")[2])
         finally:
             rig.stop_servers()

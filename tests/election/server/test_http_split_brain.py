@@ -8,13 +8,14 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 from contest import new_server
-from server_rig import Rig, eventually, new_name, running_rig
+from server_rig import Rig, new_name, running_rig
 
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.postgres_connect import split_hosts
 from plasmacloud.election.server.split_brain import Claim, ElectionSnapshot, HostView, judge, persistent_findings
 from plasmacloud.election.server.split_brain_recovery import plan_promotion
 from plasmacloud.postgres.standby import copy_from, promote
+from support.wait import DEADLINE_S, wait_until
 
 N1 = Claim("n1", "http://n1", True, Epoch(1, 7))
 N2 = Claim("n2", "http://n2", False, Epoch(1, 7))
@@ -145,7 +146,7 @@ def test_a_row_that_names_another_holder_is_found_and_repaired(rig: Rig) -> None
     done = follower.post(RECOVER, order("promote-leader")).json()
     assert done["epoch"] == "1.3"
     assert any("raised the epoch" in action and "1.2" in action for action in done["actions"])
-    eventually("one leads again", lambda: leader.leads or follower.leads)
+    wait_until(lambda: leader.leads or follower.leads, "one leads again")
     assert follower.get("/v1/ha/split-brain")["detected"] is False
     rows = rig.sql("SELECT action, outcome FROM ha_audit WHERE election = $1 ORDER BY id", election)
     assert rows[-1] == ("split-brain promote-leader", "done")
@@ -159,17 +160,17 @@ def test_elections_are_held_off_until_released(rig: Rig) -> None:
     held = leader.post(RECOVER, order("manual-reconcile", force=True)).json()
     assert held["leader_id"] == ""
     assert held["epoch"] == "1.2"
-    eventually("both see it", lambda: all(node.status()["held"] == "by ann: drill" for node in (leader, follower)))
+    wait_until(lambda: all(node.status()["held"] == "by ann: drill" for node in (leader, follower)), "both see it")
     leader.process.signal(signal.SIGKILL)
-    leader.process.wait(20.0)
+    leader.process.wait(DEADLINE_S)
     third = rig.server("n3", election=election)  # a newcomer is held off as well
-    eventually("it was refused", lambda: "held off by ann" in third.log)
+    wait_until(lambda: "held off by ann" in third.log, "it was refused")
     assert not follower.leads
     assert rig.sql("SELECT max(epoch) FROM leader_epochs WHERE election = $1", election) == [(2,)]
     assert follower.post(RECOVER, order("promote-leader", force=True)).json()["type"].endswith(":elections-held")
     released = follower.post(RECOVER, order("release")).json()
     assert released["actions"][0].startswith("released on")
-    eventually("one leads", lambda: follower.leads or third.leads)
+    wait_until(lambda: follower.leads or third.leads, "one leads")
 
 
 @pytest.mark.extended
@@ -191,20 +192,20 @@ def test_two_databases_that_take_writes(rig: Rig) -> None:
         election = new_name()
         old = rig.server("n1", election=election)
         old.wait_ready()
-        eventually("n1 leads", lambda: old.leads)
+        wait_until(lambda: old.leads, "n1 leads")
         hosts = asyncio.run(both())
         new = rig.server("n2", "--peer", old.url, election=election, backend=standby.url())
         new.wait_ready()
-        eventually("n2 leads on the other side", lambda: new.leads)
+        wait_until(lambda: new.leads, "n2 leads on the other side")
         observer = rig.server("n3", "--peer", old.url, "--peer", new.url, election=election, backend=hosts)
-        eventually("n3 answers", observer.status)
+        wait_until(observer.status, "n3 answers")
         said = observer.get("/v1/ha/split-brain")
         found = {finding["kind"] for finding in said["findings"]}
         assert found == {"two-leaders", "epoch-disagreement", "two-primaries", "timeline-fork"}
         done = observer.post(RECOVER, order("promote-leader")).json()
         assert done["leader_id"] == "n2"
         assert any(f"127.0.0.1:{rig.postgres.port} still accepts writes" in action for action in done["actions"])
-        eventually("n1 was deposed", lambda: "lost leadership" in old.log)
+        wait_until(lambda: "lost leadership" in old.log, "n1 was deposed")
         assert new.log.count("acquired leadership") == 1
     finally:
         standby.end()

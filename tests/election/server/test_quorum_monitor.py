@@ -1,13 +1,12 @@
 """The quorum monitor on a real PostgreSQL: stopped, frozen, a standby, read-only, with and without its replicas."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from contest import DEADLINE_S, new_server, url_of
+from contest import new_server, url_of
 
 from plasmacloud.election.leadership import Leadership, Role
 from plasmacloud.election.server.quorum import Health, Limits
@@ -15,6 +14,7 @@ from plasmacloud.election.server.quorum_monitor import QuorumMonitorConfig
 from plasmacloud.election.server.quorum_postgres import PostgresMonitor
 from plasmacloud.postgres import PostgresServer, StopMode
 from plasmacloud.postgres.standby import copy_from, promote, require_synchronous, standby_name
+from support.wait import DEADLINE_S, wait_until_async
 
 
 @asynccontextmanager
@@ -27,7 +27,7 @@ async def watching(server: PostgresServer, node: str = "n1", **limits: int | flo
         advertise="http://127.0.0.1:1",
         limits=Limits(**limits),
         interval_s=0.05,
-        timeout_s=0.5,
+        timeout_s=1.0,
     )
     watch = PostgresMonitor(config, leadership=lambda: Leadership(node_id=node, role=Role.FOLLOWER))
     task = asyncio.get_running_loop().create_task(watch.run())
@@ -38,11 +38,10 @@ async def watching(server: PostgresServer, node: str = "n1", **limits: int | flo
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def until(watch: PostgresMonitor, health: Health) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while watch.judge.verdict.health is not health:
-        assert time.monotonic() < deadline, (health, watch.judge.verdict)
-        await asyncio.sleep(0.01)
+async def wait_for_health(watch: PostgresMonitor, health: Health) -> None:
+    await wait_until_async(
+        lambda: watch.judge.verdict.health is health, str(health), explain=lambda: watch.judge.verdict
+    )
 
 
 def run(directory: Path, scene: "object", **settings: str) -> None:
@@ -53,7 +52,7 @@ def run(directory: Path, scene: "object", **settings: str) -> None:
         try:
             await server.create()
             await server.start()
-            await asyncio.wait_for(scene(server), 90)  # type: ignore[operator]
+            await asyncio.wait_for(scene(server), DEADLINE_S)  # type: ignore[operator]
         finally:
             server.end()
 
@@ -63,20 +62,19 @@ def run(directory: Path, scene: "object", **settings: str) -> None:
 def test_lost_when_postgresql_stops_and_healthy_when_it_returns(tmp_path: Path) -> None:
     async def scene(server: PostgresServer) -> None:
         async with watching(server) as watch:
-            await until(watch, Health.HEALTHY)
+            await wait_for_health(watch, Health.HEALTHY)
             for mode in (StopMode.FAST, StopMode.IMMEDIATE):
                 await server.stop(mode)
-                await until(watch, Health.LOST)
+                await wait_for_health(watch, Health.LOST)
                 assert not watch.judge.verdict.write_ready
                 await server.start()
-                await until(watch, Health.HEALTHY)
+                await wait_for_health(watch, Health.HEALTHY)
             await server.kill()
-            await until(watch, Health.LOST)
+            await wait_for_health(watch, Health.LOST)
             assert watch.unwritten > 0
             await server.start()
-            await until(watch, Health.HEALTHY)
-            while watch.unwritten:
-                await asyncio.sleep(0.01)
+            await wait_for_health(watch, Health.HEALTHY)
+            await wait_until_async(lambda: not watch.unwritten)
         rows = await server.fetch("SELECT from_health, to_health, reason FROM quorum_transitions ORDER BY id")
         assert [row[:2] for row in rows] == [("lost", "healthy"), *[("healthy", "lost"), ("lost", "healthy")] * 3]
 
@@ -86,13 +84,13 @@ def test_lost_when_postgresql_stops_and_healthy_when_it_returns(tmp_path: Path) 
 def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_path: Path) -> None:
     async def scene(server: PostgresServer) -> None:
         async with watching(server, lost_after_s=1.0) as watch:
-            await until(watch, Health.HEALTHY)
+            await wait_for_health(watch, Health.HEALTHY)
             server.freeze()
             try:
-                await until(watch, Health.LOST)
+                await wait_for_health(watch, Health.LOST)
             finally:
                 server.thaw()
-            await until(watch, Health.HEALTHY)
+            await wait_for_health(watch, Health.HEALTHY)
             path = [(t.before, t.after) for t in watch.transitions]
             assert path[1:] == [
                 (Health.HEALTHY, Health.DEGRADED),
@@ -106,7 +104,7 @@ def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_p
 def test_a_session_that_is_ended_is_no_loss_of_quorum(tmp_path: Path) -> None:
     async def scene(server: PostgresServer) -> None:
         async with watching(server) as watch:
-            await until(watch, Health.HEALTHY)
+            await wait_for_health(watch, Health.HEALTHY)
             ended = (
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
                 "WHERE application_name = 'plasma-quorum watched n1'"
@@ -115,8 +113,7 @@ def test_a_session_that_is_ended_is_no_loss_of_quorum(tmp_path: Path) -> None:
                 rows = await server.fetch(ended)
                 assert rows
                 seen = watch.checked_at
-                while watch.checked_at == seen:
-                    await asyncio.sleep(0.01)
+                await wait_until_async(lambda seen=seen: watch.checked_at != seen)
             assert len(watch.transitions) == 1
 
     run(tmp_path, scene)
@@ -125,10 +122,10 @@ def test_a_session_that_is_ended_is_no_loss_of_quorum(tmp_path: Path) -> None:
 def test_a_read_only_database_is_lost_and_readable(tmp_path: Path) -> None:
     async def scene(server: PostgresServer) -> None:
         async with watching(server) as watch:
-            await until(watch, Health.HEALTHY)
+            await wait_for_health(watch, Health.HEALTHY)
             await server.execute("ALTER SYSTEM SET default_transaction_read_only = on")
             await server.execute("SELECT pg_reload_conf()")
-            await until(watch, Health.LOST)
+            await wait_for_health(watch, Health.LOST)
             assert "default_transaction_read_only is on" in watch.judge.verdict.reasons[0]
             assert watch.judge.verdict.read_ready
 
@@ -154,10 +151,9 @@ def test_a_logical_subscriber_is_no_replica(tmp_path: Path) -> None:
             await publisher.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
             await publisher.execute("SELECT pg_reload_conf()")
             async with watching(publisher) as watch, watching(publisher, "n2", min_sync_replicas=1) as strict:
-                await until(watch, Health.HEALTHY)
+                await wait_for_health(watch, Health.HEALTHY)
                 assert watch.judge.verdict.replicas == ()
-                while strict.judge.verdict.reasons == ("not probed yet",):
-                    await asyncio.sleep(0.01)
+                await wait_until_async(lambda: strict.judge.verdict.reasons != ("not probed yet",))
                 assert strict.judge.verdict.health is Health.LOST
                 assert strict.judge.verdict.reasons == ("0 of 1 required synchronous replicas are streaming",)
         finally:
@@ -175,22 +171,23 @@ def test_synchronous_replicas_lost_and_failed_over_to(tmp_path: Path) -> None:
             await standby.start()
             await require_synchronous(primary, standby)
             async with watching(primary, min_sync_replicas=1, lost_after_s=1.0) as watch:
-                await until(watch, Health.HEALTHY)
+                await wait_for_health(watch, Health.HEALTHY)
                 (replica,) = watch.judge.verdict.replicas
                 assert (replica.name, replica.state, replica.sync_state) == (standby_name(standby), "streaming", "sync")
                 async with watching(standby, "n2") as reader:
-                    await until(reader, Health.LOST)
-                    while reader.judge.verdict.reasons == ("not probed yet",):
-                        await asyncio.sleep(0.01)
+                    await wait_for_health(reader, Health.LOST)
+                    await wait_until_async(lambda: reader.judge.verdict.reasons != ("not probed yet",))
                     assert reader.judge.verdict.reasons == ("the server is a standby and does not accept writes",)
                 await standby.kill()
-                await until(watch, Health.LOST)  # by a probe that hangs, or by one that sees no replica any more
-                while watch.judge.verdict.reasons != ("0 of 1 required synchronous replicas are streaming",):
-                    await asyncio.sleep(0.01)
+                await wait_for_health(
+                    watch, Health.LOST
+                )  # by a probe that hangs, or by one that sees no replica any more
+                await wait_until_async(
+                    lambda: watch.judge.verdict.reasons == ("0 of 1 required synchronous replicas are streaming",)
+                )
                 checked = watch.checked_at
                 for _ in range(3):  # writes hang in the server now; the monitor does not, and leaves one behind at most
-                    while watch.checked_at == checked:
-                        await asyncio.sleep(0.01)
+                    await wait_until_async(lambda checked=checked: watch.checked_at != checked)
                     checked = watch.checked_at
                 left = await primary.fetch(
                     "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' "
@@ -198,11 +195,11 @@ def test_synchronous_replicas_lost_and_failed_over_to(tmp_path: Path) -> None:
                 )
                 assert left[0][0] <= 2
                 await standby.start()
-                await until(watch, Health.HEALTHY)
+                await wait_for_health(watch, Health.HEALTHY)
             await primary.kill()
             await promote(standby)
             async with watching(standby, "n2") as promoted:
-                await until(promoted, Health.HEALTHY)
+                await wait_for_health(promoted, Health.HEALTHY)
                 assert promoted.timeline == 2
         finally:
             standby.end()

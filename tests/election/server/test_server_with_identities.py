@@ -5,10 +5,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from iam_server import ChainFire, IamServer, User
-from server_rig import ElectionServer, Rig, call, eventually, new_name, running_rig
+from iam_server import IamServer, User
+from server_rig import ElectionServer, Rig, call, new_name, running_rig
 
 from plasmacloud.base.errors import ExitCode
+from support.store import ChainFire
+from support.wait import wait_until
 
 PASSWORD = "correct horse"
 ORDER = json.dumps({"operator": "somebody else", "reason": "drill"}).encode()
@@ -34,7 +36,7 @@ class Site:
         self.store.stop()
 
     def server(self, node: str, election: str) -> ElectionServer:
-        server = self.rig.server(node, "--iam", "--endpoints", ",".join(self.store.endpoints), election=election)
+        server = self.rig.server(node, "--iam", "--endpoints", self.store.address, election=election)
         server.wait_ready()
         return server
 
@@ -44,7 +46,7 @@ class Site:
         self.ann.does("iam", "bind", name, role, "*")
         header = {"authorization": f"Bearer {self.ann.does('token', 'create', '--user', name).strip()}"}
         nodes = f"{server.url}/v1/ha/nodes"
-        eventually("the server knows the token", lambda: call("GET", nodes, headers=header).status == 200)
+        wait_until(lambda: call("GET", nodes, headers=header).status == 200, "the server knows the token")
         return header
 
 
@@ -68,7 +70,7 @@ def site(shared: Site) -> Iterator[Site]:
 @pytest.mark.extended
 def test_what_each_role_may_do(site: Site) -> None:
     server = site.server("n1", new_name())
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     recovery = json.dumps({"strategy": "promote-leader", "reason": "drill"}).encode()
     calls = {
         "read": ("GET", "/v1/ha/quorum", None),
@@ -89,7 +91,7 @@ def test_what_each_role_may_do(site: Site) -> None:
 
 def test_who_calls_without_a_token_learns_who_leads_and_nothing_else(site: Site) -> None:
     server = site.server("n1", new_name())
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     for path in ("/v1/ha/status", "/v1/health/leader", "/v1/health/write-ready", "/livez", "/readyz"):
         assert call("GET", server.url + path).status == 200
     for path in ("/v1/ha/quorum", "/v1/ha/nodes", "/v1/ha/split-brain", "/v1/probe/a", "/metrics"):
@@ -100,12 +102,12 @@ def test_who_calls_without_a_token_learns_who_leads_and_nothing_else(site: Site)
 def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
     election = new_name()
     nodes = [site.server(name, election) for name in ("n1", "n2")]
-    eventually("one leads", lambda: any(node.leads for node in nodes))
+    wait_until(lambda: any(node.leads for node in nodes), "one leads")
     both = [word for node in nodes for word in ("--server", node.url)]
     ann = {"authorization": f"Bearer {site.ann.does('token', 'show').strip()}"}
     for node in nodes:
         asked = f"{node.url}/v1/ha/nodes"
-        eventually("they know each other", lambda asked=asked: len(call("GET", asked, headers=ann).json()) == 2)
+        wait_until(lambda asked=asked: len(call("GET", asked, headers=ann).json()) == 2, "they know each other")
     stranger = User(site.ann.directory / "stranger", site.store)
     refused = stranger.plasma("ha", "quorum", "status", *both)
     assert (refused.exit_code, "authentication required" in refused.stderr) == (ExitCode.NOT_EXECUTED, True)
@@ -120,7 +122,7 @@ def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
 
 def test_orders_are_taken_without_the_store(site: Site) -> None:
     server = site.server("n1", new_name())
-    eventually("it leads", lambda: server.leads)
+    wait_until(lambda: server.leads, "it leads")
     operator = site.token_for(server, "night-shift", "operator")
     viewer = site.token_for(server, "screen", "viewer")
     site.store.stop()
@@ -129,8 +131,8 @@ def test_orders_are_taken_without_the_store(site: Site) -> None:
         assert server.post("/v1/ha/failover", ORDER, **viewer).status == 403
         later = site.rig.server("n1", "--iam", "--endpoints", ",".join(site.store.endpoints), election=new_name())
         later.wait_ready()
-        eventually("one that starts now leads, too", lambda: later.leads)
+        wait_until(lambda: later.leads, "one that starts now leads, too")
         assert later.post("/v1/ha/failover", ORDER, **operator).json()["type"].endswith(":identities-stale")
     finally:
         site.store.start()
-    eventually("it finds the store", lambda: later.post("/v1/ha/failover", ORDER, **operator).status == 409)
+    wait_until(lambda: later.post("/v1/ha/failover", ORDER, **operator).status == 409, "it finds the store")

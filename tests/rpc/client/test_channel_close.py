@@ -8,6 +8,7 @@ import pytest
 
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.status import Execution, RpcError
+from support.wait import DEADLINE_S
 
 
 def test_closing_during_the_handshake_closes_the_socket() -> None:
@@ -22,7 +23,7 @@ def test_closing_during_the_handshake_closes_the_socket() -> None:
         executed = asyncio.run(main(silent.getsockname()[1]))
         connection, _ = silent.accept()
         with connection:
-            connection.settimeout(20.0)
+            connection.settimeout(DEADLINE_S)
             while connection.recv(65536):
                 pass  # the greeting, then the end: a socket left behind would keep it open
     gc.collect()
@@ -38,7 +39,7 @@ def test_an_attempt_nobody_waits_for_any_more_fails_quietly() -> None:
             closed.bind(("127.0.0.1", 0))
             port = closed.getsockname()[1]
         channel = Channel("127.0.0.1", port)
-        call = asyncio.ensure_future(channel.unary("/x/Y", b"", timeout=5.0))
+        call = asyncio.ensure_future(channel.unary("/x/Y", b"", timeout=DEADLINE_S))
         await asyncio.sleep(0)
         call.cancel()
         await asyncio.gather(call, return_exceptions=True)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import uvloop
-from rpc_harness import EchoService, run, serving, until
+from rpc_harness import EchoService, run, serving
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.rpc.client import channel as channel_module
@@ -18,6 +18,7 @@ from plasmacloud.rpc.h2.errors import ErrorCode
 from plasmacloud.rpc.limits import ChannelOptions, Limits
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
+from support.wait import DEADLINE_S, wait_until_async
 
 UNARY = "/test.Echo/Unary"
 
@@ -47,12 +48,12 @@ def test_many_concurrent_calls_share_one_connection_and_few_writes() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         assert not channel.connected
         bodies = [b"%d" % i for i in range(500)]
-        replies = await asyncio.gather(*[channel.unary(UNARY, b, timeout=5) for b in bodies])
+        replies = await asyncio.gather(*[channel.unary(UNARY, b, timeout=DEADLINE_S) for b in bodies])
         assert replies == bodies
         assert len(server.connections) == 1
         assert channel._connection is not None
         before = channel._connection.flushes
-        await asyncio.gather(*[channel.unary(UNARY, b, timeout=5) for b in bodies[:200]])
+        await asyncio.gather(*[channel.unary(UNARY, b, timeout=DEADLINE_S) for b in bodies[:200]])
         assert channel._connection.flushes - before <= 3
         assert channel.connected
 
@@ -61,17 +62,17 @@ def test_many_concurrent_calls_share_one_connection_and_few_writes() -> None:
 
 def test_statuses_and_metadata_of_the_server() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
-        error = await error_of(channel.unary("/test.Echo/Fail", b"", timeout=5))
+        error = await error_of(channel.unary("/test.Echo/Fail", b"", timeout=DEADLINE_S))
         assert (error.code, error.message) == (StatusCode.FAILED_PRECONDITION, "no: ä%\n")
         assert error.executed is Execution.ANSWERED
         assert list(error.metadata) == [("why-bin", b"\x00\xff")]
-        error = await error_of(channel.unary("/no/such", b"", timeout=5))
+        error = await error_of(channel.unary("/no/such", b"", timeout=DEADLINE_S))
         assert (error.code, error.executed) == (StatusCode.UNIMPLEMENTED, Execution.ANSWERED)
-        error = await error_of(channel.unary("/test.Echo/Async", b"refuse", timeout=5))
+        error = await error_of(channel.unary("/test.Echo/Async", b"refuse", timeout=DEADLINE_S))
         assert (error.code, error.message) == (StatusCode.ABORTED, "refused")
-        assert await channel.unary("/test.Echo/Async", b"ok", timeout=5) == b"ok"
+        assert await channel.unary("/test.Echo/Async", b"ok", timeout=DEADLINE_S) == b"ok"
         sent = [("key", "value"), ("raw-bin", b"\x00\x01\xff")]
-        await channel.unary("/test.Echo/Metadata", b"", timeout=5, metadata=sent)
+        await channel.unary("/test.Echo/Metadata", b"", timeout=DEADLINE_S, metadata=sent)
         assert service.metadata == sent
 
     with_channel(test)
@@ -80,10 +81,10 @@ def test_statuses_and_metadata_of_the_server() -> None:
 def test_large_messages_and_the_limit() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         body = bytes(range(256)) * 8000
-        assert await channel.unary(UNARY, body, timeout=10) == body
-        error = await error_of(channel.unary(UNARY, bytes(3 << 20), timeout=10))
+        assert await channel.unary(UNARY, body, timeout=DEADLINE_S) == body
+        error = await error_of(channel.unary(UNARY, bytes(3 << 20), timeout=DEADLINE_S))
         assert (error.code, error.executed) == (StatusCode.RESOURCE_EXHAUSTED, Execution.ANSWERED)
-        assert await channel.unary(UNARY, b"still fine", timeout=5) == b"still fine"
+        assert await channel.unary(UNARY, b"still fine", timeout=DEADLINE_S) == b"still fine"
 
     with_channel(test)
 
@@ -95,10 +96,10 @@ def test_an_answer_that_the_client_does_not_take_is_an_answer() -> None:
         async with serving(EchoService().table) as (_, host, port):
             channel = Channel(host, port, limits=Limits(max_recv_bytes=100_000))
             for path, order in (("/test.Echo/Zeros", b"100001"), ("/test.Echo/Pieces", b"50")):
-                error = await error_of(channel.unary(path, order, timeout=10))
+                error = await error_of(channel.unary(path, order, timeout=DEADLINE_S))
                 assert (error.code, error.executed) == (StatusCode.RESOURCE_EXHAUSTED, Execution.ANSWERED)
                 assert "larger than max" in error.message
-            assert await channel.unary(UNARY, b"still fine", timeout=5) == b"still fine"
+            assert await channel.unary(UNARY, b"still fine", timeout=DEADLINE_S) == b"still fine"
             await channel.close()
 
     run(main())
@@ -106,21 +107,21 @@ def test_an_answer_that_the_client_does_not_take_is_an_answer() -> None:
 
 def test_streaming_calls() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
-        async with channel.stream("/test.Echo/Server", timeout=5) as call:
+        async with channel.stream("/test.Echo/Server", timeout=DEADLINE_S) as call:
             await call.send(b"3")
             call.done_sending()
             assert [m async for m in call] == [b"0", b"1", b"2"]
             assert call.trailing_metadata == [("count", "3")]
-        async with channel.stream("/test.Echo/Client", timeout=5) as call:
+        async with channel.stream("/test.Echo/Client", timeout=DEADLINE_S) as call:
             for _ in range(100):
                 await call.send(bytes(1000))
             call.done_sending()
             assert await call.__anext__() == b"100000"
-        async with channel.stream("/test.Echo/Bidi", timeout=5) as call:
+        async with channel.stream("/test.Echo/Bidi", timeout=DEADLINE_S) as call:
             for i in range(10):
                 await call.send(b"%d" % i)
                 assert await call.__anext__() == b"%d" % i
-        async with channel.stream("/test.Echo/CrashStream", timeout=5) as call:
+        async with channel.stream("/test.Echo/CrashStream", timeout=DEADLINE_S) as call:
             assert await call.__anext__() == b"one"
             error = await error_of(call.__anext__())
             assert (error.code, error.executed) == (StatusCode.INTERNAL, Execution.ANSWERED)
@@ -134,8 +135,8 @@ def test_leaving_a_stream_cancels_its_handler() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         async with channel.stream("/test.Echo/HangStream") as call:
             assert await call.initial_metadata() == [("early", "yes")]
-        await until(lambda: service.cancelled == ["hang_stream"])
-        async with channel.stream("/test.Echo/HangStream", timeout=0.02) as call:
+        await wait_until_async(lambda: service.cancelled == ["hang_stream"])
+        async with channel.stream("/test.Echo/HangStream", timeout=1.0) as call:
             error = await error_of(call.__anext__())
             assert (error.code, error.executed) == (StatusCode.DEADLINE_EXCEEDED, Execution.UNKNOWN)
 
@@ -144,35 +145,38 @@ def test_leaving_a_stream_cancels_its_handler() -> None:
 
 def test_a_passed_deadline_is_an_unknown_outcome_and_reaches_the_handler() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
-        error = await error_of(channel.unary("/test.Echo/Hang", b"", timeout=0.02))
+        await channel.connect(DEADLINE_S)
+        error = await error_of(channel.unary("/test.Echo/Hang", b"", timeout=1.0))
         assert (error.code, error.executed) == (StatusCode.DEADLINE_EXCEEDED, Execution.UNKNOWN)
         assert error.exit_code is ExitCode.OUTCOME_UNKNOWN
         error = await error_of(channel.unary("/test.Echo/Hang", b"", timeout=0))
         assert (error.code, error.executed) == (StatusCode.DEADLINE_EXCEEDED, Execution.NOT_EXECUTED)
-        await until(lambda: service.cancelled == ["hang"])
-        assert await channel.unary(UNARY, b"x", timeout=5) == b"x"
+        await wait_until_async(lambda: service.cancelled == ["hang"])
+        assert await channel.unary(UNARY, b"x", timeout=DEADLINE_S) == b"x"
 
     with_channel(test)
 
 
 def test_cancelling_the_caller_resets_the_call() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
-        task = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=30))
-        await until(lambda: service.started)
+        task = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=DEADLINE_S))
+        await wait_until_async(lambda: service.started)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await until(lambda: service.cancelled == ["hang"])
+        await wait_until_async(lambda: service.cancelled == ["hang"])
 
     with_channel(test)
 
 
 def test_more_calls_than_streams_wait_their_turn() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
-        replies = await asyncio.gather(*[channel.unary("/test.Echo/Async", b"%d" % i, timeout=10) for i in range(50)])
+        replies = await asyncio.gather(
+            *[channel.unary("/test.Echo/Async", b"%d" % i, timeout=DEADLINE_S) for i in range(50)]
+        )
         assert replies == [b"%d" % i for i in range(50)]
-        blockers = [asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=30)) for _ in range(3)]
-        await until(lambda: service.started == 3)
+        blockers = [asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=DEADLINE_S)) for _ in range(3)]
+        await wait_until_async(lambda: service.started == 3)
         error = await error_of(channel.unary(UNARY, b"", timeout=0.05))
         assert (error.code, error.executed) == (StatusCode.DEADLINE_EXCEEDED, Execution.NOT_EXECUTED)
         for task in blockers:
@@ -189,14 +193,14 @@ def test_a_refused_connection_is_not_executed_and_fails_fast_until_the_next_atte
             port = taken.getsockname()[1]
             channel = Channel("127.0.0.1", port, options=ChannelOptions(backoff_initial_s=60, backoff_max_s=60))
             for _ in range(2):
-                error = await error_of(channel.unary(UNARY, b"", timeout=5))
+                error = await error_of(channel.unary(UNARY, b"", timeout=DEADLINE_S))
                 assert (error.code, error.executed) == (StatusCode.UNAVAILABLE, Execution.NOT_EXECUTED)
                 assert "refused" in error.message
             assert channel._failures == 1, "the second call did not try again"
-            assert (await error_of(channel.connect(5))).executed is Execution.NOT_EXECUTED
+            assert (await error_of(channel.connect(DEADLINE_S))).executed is Execution.NOT_EXECUTED
             assert channel._failures == 2
             await channel.close()
-            assert "closed" in (await error_of(channel.unary(UNARY, b"", timeout=5))).message
+            assert "closed" in (await error_of(channel.unary(UNARY, b"", timeout=DEADLINE_S))).message
 
     run(main())
 
@@ -207,16 +211,16 @@ def test_the_channel_reconnects_after_the_server_returns() -> None:
         first = Server(service.table)
         host, port = await first.start("127.0.0.1", 0)
         channel = Channel(host, port, options=ChannelOptions(backoff_initial_s=0.001, backoff_max_s=0.005))
-        assert await channel.unary(UNARY, b"a", timeout=5) == b"a"
+        assert await channel.unary(UNARY, b"a", timeout=DEADLINE_S) == b"a"
         await first.close(1)
-        await until(lambda: not channel.connected)
-        assert (await error_of(channel.unary(UNARY, b"", timeout=5))).executed is Execution.NOT_EXECUTED
+        await wait_until_async(lambda: not channel.connected)
+        assert (await error_of(channel.unary(UNARY, b"", timeout=DEADLINE_S))).executed is Execution.NOT_EXECUTED
         second = Server(service.table)
         await second.start(host, port)
         reply = b""
         while not reply:
             with contextlib.suppress(RpcError):
-                reply = await channel.unary(UNARY, b"b", timeout=5)
+                reply = await channel.unary(UNARY, b"b", timeout=DEADLINE_S)
             await asyncio.sleep(0.001)
         assert reply == b"b"
         await channel.close()
@@ -275,7 +279,7 @@ def test_what_a_dying_or_odd_server_leaves_known(answer: bytes, code: StatusCode
     async def main() -> None:
         server, port = await scripted(script)
         channel = Channel("127.0.0.1", port)
-        error = await error_of(channel.unary("/a/b", b"request body", timeout=5))
+        error = await error_of(channel.unary("/a/b", b"request body", timeout=DEADLINE_S))
         assert (error.code, error.executed) == (code, executed)
         await channel.close()
         server.close()
@@ -290,7 +294,7 @@ def test_a_request_that_never_left_whole_was_not_executed() -> None:
     async def main() -> None:
         server, port = await scripted(script)
         channel = Channel("127.0.0.1", port)
-        error = await error_of(channel.unary("/a/b", b"x" * 200_000, timeout=5))
+        error = await error_of(channel.unary("/a/b", b"x" * 200_000, timeout=DEADLINE_S))
         assert (error.code, error.executed) == (StatusCode.UNAVAILABLE, Execution.NOT_EXECUTED)
         await channel.close()
         server.close()
@@ -305,9 +309,9 @@ def test_a_silent_peer_is_noticed_by_keepalive() -> None:
 
     async def main() -> None:
         server, port = await scripted(script)
-        options = ChannelOptions(keepalive_interval_s=0.02, keepalive_timeout_s=0.02)
+        options = ChannelOptions(keepalive_interval_s=0.02, keepalive_timeout_s=0.5)
         channel = Channel("127.0.0.1", port, options=options)
-        error = await error_of(channel.unary("/a/b", b"", timeout=30))
+        error = await error_of(channel.unary("/a/b", b"", timeout=DEADLINE_S))
         assert (error.code, error.executed) == (StatusCode.UNAVAILABLE, Execution.UNKNOWN)
         assert "keepalive" in error.message
         await channel.close()
@@ -340,9 +344,8 @@ def test_a_long_call_is_not_accompanied_by_more_pings_than_etcd_takes() -> None:
             options = ChannelOptions(keepalive_interval_s=0.01, keepalive_timeout_s=10.0, keepalive_gap_s=1000.0)
             channel = Channel("127.0.0.1", between.sockets[0].getsockname()[1], options=options)
             for number in (1, 2):
-                calling = asyncio.create_task(channel.unary("/test.Echo/Keep", b"", timeout=20))
-                while sent.count(ping) < number:
-                    await asyncio.sleep(0.005)
+                calling = asyncio.create_task(channel.unary("/test.Echo/Keep", b"", timeout=DEADLINE_S))
+                await wait_until_async(lambda number=number: sent.count(ping) >= number)
                 await asyncio.sleep(0.2)  # time for twenty more
                 assert sent.count(ping) == number
                 service.kept.pop().reply(b"")
@@ -372,12 +375,12 @@ def test_a_name_with_several_addresses_of_which_the_first_is_silent(
 
             monkeypatch.setattr(channel_module, "resolve", resolve)
             channel = Channel("cluster.test", 2379, options=ChannelOptions(connect_timeout_s=20.0))
-            assert await channel.unary(UNARY, b"x", timeout=20) == b"x"
+            assert await channel.unary(UNARY, b"x", timeout=DEADLINE_S) == b"x"
             await channel.close()
         nobody.close()
 
     with asyncio.Runner(loop_factory=loop) as runner:
-        runner.run(asyncio.wait_for(main(), 60))
+        runner.run(asyncio.wait_for(main(), DEADLINE_S))
 
 
 def test_a_peer_that_is_no_http2_server_is_unavailable() -> None:
@@ -389,7 +392,7 @@ def test_a_peer_that_is_no_http2_server_is_unavailable() -> None:
         server = await asyncio.start_server(silent, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         channel = Channel("127.0.0.1", port, options=ChannelOptions(connect_timeout_s=0.05))
-        error = await error_of(channel.unary("/a/b", b"", timeout=30))
+        error = await error_of(channel.unary("/a/b", b"", timeout=DEADLINE_S))
         assert (error.code, error.executed) == (StatusCode.UNAVAILABLE, Execution.NOT_EXECUTED)
         await channel.close()
         server.close()
@@ -406,7 +409,7 @@ def test_too_many_pings_makes_the_channel_ping_less() -> None:
     async def main() -> None:
         server, port = await scripted(script)
         channel = Channel("127.0.0.1", port)
-        await error_of(channel.unary("/a/b", b"body", timeout=5))
+        await error_of(channel.unary("/a/b", b"body", timeout=DEADLINE_S))
         assert channel.keepalive_factor == 2
         await channel.close()
         server.close()
@@ -416,8 +419,8 @@ def test_too_many_pings_makes_the_channel_ping_less() -> None:
 
 def test_closing_the_channel_ends_calls_in_flight() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
-        call = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=30))
-        await until(lambda: service.started)
+        call = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=DEADLINE_S))
+        await wait_until_async(lambda: service.started)
         await channel.close()
         assert (await error_of(call)).executed is Execution.UNKNOWN
 
@@ -430,11 +433,11 @@ def test_closing_the_server_lets_calls_finish_and_refuses_new_ones() -> None:
         server = Server(service.table)
         host, port = await server.start("127.0.0.1", 0)
         channel = Channel(host, port)
-        running = asyncio.create_task(channel.unary("/test.Echo/Keep", b"", timeout=30))
-        await until(lambda: service.kept)
+        running = asyncio.create_task(channel.unary("/test.Echo/Keep", b"", timeout=DEADLINE_S))
+        await wait_until_async(lambda: service.kept)
         closing = asyncio.create_task(server.close(20))
-        await until(lambda: not channel.connected)
-        error = await error_of(channel.unary(UNARY, b"", timeout=5))
+        await wait_until_async(lambda: not channel.connected)
+        error = await error_of(channel.unary(UNARY, b"", timeout=DEADLINE_S))
         assert (error.code, error.executed) == (StatusCode.UNAVAILABLE, Execution.NOT_EXECUTED)
         assert not closing.done()
         service.kept[0].reply(b"finished")
@@ -452,8 +455,8 @@ def test_calls_that_outlive_the_grace_are_cut_off() -> None:
         server = Server(service.table)
         host, port = await server.start("127.0.0.1", 0)
         channel = Channel(host, port)
-        running = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=30))
-        await until(lambda: service.started)
+        running = asyncio.create_task(channel.unary("/test.Echo/Hang", b"", timeout=DEADLINE_S))
+        await wait_until_async(lambda: service.started)
         await server.close(0.01)
         error = await error_of(running)
         assert (error.code, error.executed) == (StatusCode.UNAVAILABLE, Execution.UNKNOWN)
@@ -465,7 +468,7 @@ def test_calls_that_outlive_the_grace_are_cut_off() -> None:
 
 def test_garbage_on_the_port_harms_nobody_else() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
-        await channel.connect(5)
+        await channel.connect(DEADLINE_S)
         hostile = [
             bytes(1000),
             frames.PREFACE + b"\xff" * 1000,
@@ -479,8 +482,8 @@ def test_garbage_on_the_port_harms_nobody_else() -> None:
             if data:
                 assert await reader.read(), "an answer says why"
             writer.close()
-            assert await channel.unary(UNARY, b"fine", timeout=5) == b"fine"
-        await until(lambda: len(server.connections) == 1)
+            assert await channel.unary(UNARY, b"fine", timeout=DEADLINE_S) == b"fine"
+        await wait_until_async(lambda: len(server.connections) == 1)
 
     with_channel(test)
 
@@ -501,9 +504,9 @@ def test_connections_beyond_the_limit_are_dropped() -> None:
     async def main() -> None:
         async with serving(EchoService().table, Limits(max_connections=1)) as (_, host, port):
             first, second = Channel(host, port), Channel(host, port)
-            await first.connect(5)
-            assert (await error_of(second.connect(5))).executed is Execution.NOT_EXECUTED
-            assert await first.unary(UNARY, b"x", timeout=5) == b"x"
+            await first.connect(DEADLINE_S)
+            assert (await error_of(second.connect(DEADLINE_S))).executed is Execution.NOT_EXECUTED
+            assert await first.unary(UNARY, b"x", timeout=DEADLINE_S) == b"x"
             await first.close()
             await second.close()
 

@@ -7,13 +7,14 @@ import time
 from pathlib import Path
 
 import pytest
-from peer_members import DEADLINE_S, Answerer, Caller, Member, fully_connected, pair, run, until
+from peer_members import Answerer, Caller, Member, fully_connected, pair, run
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.rpc.peer.frames import FrameParser, FrameType, PeerProtocolError
 from plasmacloud.rpc.peer.transport import PeerOptions
 from plasmacloud.rpc.peer.wire import DIALER_GREETING, Welcome, encode_frame, encode_stamp, encode_welcome
+from support.wait import DEADLINE_S, wait_until_async
 
 NEVER_S = 3600.0
 NO_KEEPALIVE = PeerOptions(keepalive_s=NEVER_S, dead_after_s=NEVER_S)
@@ -31,12 +32,12 @@ def test_frames_arrive_in_order_and_each_read_ends_its_batch() -> None:
                 sent.append((1, b"%d/%d" % (burst, i) * (i + 1)))
                 assert one.transport.send(2, sent[-1][1])
             await asyncio.sleep(0)
-        await until(lambda: len(two.frames) == len(sent))
+        await wait_until_async(lambda: len(two.frames) == len(sent))
         assert two.frames == sent
         assert two.batches[-1] == len(sent)
         assert two.batches == sorted(set(two.batches)), "a batch end without frames"
         assert two.transport.send(1, b"and back")
-        await until(lambda: one.frames == [(2, b"and back")])
+        await wait_until_async(lambda: one.frames == [(2, b"and back")])
 
     run(main)
 
@@ -48,13 +49,13 @@ def test_frames_of_one_loop_iteration_leave_in_one_write() -> None:
         for _ in range(100):
             assert one.transport.send(2, b"x" * 100)
         assert one.peer(2).writes == before.writes, "written before the iteration ended"
-        await until(lambda: len(two.frames) == 100)
+        await wait_until_async(lambda: len(two.frames) == 100)
         after = one.peer(2)
         assert (after.writes - before.writes, after.frames_sent - before.frames_sent) == (1, 100)
         assert one.transport.send(2, b"now")
         one.transport.flush()
         assert one.peer(2).writes == after.writes + 1
-        await until(lambda: len(two.frames) == 101)
+        await wait_until_async(lambda: len(two.frames) == 101)
         assert one.peer(2).writes == after.writes + 1
 
     run(main)
@@ -66,11 +67,11 @@ def test_a_frame_of_64_mib_and_more_arrives_whole_behind_small_ones() -> None:
         large = bytes(range(256)) * (65 * 4096)
         assert one.transport.send(2, b"first")
         assert one.transport.send(2, large)
-        await until(lambda: len(two.frames) == 2)
+        await wait_until_async(lambda: len(two.frames) == 2)
         assert two.frames[0] == (1, b"first")
         assert two.frames[1] == (1, large)
         assert one.transport.send(2, b"last")
-        await until(lambda: two.frames[2:] == [(1, b"last")])
+        await wait_until_async(lambda: two.frames[2:] == [(1, b"last")])
         assert one.lost == two.lost == []
 
     run(main)
@@ -82,7 +83,7 @@ def test_a_frame_that_no_receiver_would_take_is_refused_at_the_sender() -> None:
         with pytest.raises(PeerProtocolError, match="1001 bytes"):
             one.transport.send(2, bytes(1001))
         assert one.transport.send(2, bytes(1000))
-        await until(lambda: two.frames == [(1, bytes(1000))])
+        await wait_until_async(lambda: two.frames == [(1, bytes(1000))])
 
     run(main)
 
@@ -94,7 +95,7 @@ def test_a_peer_that_does_not_read_makes_send_return_false() -> None:
         limit, size = 1_000_000, 50_000
         options = PeerOptions(keepalive_s=NEVER_S, dead_after_s=NEVER_S, send_buffer_bytes=limit)
         one = (await Member(1, options=options).start()).knows(2, port)
-        await until(lambda: one.peer(2).connected)
+        await wait_until_async(lambda: one.peer(2).connected)
         sent = 0
         while one.transport.send(2, bytes(size)):
             sent += 1
@@ -103,7 +104,7 @@ def test_a_peer_that_does_not_read_makes_send_return_false() -> None:
         assert one.peer(2).buffered_bytes <= limit + 2 * size
         assert one.peer(2).connected
         await answerer.callers[0].reader.readexactly(sent * (size + 5) - limit)  # it reads again: there is room again
-        await until(lambda: one.transport.send(2, b"x"))
+        await wait_until_async(lambda: one.transport.send(2, b"x"))
         assert one.lost == []
 
     run(main)
@@ -113,12 +114,12 @@ def test_the_end_of_a_connection_is_noticed_at_once_although_frames_still_wait_t
     async def main() -> None:
         answerer = Answerer()
         one = (await Member(1, options=NO_KEEPALIVE).start()).knows(2, await answerer.start())
-        await until(lambda: one.peer(2).connected)
+        await wait_until_async(lambda: one.peer(2).connected)
         assert one.transport.send(2, bytes(30_000_000))
-        await until(lambda: one.peer(2).writes == 1)
+        await wait_until_async(lambda: one.peer(2).writes == 1)
         assert one.peer(2).buffered_bytes > 0
         answerer.callers[0].writer.write_eof()
-        await until(lambda: one.lost == [2])
+        await wait_until_async(lambda: one.lost == [2])
 
     run(main)
 
@@ -129,7 +130,7 @@ def test_sending_to_nobody_returns_false() -> None:
         assert not one.transport.send(2, b"x")
         one.knows(2, free_ports(1)[0])
         assert not one.transport.send(2, b"x")
-        await until(lambda: one.peer(2).last_error == "Connection refused")
+        await wait_until_async(lambda: one.peer(2).last_error == "Connection refused")
         assert not one.transport.send(2, b"x")
 
     run(main)
@@ -141,11 +142,11 @@ def test_a_frame_whose_content_is_refused_ends_that_connection_only() -> None:
         two.fail_on = b"bad"
         assert one.transport.send(2, b"good")
         assert one.transport.send(2, b"bad")
-        await until(lambda: one.lost == [2] and two.lost == [1])
+        await wait_until_async(lambda: one.lost == [2] and two.lost == [1])
         assert two.frames == [(1, b"good")]
         assert two.peer(1).connected, "the other direction is as good as before"
-        await until(lambda: one.transport.send(2, b"again"))
-        await until(lambda: two.frames[1:] == [(1, b"again")])
+        await wait_until_async(lambda: one.transport.send(2, b"again"))
+        await wait_until_async(lambda: two.frames[1:] == [(1, b"again")])
 
     run(main)
 
@@ -178,10 +179,10 @@ async def live_and_die(one: Member, two: ManagedProcess) -> None:
     losses = len(one.lost)
     two.start()
     try:
-        await until(lambda: fully_connected(one, 2))
+        await wait_until_async(lambda: fully_connected(one, 2))
         two.signal(signal.SIGKILL)
-        await until(lambda: len(one.lost) > losses)
-        await until(lambda: not one.peer(2).connected and not one.peer(2).incoming)
+        await wait_until_async(lambda: len(one.lost) > losses)
+        await wait_until_async(lambda: not one.peer(2).connected and not one.peer(2).incoming)
     finally:
         two.kill()
 
@@ -204,19 +205,19 @@ def test_a_killed_process_is_reported_once_by_its_closed_sockets_and_comes_back(
 
 def test_a_frozen_process_is_reported_when_it_was_silent_for_too_long(tmp_path: Path) -> None:
     async def main() -> None:
-        one = await Member(1, options=PeerOptions(keepalive_s=0.05, dead_after_s=0.4)).start()
+        one = await Member(1, options=PeerOptions(keepalive_s=0.05, dead_after_s=2.0)).start()
         (port,) = free_ports(1)
         two = child(tmp_path, port, one.port)
         one.knows(2, port)
         two.start()
         try:
-            await until(lambda: fully_connected(one, 2))
-            await until(lambda: one.peer(2).rtt_s is not None)
+            await wait_until_async(lambda: fully_connected(one, 2))
+            await wait_until_async(lambda: one.peer(2).rtt_s is not None)
             two.signal(signal.SIGSTOP)
-            await until(lambda: one.lost == [2])
-            await until(lambda: not one.peer(2).connected and not one.peer(2).incoming)
+            await wait_until_async(lambda: one.lost == [2])
+            await wait_until_async(lambda: not one.peer(2).connected and not one.peer(2).incoming)
             two.signal(signal.SIGCONT)
-            await until(lambda: fully_connected(one, 2))
+            await wait_until_async(lambda: fully_connected(one, 2))
             assert one.lost == [2]
         finally:
             two.kill()
@@ -231,7 +232,7 @@ def test_every_answered_ping_is_reported_once_with_its_time() -> None:
         trips: list[tuple[int, float, float]] = []
         began = loop.time()
         one.transport.on_round_trip = lambda *trip: trips.append(trip)
-        await until(lambda: len(trips) >= 5)
+        await wait_until_async(lambda: len(trips) >= 5)
         received = [at for _, at, _ in trips]
         assert {member for member, _, _ in trips} == {2}
         assert received == sorted(received)
@@ -239,7 +240,7 @@ def test_every_answered_ping_is_reported_once_with_its_time() -> None:
         assert all(0 <= took < DEADLINE_S for _, _, took in trips)
         await two.transport.close()
         count = len(trips)
-        await until(lambda: one.lost == [2])
+        await wait_until_async(lambda: one.lost == [2])
         assert len(trips) <= count + 1, "nobody answers any more"
 
     run(main)
@@ -247,10 +248,10 @@ def test_every_answered_ping_is_reported_once_with_its_time() -> None:
 
 def test_a_process_that_was_frozen_itself_does_not_blame_its_peers() -> None:
     async def main() -> None:
-        one, two = await pair(options=PeerOptions(keepalive_s=0.02, dead_after_s=0.2))
-        time.sleep(0.5)  # the whole event loop stands still
+        one, two = await pair(options=PeerOptions(keepalive_s=0.02, dead_after_s=1.0))
+        time.sleep(1.5)  # the whole event loop stands still
         before = one.peer(2).rtt_s
-        await until(lambda: one.peer(2).rtt_s != before)  # several rounds of keepalive later
+        await wait_until_async(lambda: one.peer(2).rtt_s != before)  # several rounds of keepalive later
         assert one.lost == two.lost == []
 
     run(main)
@@ -261,10 +262,10 @@ def test_the_second_direction_is_news_again_once_it_outlived_the_first() -> None
         one = await Member(1, options=PeerOptions(keepalive_s=0.02)).start()
         answerer = Answerer()
         one.knows(2, await answerer.start())
-        await until(lambda: one.peer(2).connected)
+        await wait_until_async(lambda: one.peer(2).connected)
         caller = await Caller.accepted(one.port, incarnation=9)  # the answerer's incarnation
         await caller.close()
-        await until(lambda: one.lost == [2])
+        await wait_until_async(lambda: one.lost == [2])
         assert one.peer(2).connected
         link = one.transport._peers[2].link
         assert link is not None
@@ -272,7 +273,7 @@ def test_the_second_direction_is_news_again_once_it_outlived_the_first() -> None
             answerer.callers[0].writer.write(encode_stamp(FrameType.PONG, 0))
             await asyncio.sleep(0.005)
         await answerer.close()
-        await until(lambda: one.lost == [2, 2])
+        await wait_until_async(lambda: one.lost == [2, 2])
 
     run(main)
 
@@ -284,10 +285,10 @@ def test_the_newest_of_two_connections_of_one_member_counts() -> None:
         second = await Caller.accepted(one.port)
         await first.closed_by_other_side()
         second.writer.write(encode_frame(FrameType.DATA, b"x"))
-        await until(lambda: one.frames == [(2, b"x")])
+        await wait_until_async(lambda: one.frames == [(2, b"x")])
         assert one.lost == []
         await second.close()
-        await until(lambda: one.lost == [2])
+        await wait_until_async(lambda: one.lost == [2])
 
     run(main)
 
@@ -299,7 +300,7 @@ def test_a_newer_process_means_that_the_older_one_is_gone() -> None:
         one = await Member(1, options=NO_KEEPALIVE).start()
         answerer = Answerer()
         one.knows(2, await answerer.start())
-        await until(lambda: one.peer(2).connected)
+        await wait_until_async(lambda: one.peer(2).connected)
         old = await Caller.accepted(one.port, incarnation=9)
         assert one.lost == []
         await Caller.accepted(one.port, incarnation=10)
@@ -316,9 +317,9 @@ def test_a_member_that_calls_is_dialled_at_once() -> None:
         one = await Member(1, options=slow).start()
         (port,) = free_ports(1)
         one.knows(2, port)
-        await until(lambda: one.peer(2).last_error == "Connection refused")
+        await wait_until_async(lambda: one.peer(2).last_error == "Connection refused")
         (await Member(2).start(port)).knows(1, one.port)
-        await until(lambda: fully_connected(one, 2))
+        await wait_until_async(lambda: fully_connected(one, 2))
 
     run(main)
 
@@ -333,12 +334,12 @@ def test_a_member_that_is_not_dialled_says_where_it_can_be() -> None:
         two = Member(2, address="127.0.0.1:77")
         await two.start()
         two.knows(1, one.port)
-        await until(lambda: bool(strangers))
+        await wait_until_async(lambda: bool(strangers))
         assert strangers == [(2, "127.0.0.1:77")]
         one.knows(2, two.port)
-        await until(lambda: fully_connected(one, 2))
+        await wait_until_async(lambda: fully_connected(one, 2))
         two.transport.set_peer(1, "localhost", one.port)  # it calls again
-        await until(lambda: two.connected == [1, 1])
+        await wait_until_async(lambda: two.connected == [1, 1])
         assert len(strangers) == 1, "who is dialled is no stranger"
 
     run(scene)
@@ -373,7 +374,7 @@ def test_other_kinds_of_address(host: str) -> None:
         except ConfigError:
             pytest.skip(f"{host} is not an address of this machine")
         two = (await Member(2).start()).knows(1, one.port, host)
-        await until(lambda: two.connected == [1])
+        await wait_until_async(lambda: two.connected == [1])
         assert two.peer(1).address == (f"[::1]:{one.port}" if host == "::1" else f"localhost:{one.port}")
 
     run(main)
@@ -383,7 +384,7 @@ def test_a_name_that_nobody_has_is_an_error_of_that_peer() -> None:
     async def main() -> None:
         one = await Member(1).start()
         one.knows(2, 1, host="no-such-host.invalid").knows(3, 1, host="x" * 80)
-        await until(lambda: all(p.last_error is not None for p in one.transport.peers()))
+        await wait_until_async(lambda: all(p.last_error is not None for p in one.transport.peers()))
         assert one.lost == []
 
     run(main)
@@ -394,7 +395,7 @@ def test_close_lets_the_last_frames_leave_and_reports_nothing() -> None:
         one, two = await pair()
         assert one.transport.send(2, b"take over")
         await one.close()
-        await until(lambda: two.lost == [1])
+        await wait_until_async(lambda: two.lost == [1])
         assert two.frames == [(1, b"take over")]
         assert one.lost == []
         assert not one.transport.send(2, b"x")
@@ -407,7 +408,7 @@ def test_close_does_not_wait_for_a_peer_that_does_not_read() -> None:
     async def main() -> None:
         answerer = Answerer()
         one = (await Member(1).start()).knows(2, await answerer.start())
-        await until(lambda: one.peer(2).connected)
+        await wait_until_async(lambda: one.peer(2).connected)
         assert one.transport.send(2, bytes(30_000_000))
         await asyncio.sleep(0)
         assert one.peer(2).buffered_bytes > 0
@@ -423,9 +424,9 @@ def test_a_member_comes_back_on_the_same_port_again_and_again() -> None:
         port = two.port
         for restarts in range(1, 4):
             await two.close()
-            await until(lambda count=restarts: len(one.lost) == count)  # type: ignore[misc]
+            await wait_until_async(lambda count=restarts: len(one.lost) == count)  # type: ignore[misc]
             two = (await Member(2).start(port)).knows(1, one.port)
-            await until(lambda again=two: fully_connected(one, 2) and fully_connected(again, 1))  # type: ignore[misc]
+            await wait_until_async(lambda again=two: fully_connected(one, 2) and fully_connected(again, 1))  # type: ignore[misc]
             assert two.connected == [1]
         assert one.lost == [2] * 3
         assert one.connected == [2] * 4

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, run, until
+from peer_members import Answerer, Caller, Member, fully_connected, run
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
@@ -21,6 +21,7 @@ from plasmacloud.rpc.peer.wire import (
     encode_refusal,
     encode_welcome,
 )
+from support.wait import wait_until_async
 
 NEVER_S = 3600.0
 FORGOTTEN = PeerRefusal(RefusalCode.AMNESIA, "it forgot")
@@ -44,7 +45,7 @@ def test_both_sides_judge_what_the_other_claims() -> None:
         one = await Member(1, store_id=11, incarnation=101, earlier=(100, 99), judge=benches[1]).start()
         two = await Member(2, store_id=22, incarnation=202, judge=benches[2]).start()
         one.knows(2, two.port)
-        await until(lambda: one.peer(2).connected)
+        await wait_until_async(lambda: one.peer(2).connected)
         assert benches[1].claims == [PeerClaim(2, 22, 202)]
         assert benches[2].claims == [PeerClaim(1, 11, 101, (100, 99))]
 
@@ -70,13 +71,15 @@ def test_a_member_that_answers_and_is_not_accepted_is_told_and_sent_nothing() ->
     async def main() -> None:
         answerer = Answerer()
         one = (await Member(1, judge=Bench(FORGOTTEN)).start()).knows(2, await answerer.start())
-        await until(lambda: len(answerer.greetings) == 1)  # until then, the answerer itself reads from the stream
+        await wait_until_async(
+            lambda: len(answerer.greetings) == 1
+        )  # until then, the answerer itself reads from the stream
         kind, payload = await answerer.callers[0].read_frame()
         assert (kind, decode_refusal(payload)) == (FrameType.REFUSAL, FORGOTTEN)
         await answerer.callers[0].closed_by_other_side()
         assert not one.transport.send(2, b"x")
         assert one.connected == one.lost == []
-        await until(lambda: one.peer(2).last_error == "refused: it forgot")
+        await wait_until_async(lambda: one.peer(2).last_error == "refused: it forgot")
 
     run(main)
 
@@ -91,7 +94,7 @@ def test_the_refused_member_learns_it_whoever_called(refusing_dials: bool) -> No
             one.knows(2, two.port)
         else:
             two.knows(1, one.port)
-        await until(lambda: refused == [(1, FORGOTTEN)])
+        await wait_until_async(lambda: refused == [(1, FORGOTTEN)])
         assert one.frames == two.frames == one.connected == two.connected == []
 
     run(main)
@@ -106,7 +109,7 @@ def test_only_what_is_about_the_member_itself_is_final(code: RefusalCode) -> Non
         one = await Member(1, judge=Bench(PeerRefusal(code, "no"))).start()
         two = await Member(2, on_refused=lambda member, _: refused.append(member)).start()
         two.knows(1, one.port)
-        await until(lambda: two.peer(1).last_error == "refused: no")
+        await wait_until_async(lambda: two.peer(1).last_error == "refused: no")
         assert refused == []
 
     run(main)
@@ -119,7 +122,7 @@ def test_a_removed_member_is_told_that_it_is_final() -> None:
         one.transport.remove_peer(2)
         two = await Member(2, on_refused=lambda _, refusal: refused.append(refusal.code)).start()
         two.knows(1, one.port)
-        await until(lambda: refused == [RefusalCode.REMOVED])
+        await wait_until_async(lambda: refused == [RefusalCode.REMOVED])
 
     run(main)
 
@@ -131,11 +134,11 @@ def test_nobody_is_let_in_before_it_is_remembered() -> None:
         two = await Member(2).start()
         one.knows(2, two.port)
         two.knows(1, one.port)
-        await until(lambda: len(bench.claims) == 2)
+        await wait_until_async(lambda: len(bench.claims) == 2)
         assert one.connected == two.connected == []
         assert isinstance(bench.verdict, asyncio.Future)
         bench.verdict.set_result(None)
-        await until(lambda: fully_connected(one, 2) and fully_connected(two, 1))
+        await wait_until_async(lambda: fully_connected(one, 2) and fully_connected(two, 1))
 
     run(main)
 
@@ -145,7 +148,7 @@ def test_nobody_is_let_in_who_cannot_be_remembered() -> None:
         bench = Bench(asyncio.get_running_loop().create_future())
         one = await Member(1, judge=bench).start()
         caller = await Caller.greet(one.port)
-        await until(lambda: len(bench.claims) == 1)
+        await wait_until_async(lambda: len(bench.claims) == 1)
         assert isinstance(bench.verdict, asyncio.Future)
         bench.verdict.set_exception(OSError("full"))
         await caller.closed_by_other_side()
@@ -159,12 +162,12 @@ def test_who_sends_before_it_is_let_in_is_no_member() -> None:
         bench = Bench(asyncio.get_running_loop().create_future())
         one = await Member(1, judge=bench).start()
         caller = await Caller.greet(one.port)
-        await until(lambda: len(bench.claims) == 1)
+        await wait_until_async(lambda: len(bench.claims) == 1)
         caller.writer.write(encode_frame(FrameType.DATA, b"vote"))
         await caller.closed_by_other_side()
         assert isinstance(bench.verdict, asyncio.Future)
         bench.verdict.set_result(None)  # too late
-        await until(lambda: not one.transport._links)
+        await wait_until_async(lambda: not one.transport._links)
         assert one.frames == one.lost == []
 
     run(main)
@@ -179,7 +182,7 @@ async def settling(one: Member, answerer: Answerer) -> Caller:
     one.knows(3, await answerer.start())
     await one.start()
     caller = await Caller.accepted(one.port, member_id=4)
-    await until(lambda: len(answerer.greetings) == 1)
+    await wait_until_async(lambda: len(answerer.greetings) == 1)
     return caller
 
 
@@ -193,14 +196,16 @@ def test_no_frame_passes_before_every_peer_has_given_its_verdict() -> None:
         one = Member(1, options=PeerOptions(settle_s=NEVER_S, keepalive_s=0.02, dead_after_s=0.2))
         caller = await settling(one, answerer)
         caller.writer.write(encode_frame(FrameType.DATA, b"early"))
-        await until(lambda: len(one.transport._admission._held) == 2)
+        await wait_until_async(lambda: len(one.transport._admission._held) == 2)
         held_at = asyncio.get_running_loop().time()
-        await until(lambda: one.transport._ticked_at > held_at + 0.3)  # longer than a silent connection lives
+        await wait_until_async(
+            lambda: one.transport._ticked_at > held_at + 0.3
+        )  # longer than a silent connection lives
         assert one.frames == one.connected == one.lost == []
         assert not one.transport.send(2, b"x")
         answerer.callers[0].writer.write(encode_welcome(Welcome(PROTOCOL_VERSION, 0xC1, 3, 9)))
-        await until(lambda: one.frames == [(4, b"early")])
-        await until(lambda: sorted(one.connected) == [2, 3])
+        await wait_until_async(lambda: one.frames == [(4, b"early")])
+        await wait_until_async(lambda: sorted(one.connected) == [2, 3])
         assert one.lost == []
 
     run(main)
@@ -217,7 +222,7 @@ def test_a_member_that_one_peer_refuses_has_not_spoken_to_the_other() -> None:
         )
         await settling(one, answerer)
         answerer.callers[0].writer.write(encode_refusal(FORGOTTEN))
-        await until(lambda: seen_by_then == [[]])
+        await wait_until_async(lambda: seen_by_then == [[]])
 
     run(main)
 
@@ -227,7 +232,7 @@ def test_a_peer_that_is_silent_is_not_waited_for_longer_than_agreed() -> None:
         one = Member(1, options=PeerOptions(settle_s=0.05))
         caller = await settling(one, Answerer(welcome=False))
         caller.writer.write(encode_frame(FrameType.DATA, b"x"))
-        await until(lambda: one.connected == [2] and one.frames == [(4, b"x")])
+        await wait_until_async(lambda: one.connected == [2] and one.frames == [(4, b"x")])
 
     run(main)
 
@@ -237,7 +242,7 @@ def test_a_peer_that_is_down_is_not_waited_for() -> None:
         two = await started(2)
         one = Member(1, options=PeerOptions(settle_s=NEVER_S)).knows(2, two.port).knows(3, free_ports(1)[0])
         await one.start()
-        await until(lambda: one.connected == [2])
+        await wait_until_async(lambda: one.connected == [2])
 
     run(main)
 
@@ -251,7 +256,9 @@ def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() ->
                 if other != n:
                     member.knows(other + 1, ports[other])
         await asyncio.gather(*(member.start(port) for member, port in zip(members, ports, strict=True)))
-        await until(lambda: all(fully_connected(m, n + 1) for i, m in enumerate(members) for n in range(3) if n != i))
+        await wait_until_async(
+            lambda: all(fully_connected(m, n + 1) for i, m in enumerate(members) for n in range(3) if n != i)
+        )
 
     run(main)
 
@@ -261,11 +268,11 @@ def test_what_is_lost_or_removed_while_held_is_no_news() -> None:
         answerer = Answerer(welcome=False)
         one = Member(1, options=PeerOptions(settle_s=NEVER_S))
         caller = await settling(one, answerer)
-        await until(lambda: len(one.transport._admission._held) == 2)
+        await wait_until_async(lambda: len(one.transport._admission._held) == 2)
         one.transport.remove_peer(2)
         await caller.close()
         one.transport.remove_peer(3)  # nobody is awaited any more
-        await until(lambda: not one.transport._links)
+        await wait_until_async(lambda: not one.transport._links)
         assert one.connected == [], "neither of them was ever announced"
         assert one.frames == []
 

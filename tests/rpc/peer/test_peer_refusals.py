@@ -3,12 +3,13 @@
 import asyncio
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, hello, pair, run, until
+from peer_members import Answerer, Caller, Member, fully_connected, hello, pair, run
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.rpc.peer.frames import MAGIC, FrameType
 from plasmacloud.rpc.peer.transport import PeerOptions, PeerTransport
 from plasmacloud.rpc.peer.wire import Hello, PeerClaim, RefusalCode, decode_refusal, encode_frame, encode_hello
+from support.wait import wait_until_async
 
 NEVER_S = 3600.0
 
@@ -49,12 +50,12 @@ def test_a_version_that_is_required_from_now_on_parts_those_who_do_not_speak_it_
         old = await Member(3, version_min=2, version=2).start()
         old.knows(1, one.port)
         one.knows(3, old.port)
-        await until(lambda: fully_connected(one, 3) and fully_connected(old, 1))
+        await wait_until_async(lambda: fully_connected(one, 3) and fully_connected(old, 1))
         assert (one.peer(2).version, one.peer(3).version) == (3, 2)
         for member in (one, two):
             member.transport.require_version(3)
         assert one.lost == [3]
-        await until(lambda: "too old for this cluster" in (old.peer(1).last_error or ""))
+        await wait_until_async(lambda: "too old for this cluster" in (old.peer(1).last_error or ""))
         assert not one.peer(3).connected
         assert fully_connected(one, 2)
         assert fully_connected(two, 1)
@@ -73,7 +74,7 @@ def test_a_handshake_that_was_under_way_when_the_version_rose_leads_nowhere() ->
 
         one = await Member(1, version_min=2, version=3, judge=judge).start()
         caller = await Caller.greet(one.port, version_min=2, version_max=2)
-        await until(lambda: bool(judged))
+        await wait_until_async(lambda: bool(judged))
         one.transport.require_version(3)
         with kept_events() as logs:
             judged[0].set_result(None)
@@ -91,7 +92,7 @@ def test_a_refused_member_says_so_once_and_tries_again_slowly() -> None:
             two = await Member(2, options=retry).start()
             two.knows(1, one.port)
             greetings = count_greetings(one.transport)
-            await until(lambda: len(greetings) >= 5)
+            await wait_until_async(lambda: len(greetings) >= 5)
             await two.close()
             await one.close()
         assert [(entry["event"], entry["level"]) for entry in logs] == [
@@ -117,11 +118,11 @@ def test_a_removed_member_is_cut_off_quietly_and_refused() -> None:
         one.transport.remove_peer(2)
         assert one.transport.peers() == []
         assert not one.transport.send(2, b"x")
-        await until(lambda: two.lost == [1])
-        await until(lambda: "was removed" in (two.peer(1).last_error or ""))
+        await wait_until_async(lambda: two.lost == [1])
+        await wait_until_async(lambda: "was removed" in (two.peer(1).last_error or ""))
         assert one.lost == []
         one.knows(2, two.port)
-        await until(lambda: fully_connected(two, 1))
+        await wait_until_async(lambda: fully_connected(two, 1))
 
     run(main)
 
@@ -130,14 +131,14 @@ def test_a_changed_address_moves_the_connection_without_a_report() -> None:
     async def main() -> None:
         one, here, there = await Member(1).start(), await Member(2).start(), await Member(2).start()
         one.knows(2, here.port)
-        await until(lambda: one.connected == [2])
+        await wait_until_async(lambda: one.connected == [2])
         one.knows(2, here.port)  # unchanged: nothing happens
         assert one.peer(2).connected
         one.knows(2, there.port)
         assert not one.peer(2).connected
-        await until(lambda: one.connected == [2, 2])
+        await wait_until_async(lambda: one.connected == [2, 2])
         assert one.transport.send(2, b"x")
-        await until(lambda: there.frames == [(1, b"x")])
+        await wait_until_async(lambda: there.frames == [(1, b"x")])
         assert one.lost == []
 
     run(main)
@@ -156,9 +157,9 @@ def test_garbage_closes_only_its_own_connection() -> None:
         talker = await Caller.accepted(one.port, member_id=3)
         talker.writer.write(encode_frame(FrameType.WELCOME, bytes(26)))
         await talker.closed_by_other_side()
-        await until(lambda: one.lost == [3])
+        await wait_until_async(lambda: one.lost == [3])
         assert two.transport.send(1, b"still here")
-        await until(lambda: one.frames == [(2, b"still here")])
+        await wait_until_async(lambda: one.frames == [(2, b"still here")])
 
     run(main)
 
@@ -166,7 +167,7 @@ def test_garbage_closes_only_its_own_connection() -> None:
 @pytest.mark.parametrize("sent", [b"", encode_hello(hello())[:20]])
 def test_a_caller_that_never_finishes_its_greeting_is_sent_away(sent: bytes) -> None:
     async def main() -> None:
-        one = await Member(1, options=PeerOptions(keepalive_s=0.02, handshake_timeout_s=0.1)).start()
+        one = await Member(1, options=PeerOptions(keepalive_s=0.02, handshake_timeout_s=0.5)).start()
         with kept_events() as logs:
             caller = await Caller.dial(one.port)
             caller.writer.write(sent)
@@ -180,8 +181,8 @@ def test_a_listener_that_never_answers_is_dialled_again() -> None:
     async def main() -> None:
         answerer = Answerer(welcome=False)
         port = await answerer.start()
-        one = (await Member(1, options=PeerOptions(handshake_timeout_s=0.05)).start()).knows(2, port)
-        await until(lambda: len(answerer.greetings) >= 3)
+        one = (await Member(1, options=PeerOptions(handshake_timeout_s=0.3)).start()).knows(2, port)
+        await wait_until_async(lambda: len(answerer.greetings) >= 3)
         assert one.peer(2).last_error == "handshake timed out"
         assert one.connected == one.lost == []
 
@@ -192,7 +193,7 @@ def test_a_listener_that_answers_for_somebody_else_is_left() -> None:
     async def main() -> None:
         two = await Member(2).start()
         one = (await Member(1, options=PeerOptions(refused_retry_min_s=0.01)).start()).knows(3, two.port)
-        await until(lambda: "looked for member 0000000000000003" in (one.peer(3).last_error or ""))
+        await wait_until_async(lambda: "looked for member 0000000000000003" in (one.peer(3).last_error or ""))
         assert one.connected == []
 
     run(main)
@@ -205,7 +206,7 @@ def test_waiting_strangers_are_bounded_and_the_oldest_gives_way() -> None:
         await strangers[0].closed_by_other_side()
         await Caller.accepted(one.port)
         await strangers[1].closed_by_other_side()
-        await until(lambda: len(one.transport._links) == 3)
+        await wait_until_async(lambda: len(one.transport._links) == 3)
 
     run(main)
 

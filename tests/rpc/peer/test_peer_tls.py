@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from peer_members import Caller, Member, fully_connected, run, until
+from peer_members import Caller, Member, fully_connected, run
 
 from plasmacloud.base import pki as pki_module
 from plasmacloud.base.pki import init_authority, issue
@@ -18,6 +18,7 @@ from plasmacloud.rpc.peer.certificate import ALPN
 from plasmacloud.rpc.peer.transport import PeerOptions
 from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal, RefusalCode, decode_refusal
 from plasmacloud.rpc.tls_listener import TlsListener
+from support.wait import DEADLINE_S, wait_until_async
 
 SOON = PeerOptions(retry_min_s=0.01, retry_max_s=0.02, refused_retry_min_s=0.01, refused_retry_max_s=0.02)
 
@@ -71,12 +72,12 @@ def test_frames_pass_in_both_directions(pki: Path) -> None:
     async def scene() -> None:
         one, two = secured(pki, 1, "one"), secured(pki, 2, "two")
         await meet(one, two)
-        await until(lambda: fully_connected(one, 2) and fully_connected(two, 1))
+        await wait_until_async(lambda: fully_connected(one, 2) and fully_connected(two, 1))
         assert one.transport.send(2, b"x" * 3_000_000)
         assert two.transport.send(1, b"y")
-        await until(lambda: two.frames == [(1, b"x" * 3_000_000)] and one.frames == [(2, b"y")])
+        await wait_until_async(lambda: two.frames == [(1, b"x" * 3_000_000)] and one.frames == [(2, b"y")])
         await two.close()
-        await until(lambda: one.lost == [2])
+        await wait_until_async(lambda: one.lost == [2])
 
     run(scene)
 
@@ -89,8 +90,10 @@ def test_a_member_that_is_called_differently_than_its_certificate_is_refused_and
         one, two = secured(pki, 1, "one"), secured(pki, 2, "two", certificate="three")
         await meet(one, two)
         reason = "peer claims to be 'two', but its certificate is for 'three'"
-        await until(lambda: any(line.startswith("refused a peer") and reason in line for line in logged))
-        await until(lambda: any(line.startswith("cannot connect to peer") and reason in line for line in logged))
+        await wait_until_async(lambda: any(line.startswith("refused a peer") and reason in line for line in logged))
+        await wait_until_async(
+            lambda: any(line.startswith("cannot connect to peer") and reason in line for line in logged)
+        )
         assert not one.frames
         assert 2 not in one.connected or not one.peer(2).incoming
 
@@ -108,8 +111,8 @@ def test_a_judge_learns_whose_certificate_it_is_in_both_directions(pki: Path) ->
         one = secured(pki, 1, "one", judge=judge)
         two = secured(pki, 2, "three")
         await meet(one, two)
-        await until(lambda: asked.count((2, "three")) >= 2)
-        await until(lambda: "not that one" in (two.peer(1).last_error or ""))
+        await wait_until_async(lambda: asked.count((2, "three")) >= 2)
+        await wait_until_async(lambda: "not that one" in (two.peer(1).last_error or ""))
         assert one.connected == [] == two.connected
 
     run(scene)
@@ -156,8 +159,10 @@ def test_who_has_no_certificate_of_the_authority_hears_why(
         two = Member(2, name="two", client_tls=ClientTls(files, check_server_name=False), options=SOON)
         await two.start()
         two.knows(1, one.port)
-        await until(lambda: any(line.startswith("closed a connection") and told in line for line in logged))
-        await until(lambda: any(line.startswith("cannot connect to peer") and heard in line for line in logged))
+        await wait_until_async(lambda: any(line.startswith("closed a connection") and told in line for line in logged))
+        await wait_until_async(
+            lambda: any(line.startswith("cannot connect to peer") and heard in line for line in logged)
+        )
         assert one.connected == [] == two.connected
 
     run(scene)
@@ -174,10 +179,12 @@ def test_a_listener_with_a_strangers_certificate_gets_no_greeting_and_both_say_w
         one = await secured(tmp_path / "other", 1, "one").start()
         two = await secured(pki, 2, "two").start()
         two.knows(1, one.port)
-        await until(
+        await wait_until_async(
             lambda: any("cannot connect to peer the peer's certificate is not accepted" in line for line in logged)
         )
-        await until(lambda: any("closed a connection" in line and "does not trust the CA" in line for line in logged))
+        await wait_until_async(
+            lambda: any("closed a connection" in line and "does not trust the CA" in line for line in logged)
+        )
 
     run(scene)
 
@@ -188,8 +195,8 @@ def test_plaintext_and_tls_tell_each_other_apart(pki: Path) -> None:
         plain = await Member(2, options=SOON).start()
         plain.knows(1, one.port)
         one.knows(2, plain.port)
-        await until(lambda: "requires TLS" in (plain.peer(1).last_error or ""))
-        await until(lambda: "peer uses TLS on this port" in (one.peer(2).last_error or ""))
+        await wait_until_async(lambda: "requires TLS" in (plain.peer(1).last_error or ""))
+        await wait_until_async(lambda: "peer uses TLS on this port" in (one.peer(2).last_error or ""))
 
     run(scene)
 
@@ -198,7 +205,7 @@ def test_replaced_files_are_used_from_the_next_connection_on(pki: Path) -> None:
     async def scene() -> None:
         one, two = secured(pki, 1, "one"), secured(pki, 2, "two")
         await meet(one, two)
-        await until(lambda: fully_connected(one, 2) and fully_connected(two, 1))
+        await wait_until_async(lambda: fully_connected(one, 2) and fully_connected(two, 1))
         renewed = issue(pki, "one", ["127.0.0.1"], replace=True)
         assert one.transport.send(2, b"before"), "what stands is not touched"
         context = ClientTls(TlsFiles.of(pki, "three"), check_server_name=False).context
@@ -227,7 +234,7 @@ def test_connections_that_never_begin_the_handshake_give_way(pki: Path) -> None:
         await silent[1].closed_by_other_side()
         two = await secured(pki, 2, "two").start()
         two.knows(1, one.port)
-        await until(lambda: two.peer(1).connected)
+        await wait_until_async(lambda: two.peer(1).connected)
 
     run(scene)
 
@@ -249,7 +256,7 @@ def test_a_connection_that_gives_way_before_its_handshake_begins_is_closed(pki: 
                 to_plaintext=lambda _error: b"",
                 max_handshakes=1,
             )
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(DEADLINE_S):
                 with contextlib.suppress(ConnectionResetError):
                     assert await asyncio.get_running_loop().sock_recv(first, 1) == b""
             listener.close()
@@ -283,7 +290,7 @@ def test_without_certificates_nothing_is_said_of_them() -> None:
 
         one, two = Member(1, judge=judge), Member(2)
         await meet(one, two)
-        await until(lambda: len(asked) == 2)
+        await wait_until_async(lambda: len(asked) == 2)
         assert asked == ["", ""]
 
     run(scene)

@@ -22,6 +22,7 @@ from plasmacloud.rpc.server.routes import Shedding
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 from plasmacloud.rpc.status import StatusCode
+from support.wait import DEADLINE_S
 
 UNARY = "/test.Busy/Unary"
 COST_S = 0.001  # what a request costs, on the test's clock
@@ -260,7 +261,7 @@ def test_over_real_sockets_everything_put_off_is_answered(tmp_path: Path, secure
         channels = [Channel(host, port, tls=own, options=options) for _ in range(4)]
         try:
             bodies = [b"%d" % number + b"x" * (number % 3000) for number in range(4000)]
-            calls = [channels[number % 4].unary(UNARY, body, timeout=20.0) for number, body in enumerate(bodies)]
+            calls = [channels[number % 4].unary(UNARY, body, timeout=DEADLINE_S) for number, body in enumerate(bodies)]
             assert await asyncio.gather(*calls) == bodies
             assert server.turns.throttled > 4000 / SHARE / 2
             assert len(server.turns) == 0

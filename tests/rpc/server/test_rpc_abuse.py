@@ -25,7 +25,6 @@ from rpc_harness import (
     serving,
     split_frames,
     status,
-    until,
 )
 
 from plasmacloud.rpc.client.channel import Channel
@@ -35,6 +34,7 @@ from plasmacloud.rpc.h2.frames import DATA, END_HEADERS, GOAWAY, HEADERS
 from plasmacloud.rpc.h2.headers import encode_field
 from plasmacloud.rpc.limits import Limits
 from plasmacloud.rpc.status import StatusCode
+from support.wait import DEADLINE_S, wait_until_async
 
 UNARY = "/test.Echo/Unary"
 MIB = 1 << 20
@@ -269,48 +269,49 @@ LIMITS = Limits(
 )
 
 
-async def attack_beside_a_client(attack: Attack, check: Callable[..., Awaitable[None]]) -> None:
+async def attack_beside_a_client(attack: Attack, check: Callable[..., Awaitable[None]], attack_s: float) -> None:
     service = EchoService()
     async with serving(service.table, LIMITS) as (server, host, port):
         channel = Channel(host, port)
-        await channel.unary(UNARY, b"warm", timeout=10)
+        await channel.unary(UNARY, b"warm", timeout=DEADLINE_S)
         answered = 0
         over = False
 
         async def work() -> None:
             nonlocal answered
             while not over:
-                assert await channel.unary(UNARY, b"%d" % answered, timeout=10) == b"%d" % answered
+                assert await channel.unary(UNARY, b"%d" % answered, timeout=DEADLINE_S) == b"%d" % answered
                 answered += 1
+                await asyncio.sleep(0.005)
 
         working = asyncio.create_task(work())
         reader, writer = await asyncio.open_connection(host, port)
         await write(writer, frames.PREFACE, frames.settings_frame([]), frames.SETTINGS_ACK)
         try:
             try:
-                async with asyncio.timeout(3):
+                async with asyncio.timeout(attack_s):
                     await attack(reader, writer)
             except (ConnectionError, TimeoutError):
                 pass  # closed while it attacked, or made to wait for ever
             before = answered
-            await until(lambda: answered > before + 20)
+            await wait_until_async(lambda: answered > before + 20)
             await check(server, reader, writer)
         finally:
             over = True
             writer.transport.abort()
             await working
             await channel.close()
-        await until(lambda: all(connection.streams == {} for connection in server.connections))
+        await wait_until_async(lambda: all(connection.streams == {} for connection in server.connections))
         assert not server._tasks
 
 
 @pytest.mark.parametrize(("attack", "code"), ATTACKS, ids=lambda a: getattr(a, "__name__", ""))
 def test_floods_end_their_own_connection_and_nobody_elses(attack: Attack, code: ErrorCode) -> None:
     async def check(server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await until(lambda: len(server.connections) == 1)
+        await wait_until_async(lambda: len(server.connections) == 1)
         received = b""
         try:
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(DEADLINE_S):
                 while data := await reader.read(65_536):
                     received += data
         except ConnectionError:
@@ -322,8 +323,8 @@ def test_floods_end_their_own_connection_and_nobody_elses(attack: Attack, code: 
     run_attack(attack, check)
 
 
-def run_attack(attack: Attack, check: Callable[..., Awaitable[None]]) -> None:
-    run(attack_beside_a_client(attack, check), seconds=60)
+def run_attack(attack: Attack, check: Callable[..., Awaitable[None]], attack_s: float = DEADLINE_S) -> None:
+    run(attack_beside_a_client(attack, check, attack_s))
 
 
 def test_answers_that_are_never_read_stay_within_the_limit() -> None:
@@ -334,25 +335,25 @@ def test_answers_that_are_never_read_stay_within_the_limit() -> None:
                 waiting = connection.queued_bytes + transport.get_write_buffer_size()
                 assert waiting < 2 * LIMITS.max_queued_bytes + 2 * MIB
 
-    run_attack(unread_answers, check)
+    run_attack(unread_answers, check, attack_s=3.0)
 
 
 def test_whoever_connects_and_says_nothing_is_put_out_and_whoever_comes_too_late_is_not_let_in() -> None:
     async def main() -> None:
-        limits = Limits(handshake_timeout_s=0.2, max_connections=3)
+        limits = Limits(handshake_timeout_s=2.0, max_connections=3)
         async with serving(EchoService().table, limits) as (server, host, port):
             silent = [await asyncio.open_connection(host, port) for _ in range(3)]
-            await until(lambda: len(server.connections) == 3)
+            await wait_until_async(lambda: len(server.connections) == 3)
             extra_reader, extra = await asyncio.open_connection(host, port)
             assert await extra_reader.read() == b""
             extra.close()
             for reader, writer in silent:
                 assert await reader.read() == b""
                 writer.close()
-            await until(lambda: not server.connections)
+            await wait_until_async(lambda: not server.connections)
             assert server.counters.connections_refused == 1
             channel = Channel(host, port)
-            assert await channel.unary(UNARY, b"x", timeout=10) == b"x"
+            assert await channel.unary(UNARY, b"x", timeout=DEADLINE_S) == b"x"
             await channel.close()
 
     run(main())

@@ -1,13 +1,14 @@
 """grpc.health.v1: Check and Watch."""
 
 import pytest
-from rpc_harness import run, serving, until
+from rpc_harness import run, serving
 
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import health_pb2
 from plasmacloud.rpc.server.health import NOT_SERVING, SERVICE_UNKNOWN, SERVING, HealthService
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
+from support.wait import DEADLINE_S, wait_until_async
 
 
 def ask(service: str) -> bytes:
@@ -25,14 +26,14 @@ def test_check_and_watch() -> None:
         async with serving(table) as (_, host, port):
             channel = Channel(host, port)
             check = "/grpc.health.v1.Health/Check"
-            assert status(await channel.unary(check, ask(""), timeout=5)) == NOT_SERVING
+            assert status(await channel.unary(check, ask(""), timeout=DEADLINE_S)) == NOT_SERVING
             health.set("", SERVING)
-            assert status(await channel.unary(check, ask(""), timeout=5)) == SERVING
+            assert status(await channel.unary(check, ask(""), timeout=DEADLINE_S)) == SERVING
             for body, code in ((ask("other"), StatusCode.NOT_FOUND), (b"\xff", StatusCode.INVALID_ARGUMENT)):
                 with pytest.raises(RpcError) as caught:
-                    await channel.unary(check, body, timeout=5)
+                    await channel.unary(check, body, timeout=DEADLINE_S)
                 assert caught.value.code is code
-            async with channel.stream("/grpc.health.v1.Health/Watch", timeout=10) as watch:
+            async with channel.stream("/grpc.health.v1.Health/Watch", timeout=DEADLINE_S) as watch:
                 await watch.send(ask("other"))
                 assert status(await watch.__anext__()) == SERVICE_UNKNOWN
                 health.set("other", SERVING)
@@ -40,7 +41,7 @@ def test_check_and_watch() -> None:
                 health.set("other", SERVING)
                 health.set("other", NOT_SERVING)
                 assert status(await watch.__anext__()) == NOT_SERVING
-            await until(lambda: not health._watchers)
+            await wait_until_async(lambda: not health._watchers)
             await channel.close()
 
     run(main())
@@ -53,7 +54,7 @@ def test_a_watch_of_nothing_is_refused(bodies: list[bytes], capsys: pytest.Captu
         health.register(table)
         async with serving(table) as (_, host, port):
             channel = Channel(host, port)
-            async with channel.stream("/grpc.health.v1.Health/Watch", timeout=10) as watch:
+            async with channel.stream("/grpc.health.v1.Health/Watch", timeout=DEADLINE_S) as watch:
                 for body in bodies:
                     await watch.send(body)
                 watch.done_sending()

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from rpc_harness import EchoService, goaway_code, headers, run, serving, split_frames, until
+from rpc_harness import EchoService, goaway_code, headers, run, serving, split_frames
 
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.h2 import frames
@@ -11,6 +11,7 @@ from plasmacloud.rpc.h2.errors import ErrorCode
 from plasmacloud.rpc.limits import Limits
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable
+from support.wait import DEADLINE_S, wait_until_async
 
 UNARY = "/test.Echo/Unary"
 KIB = 1024
@@ -67,39 +68,39 @@ def attacked(hostile: Hostile, *, told: bool) -> None:
         server = Server(EchoService().table, limits=LIMITS, web=web)
         host, port = await server.start("127.0.0.1", 0)
         channel = Channel(host, port)
-        assert await channel.unary(UNARY, b"before", timeout=10) == b"before"
+        assert await channel.unary(UNARY, b"before", timeout=DEADLINE_S) == b"before"
         held = [await asyncio.open_connection(host, port) for _ in range(5)]
         try:
             for size, (_, writer) in enumerate(held[:2], 1):
                 await hostile(writer, size * 100 * KIB)
-            await until(lambda: sum(c.held_bytes for c in server.connections) >= 300 * KIB)
+            await wait_until_async(lambda: sum(c.held_bytes for c in server.connections) >= 300 * KIB)
             server._check_connections()
             assert server.counters.closed_for_memory == 0
             for size, (_, writer) in enumerate(held[2:], 3):
                 await hostile(writer, size * 100 * KIB)
-            await until(lambda: server.counters.closed_for_memory)
+            await wait_until_async(lambda: server.counters.closed_for_memory)
             assert server.counters.closed_for_memory == 1
             received = b""
             try:
-                async with asyncio.timeout(10):
+                async with asyncio.timeout(DEADLINE_S):
                     while data := await held[-1][0].read(65_536):
                         received += data
             except ConnectionError:
                 assert not told
             if told:
                 assert goaway_code(split_frames(received)) is ErrorCode.ENHANCE_YOUR_CALM
-            await until(lambda: len(server.connections) == 5)
+            await wait_until_async(lambda: len(server.connections) == 5)
             server._check_connections()
             assert server.counters.closed_for_memory == 1
             assert server.held_bytes <= LIMITS.max_held_bytes
-            assert await channel.unary(UNARY, b"after", timeout=10) == b"after"
+            assert await channel.unary(UNARY, b"after", timeout=DEADLINE_S) == b"after"
         finally:
             for _, writer in held:
                 writer.transport.abort()
             await channel.close()
             await server.close(1.0)
 
-    run(main(), seconds=60)
+    run(main())
 
 
 def test_messages_that_never_end() -> None:
@@ -123,9 +124,9 @@ def test_what_a_connection_held_is_forgotten_with_it() -> None:
         async with serving(EchoService().table, LIMITS) as (server, host, port):
             _, writer = await asyncio.open_connection(host, port)
             await half_a_message(writer, 300 * KIB)
-            await until(lambda: sum(c.held_bytes for c in server.connections) >= 300 * KIB)
+            await wait_until_async(lambda: sum(c.held_bytes for c in server.connections) >= 300 * KIB)
             writer.write(frames.rst_stream_frame(1, ErrorCode.CANCEL))
-            await until(lambda: sum(c.held_bytes for c in server.connections) == 0)
+            await wait_until_async(lambda: sum(c.held_bytes for c in server.connections) == 0)
             writer.transport.abort()
 
-    run(main(), seconds=30)
+    run(main())

@@ -14,6 +14,7 @@ from plasmacloud.rpc.server.health import SERVING, HealthService
 from plasmacloud.rpc.server.reflection import ReflectionService, Request, Response
 from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 from plasmacloud.rpc.status import StatusCode
+from support.wait import DEADLINE_S
 
 
 def table() -> ServiceTable:
@@ -38,7 +39,7 @@ def ask(port: int, version: str, *requests: Request) -> list[Response]:
             request_serializer=Request.SerializeToString,
             response_deserializer=Response.FromString,
         )
-        return list(method(iter(requests), timeout=20))
+        return list(method(iter(requests), timeout=DEADLINE_S))
 
 
 @pytest.mark.parametrize("version", ["v1", "v1alpha"])
@@ -79,7 +80,7 @@ def call_by_description(port: int) -> bytes:
             request_serializer=request.SerializeToString,
             response_deserializer=reply.FromString,
         )
-        return put(request(key=b"found out"), timeout=20).prev_kv.key
+        return put(request(key=b"found out"), timeout=DEADLINE_S).prev_kv.key
 
 
 def test_what_is_told_is_enough_to_make_a_call() -> None:

@@ -4,25 +4,14 @@ import asyncio
 import gzip
 
 import pytest
-from rpc_harness import (
-    EchoService,
-    Frame,
-    Wire,
-    headers,
-    kinds,
-    message,
-    on_wire,
-    request,
-    request_block,
-    status,
-    until,
-)
+from rpc_harness import EchoService, Frame, Wire, headers, kinds, message, on_wire, request, request_block, status
 
 from plasmacloud.rpc.grpc_framing import encode_message
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.errors import ErrorCode
 from plasmacloud.rpc.h2.frames import DATA, END_STREAM, HEADERS
 from plasmacloud.rpc.status import StatusCode
+from support.wait import DEADLINE_S, wait_until_async
 
 UNARY = "/test.Echo/Unary"
 
@@ -236,7 +225,7 @@ def test_resets_and_deadlines_cancel_handlers_and_later_replies_are_ignored() ->
         assert await wire.settle() == []
         wire.send(request(5, "/test.Echo/Keep", b"", (b"grpc-timeout", b"1m")))
         assert service.kept[1].deadline is not None
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(DEADLINE_S):
             while not (found := wire.taken()):
                 await asyncio.sleep(0.001)
         assert status(wire, found, 5) is StatusCode.DEADLINE_EXCEEDED
@@ -262,7 +251,7 @@ def test_an_owed_table_size_update_leads_the_next_block() -> None:
 def test_a_stream_past_its_deadline_ends_with_a_status_and_its_handler_is_cancelled() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         wire.send(headers(1, "/test.Echo/HangStream", (b"grpc-timeout", b"20m")), message(1, b"x"))
-        await until(lambda: service.cancelled == ["hang_stream"])
+        await wait_until_async(lambda: service.cancelled == ["hang_stream"])
         assert status(wire, await wire.settle(), 1) is StatusCode.DEADLINE_EXCEEDED
         assert not wire.connection.streams
 

@@ -21,6 +21,7 @@ from plasmacloud.rpc.limits import Limits
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.timeouts import Overdue, Progress, Timeouts
 from plasmacloud.rpc.status import StatusCode
+from support.wait import wait_until_async
 
 S, E = ConnectionState, ConnectionEvent
 LIMITS = Limits(
@@ -316,9 +317,7 @@ def test_one_deadline_that_fails_does_not_keep_others_waiting(capsys: pytest.Cap
         wheel = DeadlineWheel(asyncio.get_running_loop())
         for name in ("first", "broken", "last"):
             wheel.add(Waiting(name), 0.0)
-        async with asyncio.timeout(30):
-            while len(expired) < 3:
-                await asyncio.sleep(0.001)
+        await wait_until_async(lambda: len(expired) >= 3)
 
     run(main())
     assert sorted(expired) == ["broken", "first", "last"]

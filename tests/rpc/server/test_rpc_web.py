@@ -10,7 +10,7 @@ from pathlib import Path
 
 import h11
 import pytest
-from rpc_harness import EchoService, Wire, data_of, goaway_code, request, run, status, until
+from rpc_harness import EchoService, Wire, data_of, goaway_code, request, run, status
 
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
@@ -22,6 +22,7 @@ from plasmacloud.rpc.limits import Limits
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable, text_response
+from support.wait import wait_until_async
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 
@@ -145,7 +146,7 @@ def test_a_connection_serves_one_request_after_the_other_however_they_arrive() -
             wire.start_next_cycle()
         assert len(server.connections) == 1
         writer.close()
-        await until(lambda: not server.connections)
+        await wait_until_async(lambda: not server.connections)
         assert server.totals().requests == 4
 
     on_pages(test)
@@ -194,10 +195,10 @@ def test_a_client_that_leaves_cancels_its_request_and_close_lets_requests_finish
     async def test(pages: Pages, server: Server, port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(GET % b"/wait")
-        await until(lambda: pages.web.requests == 1)
+        await wait_until_async(lambda: pages.web.requests == 1)
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         writer.transport.abort()
-        await until(lambda: pages.cancelled == 1)
+        await wait_until_async(lambda: pages.cancelled == 1)
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(GET % b"/hello")
         writer.write_eof()
@@ -207,9 +208,9 @@ def test_a_client_that_leaves_cancels_its_request_and_close_lets_requests_finish
         idle_reader, idle = await asyncio.open_connection("127.0.0.1", port)
         idle.write(GET % b"/hello")
         await idle_reader.readuntil(b"hello")
-        await until(lambda: pages.web.requests == 4)
+        await wait_until_async(lambda: pages.web.requests == 4)
         closing = asyncio.create_task(server.close(10))
-        await until(lambda: server.closing)
+        await wait_until_async(lambda: server.closing)
         assert b"\n" in await idle_reader.read(), "idle connections are closed at once"
         idle.close()
         pages.gate.set()
@@ -226,14 +227,14 @@ def test_half_requests_idle_connections_and_silent_readers_end() -> None:
         now = asyncio.get_running_loop().time()
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /hello HTTP/1.1\r\nHos")
-        await until(lambda: server.totals().bytes_received > 20)
+        await wait_until_async(lambda: server.totals().bytes_received > 20)
         (connection,) = server.connections
         connection.check(now + 9)
         assert not reader.at_eof()
         connection.check(now + 11)
         assert (await reader.read()).startswith(b"HTTP/1.1 408 ")
         writer.close()
-        await until(lambda: not server.connections)
+        await wait_until_async(lambda: not server.connections)
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(GET % b"/hello")
         await reader.readuntil(b"hello")
@@ -242,7 +243,7 @@ def test_half_requests_idle_connections_and_silent_readers_end() -> None:
         connection.check(now + 19)
         assert server.connections
         connection.check(now + 21)
-        await until(lambda: not server.connections)
+        await wait_until_async(lambda: not server.connections)
         writer.close()
 
     on_pages(test, limits)

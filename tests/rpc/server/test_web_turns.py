@@ -26,6 +26,7 @@ from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable, Shedding, UnaryCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable, json_response, text_response
+from support.wait import DEADLINE_S
 
 BUSY = "etcdserver: too many requests"
 GET = b"GET /page HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -318,7 +319,7 @@ def test_large_answers_wait_while_others_are_made_json_of(monkeypatch: pytest.Mo
     class Slow(_Bound):
         def _render(self, reply: bytes) -> bytes:
             rendering.set()
-            assert go_on.wait(30)
+            assert go_on.wait(DEADLINE_S)
             return super()._render(reply)
 
     async def main() -> None:

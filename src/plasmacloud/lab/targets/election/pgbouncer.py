@@ -21,19 +21,27 @@ def find_pgbouncer() -> str | None:
 
 
 @asynccontextmanager
-async def pgbouncer(program: str, server: PostgresServer, role: str, directory: Path, log: Path) -> AsyncIterator[str]:
+async def pgbouncer(
+    program: str, server: PostgresServer, role: str, directory: Path, log: Path, **settings: str
+) -> AsyncIterator[str]:
     """Run PgBouncer in front of the role's database and yield its URL. The role needs no password on either side.
 
-    Server connections are assigned round-robin, so one client's statements are spread over them. Raises `ProcessError`.
+    Server connections are assigned round-robin, so one client's statements are spread over them. ``settings`` override
+    these and other PgBouncer settings. Raises `ProcessError`.
     """
     (port,) = free_ports(1)
     users, config = directory / "pgbouncer-users.txt", directory / "pgbouncer.ini"
     users.write_text(f'"{role}" ""\n')
+    defaults = {
+        "pool_mode": "transaction",
+        "server_round_robin": "1",
+        "ignore_startup_parameters": "extra_float_digits,statement_timeout,idle_session_timeout",
+    }
     config.write_text(
         f"[databases]\n{role} = host=127.0.0.1 port={server.port} user={role}\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
-        f"auth_type = trust\nauth_file = {users}\npool_mode = transaction\nserver_round_robin = 1\n"
-        "ignore_startup_parameters = extra_float_digits,statement_timeout,idle_session_timeout\n"
+        f"auth_type = trust\nauth_file = {users}\n"
+        + "".join(f"{name} = {value}\n" for name, value in (defaults | settings).items())
     )
     for path in (users, config):
         path.chmod(0o644)
