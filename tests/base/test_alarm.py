@@ -44,7 +44,7 @@ def test_the_kernels_alarm_rings_when_it_is_time_and_not_before(run: Run) -> Non
 
 
 @pytest.mark.parametrize("make", [KernelAlarm, LoopAlarm])
-def test_the_last_word_counts(run: Run, make: AlarmFactory) -> None:
+def test_the_last_set_call_replaces_earlier_ones(run: Run, make: AlarmFactory) -> None:
     def use(alarm: Alarm) -> None:
         alarm.set(0.0005)
         alarm.cancel()
@@ -58,7 +58,7 @@ def test_the_last_word_counts(run: Run, make: AlarmFactory) -> None:
 
 
 @pytest.mark.parametrize("make", [KernelAlarm, LoopAlarm])
-def test_it_rings_once(run: Run, make: AlarmFactory) -> None:
+def test_an_alarm_rings_only_once(run: Run, make: AlarmFactory) -> None:
     async def main() -> None:
         rung: list[str] = []
         one, other = make(lambda: rung.append("one")), make(lambda: rung.append("other"))
@@ -75,7 +75,7 @@ def test_it_rings_once(run: Run, make: AlarmFactory) -> None:
 
 
 @pytest.mark.parametrize("make", [KernelAlarm, LoopAlarm])
-def test_a_cancelled_one_is_silent_also_when_it_was_due(run: Run, make: AlarmFactory) -> None:
+def test_a_cancelled_alarm_does_not_ring_even_if_it_was_due(run: Run, make: AlarmFactory) -> None:
     async def main() -> None:
         rung: list[str] = []
         one, other = make(lambda: rung.append("one")), make(lambda: rung.append("other"))
@@ -91,7 +91,7 @@ def test_a_cancelled_one_is_silent_also_when_it_was_due(run: Run, make: AlarmFac
     run(main())
 
 
-def test_a_closed_one_keeps_nothing_open_and_can_be_closed_again(run: Run) -> None:
+def test_closing_an_alarm_frees_its_descriptor_and_is_idempotent(run: Run) -> None:
     async def main() -> None:
         before = set(os.listdir("/proc/self/fd"))
         alarm = KernelAlarm(lambda: pytest.fail("rang"))
@@ -117,7 +117,7 @@ def test_an_alarm_that_the_kernel_refuses_to_set_rings_at_once(run: Run, monkeyp
     run(main())
 
 
-def test_where_the_kernel_has_none_the_loops_are_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_kernel_timers_the_event_loops_timers_are_used(monkeypatch: pytest.MonkeyPatch) -> None:
     class NoTimers:
         def __init__(self, *_: object, **__: object) -> None:
             pass

@@ -52,7 +52,7 @@ def test_a_changed_source_makes_the_build_stale(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", ["new", "gone", "renamed"])
-def test_so_does_a_source_that_comes_or_goes(tmp_path: Path, change: str) -> None:
+def test_an_added_or_removed_source_makes_the_build_stale(tmp_path: Path, change: str) -> None:
     root = a_tree(tmp_path)
     constants = root / "base" / "constants.py"
     if change == "new":
@@ -71,7 +71,7 @@ def test_sources_that_nothing_compiled_imports_do_not_count(tmp_path: Path) -> N
     assert find_binaries(root) is not None
 
 
-def test_a_build_that_lacks_a_module_is_none(tmp_path: Path) -> None:
+def test_a_build_that_lacks_a_module_is_ignored(tmp_path: Path) -> None:
     root = a_tree(tmp_path)
     found = find_binaries(root)
     assert found is not None
@@ -79,7 +79,7 @@ def test_a_build_that_lacks_a_module_is_none(tmp_path: Path) -> None:
     assert find_binaries(root) is None
 
 
-def test_the_variable(tmp_path: Path) -> None:
+def test_the_environment_variable_controls_the_use_of_compiled_modules(tmp_path: Path) -> None:
     assert not use_compiled("0", a_tree(tmp_path))
     with pytest.raises(ConfigError, match="'yes'"):
         use_compiled("yes", tmp_path)
@@ -120,7 +120,7 @@ def test_no_compiled_module_has_a_class_that_mypyc_would_make_differently() -> N
                 assert "Struct" not in [base.attr for base in node.bases if isinstance(base, ast.Attribute)], node.name
 
 
-def test_every_package_that_compiled_modules_are_of_counts_for_the_hash() -> None:
+def test_the_hash_covers_every_package_with_compiled_modules() -> None:
     assert {name.split(".")[1] for name in MODULES} <= set(PACKAGES)
 
 

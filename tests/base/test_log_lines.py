@@ -42,12 +42,12 @@ def outcome(process: subprocess.Popen[str], order: str = "") -> tuple[str, int]:
     return said, process.returncode
 
 
-def test_a_full_volume() -> None:
+def test_logging_survives_a_full_volume() -> None:
     with Path("/dev/full").open("w") as full:
         assert outcome(start(full.fileno()), "go on\n") == ("went on\ncame to its end\n", 0)
 
 
-def test_a_reader_that_has_gone() -> None:
+def test_logging_survives_a_closed_pipe() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     process = start(writer)
@@ -57,7 +57,7 @@ def test_a_reader_that_has_gone() -> None:
 
 @pytest.mark.parametrize("kind", ["pipe", "socket", "terminal"])
 @pytest.mark.parametrize("format", ["text", "json"])
-def test_a_reader_that_stands_still_and_wakes_up(kind: str, format: str) -> None:
+def test_logging_survives_a_stalled_reader(kind: str, format: str) -> None:
     if kind == "pipe":
         reader, writer = os.pipe()
     elif kind == "terminal":
@@ -83,7 +83,7 @@ def test_a_reader_that_stands_still_and_wakes_up(kind: str, format: str) -> None
     assert "lines before this one were lost" in lines[late - 1]
 
 
-def test_no_standard_error_at_all(tmp_path: Path) -> None:
+def test_logging_survives_a_closed_standard_error(tmp_path: Path) -> None:
     """The next file that is opened must not become the log."""
     script = (
         f"exec 2>&-; exec {sys.executable} -c '{LOGS.replace('log =', 'data = open(sys.argv[3], chr(119)); log =')}'"

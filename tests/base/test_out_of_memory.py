@@ -37,7 +37,7 @@ uvloop.run(main())
 
 @pytest.mark.parametrize("where", ["uncaught", "caught", "while_logging"])
 @pytest.mark.parametrize(("defect", "status", "said"), [("bytes(2**62)", 1, "out of memory"), ("1 / 0", 0, "ZeroDiv")])
-def test_only_a_lack_of_memory_ends_it(where, defect, status, said) -> None:
+def test_only_a_memory_error_ends_the_process(where, defect, status, said) -> None:
     program = SERVER.format(defect=defect, where=where)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S)
     assert (done.returncode, said in done.stderr) == (status, True), done.stderr

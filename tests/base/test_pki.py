@@ -63,7 +63,7 @@ def test_names_that_cannot_be_files_are_refused(pki: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["10.0.0.1:2379", "a b", "http://n1", "n1..example", ""])
-def test_hosts_that_are_none_are_refused(pki: Path, host: str) -> None:
+def test_invalid_hosts_are_refused(pki: Path, host: str) -> None:
     with pytest.raises(ConfigError, match="neither a host name nor an IP address"):
         issue(pki, "n1", [host])
     assert not (pki / "n1.crt").exists()
@@ -74,7 +74,7 @@ def test_a_server_without_an_address_is_refused(pki: Path) -> None:
         issue(pki, "n1")
 
 
-def test_nothing_outlives_the_authority(tmp_path: Path) -> None:
+def test_no_certificate_outlives_its_ca(tmp_path: Path) -> None:
     init_authority(tmp_path, days=10)
     with pytest.raises(ConfigError, match="would outlive the CA"):
         issue(tmp_path, "n1", ["127.0.0.1"], days=11)

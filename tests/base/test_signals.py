@@ -65,7 +65,7 @@ def test_a_second_signal_ends_at_once(start, first: signal.Signals) -> None:
     assert server.status() == ExitCode.INTERRUPTED
 
 
-def test_a_terminal_that_closes_may_say_so_twice(start) -> None:
+def test_a_repeated_sighup_does_not_force_an_exit(start) -> None:
     server = start(_OWN_END)
     server.send(signal.SIGHUP)
     assert server.says() == "stopping"
@@ -76,7 +76,7 @@ def test_a_terminal_that_closes_may_say_so_twice(start) -> None:
     assert server.status() == 0
 
 
-def test_a_command_may_have_its_own_way_to_end_at_once(start) -> None:
+def test_a_command_can_customize_the_forced_exit(start) -> None:
     server = start(_OWN_END)
     server.send(signal.SIGTERM)
     assert server.says() == "stopping"

@@ -46,15 +46,15 @@ async def answers_when_given_up() -> str:
     "attempts",
     [(answers,), (says_nothing, answers), (refuses, refuses, answers), (says_nothing, refuses, says_nothing, answers)],
 )
-def test_one_that_answers_is_found(attempts: tuple[Attempt, ...]) -> None:
+def test_the_attempt_that_succeeds_is_returned(attempts: tuple[Attempt, ...]) -> None:
     assert play(*attempts) == ("an answer", [])
 
 
-def test_what_comes_too_late_is_discarded() -> None:
+def test_a_late_result_is_discarded() -> None:
     assert play(answers_when_given_up, answers) == ("an answer", ["too late"])
 
 
-def test_the_next_one_is_not_tried_before_its_time() -> None:
+def test_the_next_attempt_waits_for_its_delay() -> None:
     def never() -> Awaitable[str]:
         raise AssertionError
 

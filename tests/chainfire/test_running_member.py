@@ -40,7 +40,7 @@ from plasmacloud.storage.wal_pool import SegmentPool
 from support.wait import DEADLINE_S
 
 
-def test_a_member_lives_and_leaves_in_the_environment_it_was_given(tmp_path: Path) -> None:
+def test_a_member_starts_and_stops_in_an_injected_environment(tmp_path: Path) -> None:
     async def main() -> None:
         surroundings = environment()
         member, porch = await started(settings(tmp_path / "n1"), surroundings)
@@ -88,7 +88,7 @@ def test_a_founder_that_ended_before_it_led_starts_again(tmp_path: Path, peer: s
     run(main)
 
 
-def test_the_same_chance_draws_the_same_lives(tmp_path: Path) -> None:
+def test_the_same_seed_gives_the_same_incarnations(tmp_path: Path) -> None:
     async def main() -> None:
         lives = []
         for name in ("a", "b"):
@@ -103,7 +103,7 @@ def test_the_same_chance_draws_the_same_lives(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_start_that_fails_lets_go_of_everything(tmp_path: Path) -> None:
+def test_a_failed_start_releases_all_resources(tmp_path: Path) -> None:
     async def main() -> None:
         def no_doors(_: RunningMember) -> ClientListener:
             raise ConfigError("no way in")
@@ -159,7 +159,7 @@ def gated() -> type[Gated]:
     return Store
 
 
-def test_whoever_gives_up_waiting_for_a_checkpoint_does_not_keep_others_from_theirs(tmp_path: Path) -> None:
+def test_a_cancelled_checkpoint_request_does_not_affect_other_requests(tmp_path: Path) -> None:
     async def main() -> None:
         store = gated()
         config = msgspec.structs.replace(settings(tmp_path / "n1"), checkpoint_interval_s=1000.0)
@@ -202,7 +202,7 @@ def test_a_checkpoint_that_fails_is_fatal_whoever_asked_for_it(tmp_path: Path) -
     run(main)
 
 
-def test_a_member_that_has_received_a_snapshot_starts_anew_with_it(tmp_path: Path) -> None:
+def test_a_member_restarts_from_a_received_snapshot(tmp_path: Path) -> None:
     class Behind(RunningMember):
         """Has a snapshot ready in its first life, and looks at what it has in the second."""
 
@@ -243,7 +243,7 @@ def test_a_member_that_has_received_a_snapshot_starts_anew_with_it(tmp_path: Pat
     run(main)
 
 
-def test_what_was_kept_aside_and_cannot_be_removed_is_reported_and_ends_nothing(
+def test_a_failed_cleanup_of_old_data_is_reported_but_not_fatal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tried = threading.Event()

@@ -63,7 +63,7 @@ def test_a_named_interpreter_is_taken_whatever_it_is(tmp_path: Path) -> None:
         ("optimised", "/nonexistent/python", "PYTHON=/nonexistent/python is no Python 3.11 or newer"),
     ],
 )
-def test_what_is_missing_is_said(kind: str, python: str, message: str, tmp_path: Path) -> None:
+def test_missing_prerequisites_are_reported(kind: str, python: str, message: str, tmp_path: Path) -> None:
     interpreter(tmp_path / "bin", "python3", kind)
     found = find_python(str(tmp_path / "bin"), python=python)
     assert found.returncode == 1
@@ -71,7 +71,7 @@ def test_what_is_missing_is_said(kind: str, python: str, message: str, tmp_path:
     assert found.stdout == ""
 
 
-def test_two_at_once_set_up_once(tmp_path: Path) -> None:
+def test_concurrent_runs_set_up_only_once(tmp_path: Path) -> None:
     script = f"""set -- help; source "{DEV}" >/dev/null; cd "{tmp_path}"
 is_set_up() {{ [ -f ready ]; }}
 make_environment() {{ echo made >>made; sleep 0.3; touch ready; }}

@@ -70,7 +70,7 @@ def hook() -> Iterator[Hook]:
         server.shutdown()
 
 
-def test_a_test_says_whether_it_was_taken(plasma: Cli, hook: Hook) -> None:
+def test_a_test_notification_reports_whether_it_was_delivered(plasma: Cli, hook: Hook) -> None:
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), _MailRequest) as post:
         post.mails = Queue()
         threading.Thread(target=post.serve_forever, daemon=True).start()
@@ -88,7 +88,7 @@ def test_a_test_says_whether_it_was_taken(plasma: Cli, hook: Hook) -> None:
     assert plasma("notify").exit_code == ExitCode.CONFIG
 
 
-def test_what_lasts_arrives_once_although_the_hook_was_away(
+def test_a_lasting_problem_is_delivered_once_despite_a_webhook_failure(
     store: Store, hook: Hook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rules, "LASTS_S", 0.1)

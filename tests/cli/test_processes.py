@@ -95,7 +95,7 @@ def test_ctrl_c_exits_130_without_a_traceback() -> None:
     assert "Traceback" not in err
 
 
-def test_a_reader_that_goes_away_is_no_drama(store: Store) -> None:
+def test_a_closed_output_pipe_is_handled_quietly(store: Store) -> None:
     endpoints = store.address
     put = subprocess.run(
         [*PLASMA, "kv", "put", "pipe", "-", "--endpoints", endpoints],

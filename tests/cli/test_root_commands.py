@@ -86,7 +86,7 @@ def test_no_command_shows_the_help_and_exits_2(plasma: Cli, args: tuple[str, ...
     assert result.stdout == ""
 
 
-def test_nobody_there_exits_5(plasma: Cli) -> None:
+def test_an_unreachable_store_exits_5(plasma: Cli) -> None:
     result = plasma("--endpoints", DEAD, "kv", "put", "a", "b")
     assert result.exit_code == ExitCode.UNAVAILABLE
     assert result.stdout == ""

@@ -7,7 +7,7 @@ from plasmacloud.cli.vm.port_forwarder import forward_connections
 from support.wait import DEADLINE_S
 
 
-def test_it_ends_while_somebody_is_connected():
+def test_forwarding_stops_while_a_client_is_connected():
     async def test(listener):
         asked = asyncio.Event()
 

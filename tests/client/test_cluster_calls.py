@@ -25,7 +25,7 @@ def test_hash_kv_follows_the_data(store: Store) -> None:
         assert refused.value.code is StatusCode.OUT_OF_RANGE
 
 
-def test_addresses_that_are_none_are_refused(store: Store) -> None:
+def test_invalid_member_addresses_are_refused(store: Store) -> None:
     with (
         SyncClient(store.endpoints, timeout=DEADLINE_S) as client,
         pytest.raises(RequestRefused, match="given member URLs are invalid"),
@@ -52,7 +52,7 @@ def test_a_snapshot_comes_whole_and_in_order(tmp_path: Path) -> None:
             assert client.put("snapshot/after", "1").header.revision
 
 
-def test_a_snapshot_from_nobody() -> None:
+def test_a_snapshot_from_an_unreachable_member_fails() -> None:
     endpoint = closed_endpoint()
     with SyncClient([endpoint], timeout=2.0) as client, pytest.raises(Unavailable, match="refused"):
         list(client.snapshot(endpoint))

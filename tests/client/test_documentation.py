@@ -29,7 +29,7 @@ def check(program: str, endpoints: list[str], directory: Path) -> None:
     assert done.stdout.splitlines() == re.findall(r"^ *print\(.*\)  # (.*)$", program, re.MULTILINE)
 
 
-def test_there_are_ten() -> None:
+def test_all_ten_programs_of_the_page_are_found() -> None:
     assert len(PROGRAMS) == PAGE.read_text().count("```python") == 10
 
 

@@ -18,7 +18,7 @@ TTL_S = 600
 EXPIRING_TTL_S = 4
 
 
-def test_one_after_the_other_in_the_order_of_their_coming(store: Store) -> None:
+def test_candidates_lead_in_arrival_order(store: Store) -> None:
     async def work(client: Client) -> None:
         election = client.election("turns")
         order: list[tuple[bytes, int]] = []

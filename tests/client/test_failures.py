@@ -56,7 +56,7 @@ TIMED_OUT = say(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_nobody_listens_fails_long_before_the_deadline_and_says_not_executed(count: int) -> None:
+def test_refused_connections_fail_early_as_not_executed(count: int) -> None:
     async def main() -> None:
         dead = [closed_endpoint() for _ in range(count)]
         async with (
@@ -354,7 +354,7 @@ def test_only_what_needs_a_quorum_asks_for_a_leader() -> None:
     run(main)
 
 
-def test_a_server_that_leaves_politely_costs_nothing() -> None:
+def test_a_graceful_server_shutdown_fails_no_call() -> None:
     """GOAWAY: the calls it answered are done, the next one goes to the other endpoint."""
 
     async def main() -> None:

@@ -12,7 +12,7 @@ from support.wait import DEADLINE_S, wait_until_async
 TTL_S = 4
 
 
-def test_a_lease_by_hand(store: Store) -> None:
+def test_a_lease_is_granted_renewed_and_revoked(store: Store) -> None:
     async def work(client: Client) -> None:
         granted = await client.lease_grant(60)
         await client.put("by-hand/key", "value", lease=granted.id)

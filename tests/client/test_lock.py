@@ -16,7 +16,7 @@ from support.wait import DEADLINE_S, wait_until_async
 TTL_S = 600
 
 
-def test_one_at_a_time_in_the_order_of_their_coming(store: Store) -> None:
+def test_the_lock_is_granted_in_arrival_order(store: Store) -> None:
     async def work(client: Client) -> None:
         order: list[tuple[str, int]] = []
         holders = 0
@@ -57,7 +57,7 @@ def test_the_fence_holds_only_while_the_lock_is_held(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_who_does_not_want_to_wait_is_told_who_has_it(store: Store) -> None:
+def test_a_caller_that_does_not_wait_learns_the_holder(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.lock("busy", value="host-1") as held:
             for timeout_s in (0, 0.1):
@@ -114,7 +114,7 @@ def test_etcdctl_takes_part(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_without_an_event_loop(store: Store) -> None:
+def test_the_synchronous_client_locks_and_leads(store: Store) -> None:
     with store.client() as client, client.lock("sync-lock", value="me") as held:
         assert not held.lost.is_set()
         with pytest.raises(LockHeld), client.lock("sync-lock", timeout=0):

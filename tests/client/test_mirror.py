@@ -10,7 +10,7 @@ from support.store import Store
 from support.wait import DEADLINE_S
 
 
-def test_it_shows_the_keys_in_order_and_keeps_up(store: Store) -> None:
+def test_a_mirror_lists_keys_in_order_and_follows_changes(store: Store) -> None:
     async def work(client: Client) -> None:
         await client.txn(Txn().then(put("m1/b", "2"), put("m1/a", "1"), put("m1-other", "no")))
         async with client.mirror(["m1/"]) as mirror:
@@ -25,7 +25,7 @@ def test_it_shows_the_keys_in_order_and_keeps_up(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_changed_waits_for_changes_here(store: Store) -> None:
+def test_changed_ignores_keys_outside_the_mirror(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.mirror(["m2/"]) as mirror:
             seen = mirror.revision
@@ -38,7 +38,7 @@ def test_changed_waits_for_changes_here(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_it_reaches_revisions_that_change_nothing_here(store: Store) -> None:
+def test_a_mirror_reaches_revisions_that_change_only_other_keys(store: Store) -> None:
     async def work(client: Client) -> None:
         await client.put("m3/key", "")
         async with client.mirror(["m3/"]) as mirror:
@@ -68,7 +68,7 @@ def test_a_transaction_over_two_prefixes_is_never_seen_in_half(store: Store) -> 
     run_with_client(store, work)
 
 
-def test_it_outlives_its_member_and_a_compaction(cluster: Store) -> None:
+def test_a_mirror_survives_a_frozen_member_and_a_compaction(cluster: Store) -> None:
     """While its member is frozen keys come and go, and the history of that is compacted away."""
 
     async def work(client: Client) -> None:

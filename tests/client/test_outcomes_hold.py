@@ -96,7 +96,9 @@ async def inject_faults(load: Load) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Etcd, ChainFire], ids=["etcd", "chainfire"])
 @pytest.mark.parametrize("retry", [NO_RETRY, None], ids=["one-attempt", "retries"])
-def test_what_the_client_says_is_what_happened(tmp_path: Path, kind: type[Etcd], retry: RetryPolicy | None) -> None:
+def test_reported_write_outcomes_match_the_store_after_failovers(
+    tmp_path: Path, kind: type[Etcd], retry: RetryPolicy | None
+) -> None:
     store = kind(tmp_path, members=3)
     load = Load(store, retry)
 

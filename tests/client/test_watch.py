@@ -39,7 +39,7 @@ def test_a_batch_is_a_revision(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_giving_up_waiting_loses_nothing(store: Store) -> None:
+def test_a_cancelled_wait_loses_no_event(store: Store) -> None:
     async def work(client: Client) -> None:
         start = (await client.put("patient/0")).header.revision + 1
         async with client.watch("patient/", prefix=True, start_revision=start) as watch:
@@ -68,7 +68,7 @@ def test_leaving_the_loop_ends_the_watch(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_a_compacted_past_says_where_to_go_on(store: Store) -> None:
+def test_a_compacted_watch_reports_the_oldest_revision(store: Store) -> None:
     async def work(client: Client) -> None:
         first = (await client.put("compacted", "1")).header.revision
         await client.put("compacted", "2")
@@ -83,7 +83,7 @@ def test_a_compacted_past_says_where_to_go_on(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_without_any_member_it_says_so() -> None:
+def test_a_watch_without_a_reachable_member_fails() -> None:
     async def main() -> None:
         async with Client(["127.0.0.1:1"]) as client:
             with pytest.raises(Unavailable, match="no member accepted the watch"):
@@ -93,7 +93,7 @@ def test_without_any_member_it_says_so() -> None:
 
 
 @pytest.mark.parametrize("fault", ["freeze", "kill"])
-def test_it_goes_on_at_another_member(cluster: Store, fault: str) -> None:
+def test_a_watch_resumes_on_another_member(cluster: Store, fault: str) -> None:
     """Writes go on all the time; the member that the watch is at breaks in the middle."""
 
     async def work(client: Client) -> None:

@@ -74,7 +74,7 @@ async def all_granted(client: Client, prefix: str, count: int) -> None:
 
 
 @pytest.mark.extended
-def test_every_wish_is_granted_once_whoever_is_killed_or_frozen(cluster: Store, controllers: Controllers) -> None:
+def test_each_request_is_handled_once_while_controllers_fail(cluster: Store, controllers: Controllers) -> None:
     """The leader is frozen in the middle of its work, the next one killed; the frozen one comes back and has lost."""
     prefix = controllers.prefix
 
@@ -98,7 +98,7 @@ def test_every_wish_is_granted_once_whoever_is_killed_or_frozen(cluster: Store, 
     run_with_client(cluster, work)
 
 
-def test_every_wish_is_granted_once_whichever_member_breaks(cluster: Store, controllers: Controllers) -> None:
+def test_each_request_is_handled_once_while_store_members_fail(cluster: Store, controllers: Controllers) -> None:
     """Writes under way at a member that freezes or dies have unknown outcomes."""
     prefix = controllers.prefix
 
@@ -171,7 +171,7 @@ def elected(client: Client, name: str, reconciler: Reconciler) -> ElectedLoop:
     )
 
 
-def test_a_controller_is_asked_again_when_it_wished(store: Store) -> None:
+def test_a_controller_runs_again_after_the_delay_that_it_requested(store: Store) -> None:
     class Patient:
         def __init__(self) -> None:
             self.asked: list[float] = []
@@ -239,7 +239,7 @@ def test_a_write_whose_comparison_fails_changes_nothing(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_a_controller_that_never_rests_is_slowed_down(store: Store) -> None:
+def test_a_controller_that_always_writes_is_throttled(store: Store) -> None:
     """Bounded by how often it writes in the time in which another key is written a hundred times."""
 
     class Restless:

@@ -77,7 +77,7 @@ def test_the_role_changes_before_the_session_is_cut() -> None:
     run(main())
 
 
-def test_whoever_stops_says_so_before_the_lock_is_given_back() -> None:
+def test_a_stopping_leader_changes_its_role_before_it_releases_the_lock() -> None:
     async def main() -> None:
         stage = Stage()
         await wait_until_async(lambda: stage.candidate.leadership.leads, "it leads")
@@ -102,7 +102,7 @@ def test_a_newer_epoch_ends_the_leadership(capsys: pytest.CaptureFixture[str]) -
     assert "epoch 1.2 was committed by b" in capsys.readouterr().err
 
 
-def test_a_listener_that_fails_keeps_nobody_in_office() -> None:
+def test_a_failing_listener_does_not_prevent_stepping_down() -> None:
     async def main() -> None:
         stage = Stage()
         await wait_until_async(lambda: stage.candidate.leadership.leads, "it leads")

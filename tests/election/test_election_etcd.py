@@ -39,7 +39,7 @@ def _supervise(server: ManagedProcess, over: threading.Event) -> None:
             server.start()
 
 
-def test_whoever_resigns_is_succeeded_under_the_next_epoch(etcd: str) -> None:
+def test_a_resigning_leader_is_succeeded_in_the_next_epoch(etcd: str) -> None:
     async def main() -> None:
         async with contest(etcd, "a", "b", election=new_election()) as (a, b):
             assert a.candidate.leadership.epoch == Epoch(0, 1)

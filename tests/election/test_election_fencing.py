@@ -165,7 +165,7 @@ def test_the_sql_for_other_drivers(server: PostgresServer) -> None:
     run(main())
 
 
-def test_a_guarded_transaction_that_stands_still_is_ended_by_the_server(server: PostgresServer) -> None:
+def test_the_server_ends_an_idle_guarded_transaction(server: PostgresServer) -> None:
     async def main() -> None:
         election, writer, _ = await _prepare(server)
         ended = asyncio.Event()
@@ -231,7 +231,7 @@ def test_a_crowd_of_guarded_writes_does_not_keep_the_next_leader_out(server: Pos
     run(main())
 
 
-def test_the_audit_can_be_added_to_and_nothing_else(server: PostgresServer) -> None:
+def test_the_audit_is_append_only(server: PostgresServer) -> None:
     async def main() -> None:
         election, connection, _ = await _prepare(server)
         await connection.execute(

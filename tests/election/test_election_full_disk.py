@@ -40,14 +40,14 @@ def small(tmp_path: Path) -> Path:
 
 
 def test_nobody_leads_on_a_full_disk_and_the_election_goes_on_when_there_is_room(small: Path) -> None:
-    done = _in_a_small_file_system(small, sys.executable, str(SCENE))
+    done = _in_a_small_file_system(small, "env", f"PYTHONPATH={SCENE.parents[1]}", sys.executable, str(SCENE))
     assert done.returncode == 0, done.stdout + done.stderr
-    said = done.stdout.splitlines()
-    assert said[0] == "leads 1.1"
-    assert said[1].startswith("refused 53100")
-    assert said[2].startswith("nobody leads")
-    assert "No space left on device" in said[2]
-    assert re.fullmatch(r"leads 1\.\d+", said[-2])
-    numbers = [int(number) for number in re.findall(r"\d+", said[-1])]
+    lines = done.stdout.splitlines()
+    assert lines[0] == "leads 1.1"
+    assert lines[1].startswith("refused 53100")
+    assert lines[2].startswith("nobody leads")
+    assert "No space left on device" in lines[2]
+    assert re.fullmatch(r"leads 1\.\d+", lines[-2])
+    numbers = [int(number) for number in re.findall(r"\d+", lines[-1])]
     assert numbers == list(range(1, len(numbers) + 1)), "attempts that were refused left a gap"
-    assert said[-2] == f"leads 1.{numbers[-1]}"
+    assert lines[-2] == f"leads 1.{numbers[-1]}"

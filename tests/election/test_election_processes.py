@@ -92,7 +92,7 @@ def test_frozen_waiters_do_not_keep_their_place(crowd: Crowd) -> None:
     run(main())
 
 
-def test_waiters_that_were_killed_do_not_stay_as_ghosts(crowd: Crowd) -> None:
+def test_killed_waiters_leave_no_sessions(crowd: Crowd) -> None:
     async def main() -> None:
         async with contest(url_of(crowd.server), "leader", election=crowd.election) as (leader,):
             for node_id in ("g1", "g2", "g3"):
@@ -171,7 +171,7 @@ def test_waiting_leaves_no_errors_in_the_servers_log(server: PostgresServer) -> 
     run(main())
 
 
-def test_elections_in_one_database_do_not_meet(server: PostgresServer) -> None:
+def test_elections_in_one_database_are_independent(server: PostgresServer) -> None:
     async def main() -> None:
         one, two = new_election(), new_election()
         async with (
@@ -185,7 +185,7 @@ def test_elections_in_one_database_do_not_meet(server: PostgresServer) -> None:
     run(main())
 
 
-def test_a_row_that_somebody_keeps_is_reported_and_taken_when_it_is_free(server: PostgresServer) -> None:
+def test_a_locked_state_row_is_reported_and_waited_for(server: PostgresServer) -> None:
     from plasmacloud.election.schema import ensure_schema
 
     async def main() -> None:

@@ -51,7 +51,7 @@ def test_a_crash_of_the_server_is_noticed_without_a_keepalive_and_survived(tmp_p
     run(main())
 
 
-def test_a_leader_whose_server_stands_still_gives_up_by_its_own_clock(tmp_path: Path) -> None:
+def test_a_leader_steps_down_when_its_server_freezes(tmp_path: Path) -> None:
     async def main() -> None:
         async with (
             _own_server(tmp_path) as server,

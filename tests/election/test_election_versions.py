@@ -79,7 +79,7 @@ def test_leadership_is_handed_over_and_stale_writes_are_refused(server: Postgres
 
 
 @pytest.mark.release("versions")
-def test_a_guarded_write_that_stands_still_is_ended_by_the_server(server: PostgresServer) -> None:
+def test_the_server_ends_an_idle_guarded_transaction(server: PostgresServer) -> None:
     async def main() -> None:
         election = new_election()
         writer = await connect(server)
@@ -143,7 +143,7 @@ def test_a_crash_of_the_server_is_survived(server: PostgresServer) -> None:
 
 
 @pytest.mark.release("versions")
-def test_the_servers_surface(rig: Rig) -> None:
+def test_election_servers_write_and_fail_over(rig: Rig) -> None:
     leader, follower = rig.pair()
     try:
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').json()["epoch"] == "1.1"

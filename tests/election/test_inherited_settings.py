@@ -69,7 +69,7 @@ def test_a_session_has_the_settings_that_it_relies_on(server: PostgresServer) ->
     run(main())
 
 
-def test_an_election_goes_on_as_ever(server: PostgresServer) -> None:
+def test_inherited_settings_do_not_disturb_an_election(server: PostgresServer) -> None:
     async def main() -> None:
         url, election = await role_with(server, "contended", **INHERITED, **limit(server)), new_election()
         async with contest(url, "a", "b", election=election) as (a, b):
@@ -153,7 +153,7 @@ def test_what_cannot_be_set_is_refused_by_name(server: PostgresServer) -> None:
     run(main())
 
 
-def test_a_role_that_is_led_past_the_tables_makes_no_others(server: PostgresServer) -> None:
+def test_a_role_with_another_search_path_creates_no_second_set_of_tables(server: PostgresServer) -> None:
     """It would share the lock, and count epochs of its own."""
 
     async def main() -> None:

@@ -101,7 +101,7 @@ def test_committed_rows_survive_every_end(make_server, mode: StopMode | None, re
     asyncio.run(main())
 
 
-def test_a_number_that_belongs_to_another_program_by_now_keeps_no_server_from_starting(make_server) -> None:
+def test_a_reused_pid_in_the_lock_file_does_not_prevent_a_start(make_server) -> None:
     """As after a power cut; a server that has the directory still keeps it."""
     server = make_server()
 
@@ -215,7 +215,7 @@ def test_a_killed_server_leaves_its_shared_memory_and_it_is_removed(make_server)
     assert not forget_shared_memory(server.data_dir)
 
 
-def test_a_full_disk_is_called_that(make_server, tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_as_such(make_server, tmp_path: Path) -> None:
     small = tmp_path / "small"
     small.mkdir()
     if os.geteuid() != 0:
@@ -255,6 +255,6 @@ def test_an_external_server_is_looked_at_and_its_password_not_shown(make_server)
     asyncio.run(main())
 
 
-def test_what_is_no_url_of_postgresql_is_refused() -> None:
+def test_a_url_of_another_database_is_refused() -> None:
     with pytest.raises(PlasmaError, match="not the URL of a PostgreSQL server"):
         asyncio.run(probe_external("mysql://somewhere/x"))

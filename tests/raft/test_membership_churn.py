@@ -27,7 +27,7 @@ def test_random_changes_are_safe_and_end_well() -> None:
     assert sum(simulation.highest_commit for simulation in done) > 20 * SEEDS
 
 
-def test_newcomers_that_need_a_snapshot_are_part_of_it() -> None:
+def test_new_members_catch_up_by_snapshot() -> None:
     faults = Faults(compact=0.03, crash=0.01)
     done = [membership_simulation.run(seed, 3000, faults, churn=0.02) for seed in range(15)]
     assert sum(simulation.snapshots for simulation in done) > 30

@@ -55,7 +55,7 @@ def test_schedules_of_past_failures() -> None:
         run("three", seed, 3000)
 
 
-def test_snapshots_are_part_of_it() -> None:
+def test_random_schedules_include_snapshots() -> None:
     faults = Faults(compact=0.02, partition=0.02, drop=0.1)
     done = [Simulation(seed, CONFIGURATIONS["three-with-learner"], faults) for seed in range(10)]
     for simulation in done:

@@ -26,7 +26,7 @@ def test_fuzzing_finds_no_failure(name: str) -> None:
         pytest.fail(f"input {number}, {name_of(data)}: {data!r}: {error!r}")
 
 
-def test_the_fuzzer_finds_what_is_wrong() -> None:
+def test_the_fuzzer_finds_a_planted_bug() -> None:
     """The failure needs three particular bytes, which unguided mutation would hardly produce together."""
     source = Path(__file__).resolve().parents[2] / "src" / "plasmacloud" / "rpc" / "made_up.py"
     text = (

@@ -93,7 +93,7 @@ def test_a_failure_names_the_rule_the_seed_and_how_to_see_it_again(tmp_path: Pat
 
 
 @pytest.mark.extended
-def test_a_failure_is_made_smaller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failing_case_is_shrunk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = hopeless(tmp_path / "case.json")
     monkeypatch.chdir(tmp_path)
     result = sim("--case", str(path), "--shrink")

@@ -18,7 +18,7 @@ MAX_SEEDS = 6
 
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", [FaultKind.FULL_DISKS, FaultKind.QUOTA])
-def test_writes_are_refused_for_want_of_space_and_go_on(kind: FaultKind) -> None:
+def test_writes_are_refused_without_space_and_then_resume(kind: FaultKind) -> None:
     counts: Counter[str] = Counter()
     for seed in range(1, 3):
         gaps = {kind: 8.0, FaultKind.KILL: 8.0}
@@ -76,5 +76,5 @@ class RemembersQuotas(Replica):
         (RemembersQuotas, FaultKind.QUOTA),
     ],
 )
-def test_who_does_not_take_writes_again_is_found(replica_class: type[Replica], kind: FaultKind) -> None:
+def test_a_mutant_that_never_resumes_writes_is_found(replica_class: type[Replica], kind: FaultKind) -> None:
     assert is_found(breaks(RESUME, kind, replica_class=replica_class), MAX_SEEDS)

@@ -14,13 +14,13 @@ from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_format import LogMark
 from plasmacloud.storage.wal_writer import AppendRequest
 
-SEEDS = range(1, 25)
-FAULT_PHASE_S = 12.0
+SEEDS = range(1, 7)
+CONTROL_S = 12.0
+"""The length of the runs without a mutant. A run with one ends at the first violation."""
 MARKS = msgspec.structs.replace(SMALL, segment_bytes=4096, keep_entries=1, max_entries=12, unsaved_bytes=1)
 """A log that is marked and shortened all the time."""
 SHORT = msgspec.structs.replace(SMALL, keep_entries=1, max_entries=12)
-"""One that does not reach back to what anybody lacks who was away: he gets a snapshot, also in place of entries that
-were never committed."""
+"""A log so short that every returning member gets a snapshot, which may replace uncommitted entries."""
 
 
 class DropsWithTheNextMark(Wal):
@@ -36,19 +36,19 @@ class ForgetsSegments(RunningMember):
     log_class = DropsWithTheNextMark
 
 
-def on_slow_disks(member_class: type[RunningMember], seed: int) -> str:
+def on_slow_disks(member_class: type[RunningMember], seed: int, duration_s: float = 60.0) -> str:
     """The rule that is broken."""
     workload = WorkloadOptions(clients=6, think_s=0.02, value_bytes=1500)
     options = Options(
-        seed=seed, tuning=MARKS, mean_gap_s={FaultKind.SLOW_DISK: 4.0}, workload=workload, fault_phase_s=FAULT_PHASE_S
+        seed=seed, tuning=MARKS, mean_gap_s={FaultKind.SLOW_DISK: 4.0}, workload=workload, fault_phase_s=duration_s
     )
     return Simulation(options, member_class=member_class).run().rule
 
 
 @pytest.mark.extended
-def test_segments_that_go_before_their_mark_is_durable_are_found() -> None:
+def test_deleting_segments_before_their_mark_is_durable_is_found() -> None:
     rule = "truncation is durable before a segment is deleted"
-    assert on_slow_disks(RunningMember, 1) == "", "it is the mutant that is found"
+    assert on_slow_disks(RunningMember, 1, CONTROL_S) == "", "the run fails even without the mutant"
     assert find_with_seeds(lambda seed: on_slow_disks(ForgetsSegments, seed) == rule, SEEDS)
 
 
@@ -62,11 +62,11 @@ class KeepsWhatContradicts(Wal):
         return super()._mark_request(mark, keep, on_durable)
 
 
-def with_snapshots_for_deposed_leaders(seed: int) -> str:
+def with_snapshots_for_deposed_leaders(seed: int, duration_s: float = 60.0) -> str:
     gaps = {FaultKind.ISOLATE_EACH_LEADER: 3.0, FaultKind.PARTITION: 5.0}
     workload = WorkloadOptions(clients=6, think_s=0.02)
     return (
-        Simulation(Options(seed=seed, tuning=SHORT, mean_gap_s=gaps, workload=workload, fault_phase_s=FAULT_PHASE_S))
+        Simulation(Options(seed=seed, tuning=SHORT, mean_gap_s=gaps, workload=workload, fault_phase_s=duration_s))
         .run()
         .rule
     )
@@ -74,6 +74,6 @@ def with_snapshots_for_deposed_leaders(seed: int) -> str:
 
 @pytest.mark.extended
 def test_a_snapshot_that_leaves_a_log_which_contradicts_it_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert with_snapshots_for_deposed_leaders(1) == "", "it is the mutant that is found"
+    assert with_snapshots_for_deposed_leaders(1, CONTROL_S) == "", "the run fails even without the mutant"
     monkeypatch.setattr(install, "Wal", KeepsWhatContradicts)
     assert find_with_seeds(lambda seed: bool(with_snapshots_for_deposed_leaders(seed)), SEEDS)

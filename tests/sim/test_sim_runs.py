@@ -49,7 +49,7 @@ def replay(*seeds: int, hash_seed: str) -> list[str]:
 
 @pytest.mark.real_starts
 @pytest.mark.extended
-def test_a_seed_is_a_run_in_any_process_under_any_hash_seed() -> None:
+def test_a_seed_gives_the_same_run_in_any_process_and_with_any_hash_seed() -> None:
     seeds = (3, 7, 11)
     first = replay(*seeds, hash_seed="1")
     assert len({line.split()[0] for line in first}) == len(seeds)
@@ -66,7 +66,7 @@ def test_a_calm_cluster_elects_once_and_answers_everything() -> None:
 
 
 @pytest.mark.parametrize("kind", list(FaultKind), ids=lambda kind: kind.value)
-def test_every_kind_of_fault_happens_and_is_borne(kind: FaultKind) -> None:
+def test_every_kind_of_fault_occurs_and_is_survived(kind: FaultKind) -> None:
     happened = 0
     for seed in range(5):
         options = Options(seed=seed, members=3, fault_phase_s=20.0, mean_gap_s={kind: 4.0})
@@ -77,7 +77,7 @@ def test_every_kind_of_fault_happens_and_is_borne(kind: FaultKind) -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_drawn_runs_pass(seed: int) -> None:
+def test_randomly_configured_runs_pass(seed: int) -> None:
     passes(run_seed(seed))
 
 
@@ -93,7 +93,7 @@ def test_options_differ_from_seed_to_seed_and_faults_are_an_explicit_list() -> N
     assert Simulation(options, schedule).schedule == Simulation(options).schedule
 
 
-def test_a_case_is_the_run_of_its_seed(tmp_path: Path) -> None:
+def test_a_saved_case_replays_identically(tmp_path: Path) -> None:
     case = case_of_seed(3)
     short = Case(msgspec.structs.replace(case.options, fault_phase_s=10.0), case.faults[:5], "for the test")
     path = tmp_path / "case.json"

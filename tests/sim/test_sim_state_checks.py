@@ -28,14 +28,14 @@ def run(seeds: range, *kinds: FaultKind) -> Mapping[str, int]:
     return counts
 
 
-def test_who_holds_other_data_is_found_and_rebuilt() -> None:
+def test_a_corrupt_member_is_found_and_rebuilt() -> None:
     counts = run(range(1, 4), FaultKind.ALTER, *LIVES)
     assert counts["alter"] > 2
     assert counts["members rebuilt"] > 2
 
 
 @pytest.mark.parametrize("kinds", [LIVES, (FaultKind.JOIN, FaultKind.REPLACE, FaultKind.WIPE), (FaultKind.UPGRADE,)])
-def test_nobody_is_accused_for_having_been_away_or_being_new(kinds: tuple[FaultKind, ...]) -> None:
+def test_a_restarted_or_new_member_is_never_called_corrupt(kinds: tuple[FaultKind, ...]) -> None:
     assert "members rebuilt" not in run(range(1, 2), *kinds)
 
 
@@ -73,5 +73,5 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_who_judges_wrongly_is_found(name: str) -> None:
+def test_a_mutant_of_the_corruption_check_is_found(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"

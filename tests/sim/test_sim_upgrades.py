@@ -39,7 +39,7 @@ def test_a_cluster_is_upgraded_and_has_leases_then() -> None:
 
 
 @pytest.mark.parametrize("way", ["log", "snapshot"])
-def test_who_dies_when_the_version_rises_comes_back_to_it(way: str) -> None:
+def test_a_member_that_misses_the_version_change_catches_up(way: str) -> None:
     """Before the raise can reach it, and for so long that others have forgotten that part of the log, or not."""
     tuning = msgspec.structs.replace(SMALL, keep_entries=4, max_entries=8) if way == "snapshot" else SMALL
     gaps = {FaultKind.UPGRADE: 2.0}
@@ -105,7 +105,7 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_version_that_rises_otherwise_is_found(name: str) -> None:
+def test_a_mutant_of_the_version_change_is_found(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS)
 
 

@@ -14,7 +14,7 @@ FIRST_SEED = {
 """Of the rare ones; if the worlds change, the search goes on from there."""
 
 
-def test_all_promises_hold_and_a_seed_is_the_same_run_again():
+def test_invariants_hold_and_seeds_are_reproducible():
     assert invoke("sim", "vms", "--seeds", "90..130").exit_code == 0
     assert [*walks(7)] == [*walks(7)] != [*walks(8)]
 

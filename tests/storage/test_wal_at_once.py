@@ -58,7 +58,7 @@ def test_what_was_written_at_once_survives_a_power_loss() -> None:
     run(main)
 
 
-def test_not_before_the_log_is_in_use_nor_beside_a_write_under_way() -> None:
+def test_an_inline_write_is_declined_before_first_use_and_during_another_write() -> None:
     async def main() -> None:
         wal = quick_wal(FaultDisk())
         assert not wal.append_now(None, [entry(1, 1)])
@@ -73,7 +73,7 @@ def test_not_before_the_log_is_in_use_nor_beside_a_write_under_way() -> None:
     run(main)
 
 
-def test_not_on_a_disk_that_was_slow_the_last_time() -> None:
+def test_an_inline_write_is_declined_after_a_slow_write() -> None:
     async def main() -> None:
         wal = await started(quick_wal(FaultDisk(), sync_s=0.5))
         assert not wal.append_now(None, [entry(2, 1)])
@@ -82,7 +82,7 @@ def test_not_on_a_disk_that_was_slow_the_last_time() -> None:
     run(main)
 
 
-def test_not_when_a_new_segment_has_to_be_opened() -> None:
+def test_an_inline_write_is_declined_if_it_needs_a_new_segment() -> None:
     async def main() -> None:
         disk = FaultDisk()
         wal = await started(quick_wal(disk, segment_bytes=4096))
@@ -124,7 +124,7 @@ def test_a_failed_write_is_the_last_one() -> None:
     run(main)
 
 
-def test_what_cannot_follow_is_refused_as_ever() -> None:
+def test_an_invalid_inline_append_is_refused() -> None:
     async def main() -> None:
         wal = await started(quick_wal(FaultDisk()))
         with pytest.raises(InvalidAppend):

@@ -147,7 +147,7 @@ def fill_up(wal: Wal, acknowledged: list[int], last: int) -> int:
     return last
 
 
-def test_a_full_disk_warns_and_what_finds_no_place_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_reported_and_appends_wait_for_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_pool, "_RETRY_S", 0.02)
     monkeypatch.setattr(wal_flusher, "_SPACE_RETRY_S", 0.02)
 

@@ -111,7 +111,7 @@ def test_the_search_agrees_with_trying_everything(kind: type[Model], data: st.Da
 
 @settings(max_examples=300, deadline=None)
 @given(seed=st.integers(0, 2**32), lie=st.booleans())
-def test_texts_that_can_be_taken_apart(seed: int, lie: bool) -> None:
+def test_text_histories_agree_with_the_exhaustive_checker(seed: int, lie: bool) -> None:
     history = objects.simulate(Text(), objects.draw_text, seed, operations=9, clients=3, unknown_share=0.2)
     reads = [at for at, each in enumerate(history) if isinstance(each.input, Read) and each.known]
     if lie and len(reads) > 1:
@@ -170,7 +170,7 @@ def test_memory_grows_with_the_history_even_when_a_few_values_come_again_and_aga
 
 @pytest.mark.parametrize("name", ["register", "compare-and-set", "versioned", "list", "set", "text"])
 @pytest.mark.parametrize("seed", range(2))
-def test_unknown_outcomes_in_the_middle_of_it(name: str, seed: int) -> None:
+def test_long_histories_with_unknown_outcomes_are_accepted(name: str, seed: int) -> None:
     kind, draw = LONG[name]
     history = objects.simulate(kind(), draw, seed, operations=1_600, clients=16, unknown_share=0.03)
     assert sum(not each.known for each in history) > 20

@@ -167,7 +167,7 @@ class Requests:
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_every_answer_about_users_is_etcds(tmp_path: Path) -> None:
+def test_random_auth_requests_are_answered_as_by_etcd(tmp_path: Path) -> None:
     seen: Counter[str] = Counter()
     with (
         running_etcd(tmp_path, "--bcrypt-cost=4") as etcd,

@@ -30,7 +30,7 @@ def one_member(directory: Path, *flags: str, tls: ClientTls | None = None) -> Ch
     return ChainFire(directory, flags=["--bcrypt-cost", "4", *flags], tls=tls)
 
 
-def test_a_client_stays_logged_in_when_users_begin_and_tokens_end(tmp_path: Path) -> None:
+def test_a_client_stays_logged_in_when_auth_is_enabled_and_tokens_are_lost(tmp_path: Path) -> None:
     """Its watch and its lease, too: users are switched on under it, and then the member forgets its token."""
 
     async def main(cluster: ChainFire) -> None:
@@ -60,7 +60,7 @@ def test_a_client_stays_logged_in_when_users_begin_and_tokens_end(tmp_path: Path
         asyncio.run(asyncio.wait_for(main(cluster), DEADLINE_S))
 
 
-def test_a_wrong_password_is_said_at_once(tmp_path: Path) -> None:
+def test_a_wrong_password_is_reported_immediately(tmp_path: Path) -> None:
     with one_member(tmp_path) as cluster:
         with cluster.client() as client:
             with pytest.raises(RequestRefused, match="not enabled"):

@@ -30,7 +30,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
         yield running
 
 
-def test_a_token_is_good_at_every_member_at_once(cluster: ChainFire) -> None:
+def test_a_new_token_is_valid_on_every_member(cluster: ChainFire) -> None:
     channels = [grpc.insecure_channel(endpoint) for endpoint in cluster.endpoints]
     log_in = rpc_pb2.AuthenticateRequest(name="ann", password="annpw").SerializeToString()
     put = rpc_pb2.PutRequest(key=b"ann/token", value=b"1").SerializeToString()

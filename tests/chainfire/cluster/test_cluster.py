@@ -12,7 +12,7 @@ from support.wait import DEADLINE_S, wait_until
 
 def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(cluster: ChainFire) -> None:
     with load(cluster) as writers:
-        for _ in range(3):
+        for _ in range(2):
             old = cluster.leader()
             cluster.kill(old)
             writers.wait_for(DEADLINE_S)

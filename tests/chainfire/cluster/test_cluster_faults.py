@@ -125,7 +125,7 @@ def test_a_directory_in_use_is_refused_and_its_user_unaffected(calm_cluster: Cha
     assert_serves(calm_cluster, node)
 
 
-def test_nobody_recovers_from_a_cluster_that_lives(calm_cluster: ChainFire) -> None:
+def test_recovery_is_refused_while_the_majority_is_alive(calm_cluster: ChainFire) -> None:
     """Its operator could not reach the others' client ports, or did not try."""
     node = calm_cluster.nodes[0]
     assert calm_cluster.terminate(node) == 0
@@ -204,7 +204,7 @@ def test_garbage_on_a_port_ends_that_connection_alone(calm_cluster: ChainFire, p
     assert "Traceback" not in node.log
 
 
-def test_half_a_connection_is_not_waited_for(calm_cluster: ChainFire) -> None:
+def test_silent_connections_do_not_block_other_clients(calm_cluster: ChainFire) -> None:
     node = calm_cluster.nodes[0]
     hosts = [address.rpartition(":") for address in (node.client, node.peer)]
     silent = [socket.create_connection((host, int(port)), timeout=DEADLINE_S) for host, _, port in hosts * 20]
@@ -218,7 +218,7 @@ def test_half_a_connection_is_not_waited_for(calm_cluster: ChainFire) -> None:
 # Requests
 
 
-def test_a_request_over_the_limit_is_refused_with_etcds_words(calm_cluster: ChainFire) -> None:
+def test_an_oversized_request_is_refused_with_etcds_message(calm_cluster: ChainFire) -> None:
     with SyncClient(calm_cluster.endpoints, timeout=DEADLINE_S) as client:
         with pytest.raises(RequestRefused, match="request is too large") as refused:
             client.put("big", b"x" * (1536 * 1024 + 1))
@@ -240,7 +240,7 @@ def test_a_message_over_the_transport_limit_is_refused_and_the_connection_lives(
         assert put(rpc_pb2.PutRequest(key=b"small", value=b"x"), timeout=DEADLINE_S).header.revision > 1
 
 
-def test_bytes_that_are_no_message_are_refused(calm_cluster: ChainFire) -> None:
+def test_malformed_messages_are_refused(calm_cluster: ChainFire) -> None:
     with grpc.insecure_channel(calm_cluster.nodes[0].client) as channel:
         for method in ("Put", "Range", "DeleteRange", "Txn", "Compact"):
             call = channel.unary_unary(f"/etcdserverpb.KV/{method}")
@@ -362,7 +362,7 @@ def _can_mount_unprivileged() -> bool:
 
 @pytest.mark.extended
 @pytest.mark.skipif(not _can_mount_unprivileged(), reason="needs a mount in a user namespace, for a small disk")
-def test_a_full_disk_is_told_and_the_others_go_on(tmp_path: Path) -> None:
+def test_a_full_disk_is_logged_and_the_other_members_keep_serving(tmp_path: Path) -> None:
     cluster = ChainFire(tmp_path, members=3)
     node, *others = cluster.nodes
     try:

@@ -16,7 +16,7 @@ class Poor(Node):
         return ["prlimit", f"--nofile={DESCRIPTORS}:{DESCRIPTORS}", *super().argv(initial_cluster)]
 
 
-def test_silent_connections_leave_the_member_its_files(tmp_path: Path) -> None:
+def test_silent_connections_cannot_exhaust_file_descriptors(tmp_path: Path) -> None:
     cluster = ChainFire(tmp_path)
     node = cluster.nodes[0]
     node.__class__ = Poor
@@ -49,7 +49,7 @@ def test_silent_connections_leave_the_member_its_files(tmp_path: Path) -> None:
         cluster.stop()
 
 
-def test_watches_over_http_leave_the_member_its_files(tmp_path: Path) -> None:
+def test_http_watches_cannot_exhaust_file_descriptors(tmp_path: Path) -> None:
     """Each has a connection within the member as well."""
     cluster = ChainFire(tmp_path)
     node = cluster.nodes[0]

@@ -120,9 +120,7 @@ def test_the_loop_turns_and_reads_are_served_while_a_large_delete_is_applied(tmp
 
 
 @pytest.mark.parametrize("gracefully", [True, False])
-def test_a_member_that_stops_in_the_middle_of_a_delete_has_all_of_it_after_the_start(
-    tmp_path: Path, gracefully: bool
-) -> None:
+def test_a_delete_that_a_stop_interrupts_is_complete_after_the_restart(tmp_path: Path, gracefully: bool) -> None:
     async def main() -> None:
         config = msgspec.structs.replace(settings(tmp_path / "n1"), checkpoint_interval_s=1000.0)
         member, porch = await started(config, environment())

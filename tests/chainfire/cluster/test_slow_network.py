@@ -10,7 +10,7 @@ from support.wait import wait_until
 ONE_WAY_S = 0.06
 
 
-def test_on_a_slow_network_everybody_waits_longer_for_a_leader(tmp_path: Path) -> None:
+def test_a_slow_network_raises_the_election_timeouts(tmp_path: Path) -> None:
     cluster = ChainFire(tmp_path, members=3, timers=PRODUCTION_TIMERS)
     with SlowLinks([node.peer for node in cluster.nodes], ONE_WAY_S) as links:
         cluster.initial_cluster = ",".join(

@@ -64,7 +64,7 @@ def test_a_client_with_a_certificate_writes_and_reads_at_every_member(secure: Ch
     assert {key: value for key, (value, _, _) in secure.wait_converged().items()}[b"a"] == b"1"
 
 
-def test_a_client_hears_why_it_is_not_served(secure: ChainFire, pki: Path, tmp_path: Path) -> None:
+def test_a_client_learns_why_its_tls_connection_was_refused(secure: ChainFire, pki: Path, tmp_path: Path) -> None:
     init_authority(tmp_path / "other")
     issue(tmp_path / "other", "client", client_only=True)
     stranger = TlsFiles(tmp_path / "other" / "client.crt", tmp_path / "other" / "client.key", pki / "ca.crt")
@@ -200,7 +200,7 @@ def greet_as(node: Node, pki: Path, certificate: str, hello: Hello) -> tuple[Ref
     return refusal.code, refusal.reason
 
 
-def test_nobody_takes_a_members_id_without_its_certificate(secure: ChainFire, pki: Path) -> None:
+def test_a_member_cannot_be_impersonated_without_its_certificate(secure: ChainFire, pki: Path) -> None:
     with client_of(secure, pki) as client:
         listed = client.member_list()
     ids = {member.name: member.id for member in listed.members}

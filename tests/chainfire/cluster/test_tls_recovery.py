@@ -72,7 +72,7 @@ def voters(client: SyncClient) -> list[str]:
 
 
 @pytest.mark.extended
-def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(
+def test_the_survivor_of_a_tls_cluster_is_recovered_and_gains_new_members(
     cluster: ChainFire, pki: Path, tmp_path: Path
 ) -> None:
     with cluster.client() as client:

@@ -92,7 +92,7 @@ def versions(cluster: ChainFire) -> set[int]:
     return {view(node).cluster_version for node in cluster.nodes}
 
 
-def test_one_can_go_back_until_the_version_rises_and_not_behind(tmp_path: Path, released: list[str]) -> None:
+def test_a_downgrade_works_only_until_the_cluster_version_rises(tmp_path: Path, released: list[str]) -> None:
     with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
         n1, n2, n3 = cluster.nodes
         replace(cluster, n1, TODAY, "--hold-cluster-version")

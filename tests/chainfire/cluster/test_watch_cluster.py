@@ -73,7 +73,7 @@ def test_etcdctl_watches_as_it_watches_etcd(cluster: ChainFire) -> None:
             watch.prints("PUT", "ctl/b", "3")
 
 
-def test_watchers_hear_everything_once_whoever_dies(cluster: ChainFire) -> None:
+def test_watchers_get_each_event_once_while_leaders_are_killed(cluster: ChainFire) -> None:
     """One at each member, resuming elsewhere by itself, and one that lags, while leaders are killed."""
 
     async def follow(endpoints: list[str], start: int, pause_s: float) -> list[tuple[int, bytes]]:
@@ -118,7 +118,7 @@ def test_watchers_hear_everything_once_whoever_dies(cluster: ChainFire) -> None:
     asyncio.run(main())
 
 
-def test_a_reader_that_stands_still_holds_up_nobody(cluster: ChainFire) -> None:
+def test_a_stalled_watcher_does_not_delay_the_others(cluster: ChainFire) -> None:
     address = cluster.leader().client
     small = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
     frozen = WatchCall(address, options=small, reading=False)

@@ -39,9 +39,7 @@ def is_there(store: LeaseClient, lease: int) -> bool:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-def test_when_the_leader_is_gone_its_leases_live_on_for_their_full_time_and_not_for_ever(
-    cluster: ChainFire, how: signal.Signals
-) -> None:
+def test_leases_last_their_full_ttl_and_then_expire_after_a_failover(cluster: ChainFire, how: signal.Signals) -> None:
     old = cluster.leader()
     other = next(node for node in cluster.nodes if node is not old)
     with client(other) as store:

@@ -106,7 +106,7 @@ def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_start
 
 @pytest.mark.extended
 @pytest.mark.parametrize("how", ["lost", "damaged"])
-def test_what_one_member_forgot_about_the_others_others_remember(cluster: ChainFire, how: str) -> None:
+def test_a_wiped_member_is_refused_even_by_a_peer_that_lost_its_identity_file(cluster: ChainFire, how: str) -> None:
     """And the replicated state does."""
     node, forgetful, witness = *cluster.followers(), cluster.leader()
     write(cluster)
@@ -143,7 +143,7 @@ def test_the_refusal_outlasts_a_restart_of_everybody(cluster: ChainFire) -> None
 
 
 @pytest.mark.extended
-def test_two_members_restarted_at_the_same_time_are_welcome(cluster: ChainFire) -> None:
+def test_two_members_restarted_together_are_accepted(cluster: ChainFire) -> None:
     for _ in range(3):
         pair = random.Random(1).sample(cluster.nodes, 2)
         cluster.kill(*pair)
@@ -153,7 +153,7 @@ def test_two_members_restarted_at_the_same_time_are_welcome(cluster: ChainFire) 
 
 
 @pytest.mark.extended
-def test_all_members_restarted_at_the_same_time_are_welcome(cluster: ChainFire) -> None:
+def test_all_members_restarted_together_are_accepted(cluster: ChainFire) -> None:
     for _ in range(3):
         write(cluster, count=5)
         cluster.kill(*cluster.nodes)
@@ -163,7 +163,7 @@ def test_all_members_restarted_at_the_same_time_are_welcome(cluster: ChainFire) 
 
 
 @pytest.mark.extended
-def test_a_member_is_welcome_after_lives_that_the_others_did_not_see(cluster: ChainFire) -> None:
+def test_a_member_is_accepted_after_restarts_that_its_peers_missed(cluster: ChainFire) -> None:
     node = cluster.nodes[0]
     rest = others(cluster, node)
     for _ in range(2):
@@ -180,7 +180,7 @@ def test_a_member_is_welcome_after_lives_that_the_others_did_not_see(cluster: Ch
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_storm_of_restarts_refuses_nobody(cluster: ChainFire) -> None:
+def test_random_restarts_cause_no_refusal(cluster: ChainFire) -> None:
     """Some are killed before they can say a word, some while they greet the others."""
     rng = random.Random(7)
     begun = dict.fromkeys(cluster.nodes, 0)
@@ -199,7 +199,7 @@ def test_a_storm_of_restarts_refuses_nobody(cluster: ChainFire) -> None:
     nobody_was_refused(cluster)
 
 
-def test_everybodys_memory_of_the_others_may_be_lost(cluster: ChainFire) -> None:
+def test_the_cluster_survives_the_loss_of_all_peer_identity_files(cluster: ChainFire) -> None:
     write(cluster)
     cluster.kill(*cluster.nodes)
     for node in cluster.nodes:
@@ -221,7 +221,7 @@ def test_a_frozen_peer_does_not_keep_a_starting_member_silent(cluster: ChainFire
     nobody_was_refused(cluster)
 
 
-def test_a_single_member_needs_nobody(tmp_path: Path) -> None:
+def test_a_single_member_restarts_without_peers(tmp_path: Path) -> None:
     with ChainFire(tmp_path) as cluster:
         cluster.kill(*cluster.nodes)
         cluster.start()

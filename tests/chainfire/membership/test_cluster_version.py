@@ -223,7 +223,7 @@ def test_a_cluster_made_of_a_snapshot_has_the_version_of_the_snapshot(tmp_path: 
     assert restored.store.leases.saved() == machine.store.leases.saved(), "and its leases"
 
 
-def test_who_is_too_old_for_a_cluster_is_told_before_it_is_a_member() -> None:
+def test_an_outdated_program_is_refused_before_it_joins() -> None:
     with running_membership_server("n1=127.0.0.1:1") as host:
         host.cluster.version = cluster_version.NEWEST + 1
 

@@ -35,7 +35,7 @@ def config_for(directory: Path, port: int, peer: int, *seeds: str):
 
 
 @pytest.mark.parametrize("answer", [GARBAGE, NO_ADDRESS])
-def test_what_is_no_answer_of_a_machine_is_as_good_as_none(tmp_path: Path, answer: bytes) -> None:
+def test_an_invalid_answer_is_ignored(tmp_path: Path, answer: bytes) -> None:
     """A seed may be the address of something else altogether: that must not end the process."""
 
     async def main() -> None:
@@ -61,7 +61,7 @@ def test_what_is_no_answer_of_a_machine_is_as_good_as_none(tmp_path: Path, answe
     asyncio.run(main())
 
 
-def test_reports_that_are_none_are_refused_and_their_number_is_bounded(tmp_path: Path) -> None:
+def test_invalid_reports_are_refused_and_stored_reports_are_bounded(tmp_path: Path) -> None:
     async def main() -> None:
         port, peer = free_ports(2)
         forming = _Forming(config_for(tmp_path, port, peer), OsDisk())

@@ -65,7 +65,7 @@ def test_a_member_that_never_starts_blocks_neither_writes_nor_other_joins(growin
     assert absent.id not in [m.id for m in view(first).members]
 
 
-def test_a_member_that_dies_while_it_joins_goes_on_where_it_was(growing: Growing) -> None:
+def test_an_interrupted_join_resumes(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
     put(first, "k")
     second = growing.launch(growing.node("n2"), "--join", first.client)
@@ -128,7 +128,7 @@ def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
     put(other, "after")
 
 
-def test_joining_nobody_ends_with_an_explanation(growing: Growing) -> None:
+def test_joining_an_unreachable_cluster_fails_with_an_explanation(growing: Growing) -> None:
     (nobody,) = free_ports(1)
     node = growing.launch(growing.node("n1"), "--join", f"127.0.0.1:{nobody}", "--join-timeout", "1s")
     assert node.process.wait(DEADLINE_S) == ExitCode.CONFIG
@@ -151,7 +151,7 @@ def test_a_directory_of_another_cluster_is_not_joined_with(growing: Growing) -> 
     assert b"elsewhere" in held(other), "its own cluster is as it was"
 
 
-def test_a_lone_founder_that_lost_its_disk_hears_of_the_others_before_it_serves(growing: Growing) -> None:
+def test_a_wiped_founder_is_refused_before_it_serves(growing: Growing) -> None:
     """With the flags that it was started with it would found the same cluster again, and serve an empty store."""
     first = growing.start("n1", "--bootstrap")
     second = growing.start("n2", "--join", first.client)
@@ -183,7 +183,7 @@ def test_an_empty_directory_does_not_take_the_place_of_a_member(growing: Growing
 
 @pytest.mark.extended
 @pytest.mark.parametrize("count", [1, 3, 4])
-def test_machines_that_expect_each_other_found_one_cluster(growing: Growing, count: int) -> None:
+def test_bootstrap_expect_forms_one_cluster(growing: Growing, count: int) -> None:
     nodes = [growing.node(f"n{n + 1}") for n in range(count)]
     expect = min(count, 3)
     for node in nodes:

@@ -48,30 +48,30 @@ def code(refusal: PeerRefusal | None) -> RefusalCode | None:
 # Examples
 
 
-def test_a_member_never_met_is_welcome() -> None:
+def test_an_unknown_member_is_accepted() -> None:
     assert PeerIdentities().judge(claim(7, 100, 90)) is None
 
 
-def test_the_next_life_and_the_one_after_a_life_that_was_missed_are_welcome() -> None:
+def test_later_incarnations_are_accepted_even_if_one_was_missed() -> None:
     memory = remembering(claim(7, 100))
     assert memory.judge(claim(7, 200, 100)) is None
     assert memory.judge(claim(7, 300, 200, 100)) is None
 
 
-def test_the_same_life_may_call_as_often_as_it_likes() -> None:
+def test_the_same_incarnation_may_reconnect() -> None:
     memory = remembering(claim(7, 100), claim(7, 200, 100))
     assert memory.judge(claim(7, 200, 100)) is None
     assert not memory.note(claim(7, 200, 100))
 
 
-def test_another_birth_is_a_replaced_directory() -> None:
+def test_another_store_id_means_a_replaced_directory() -> None:
     refusal = remembering(claim(7, 100)).judge(claim(8, 200))
     assert code(refusal) is RefusalCode.AMNESIA
     assert refusal is not None
     assert "was replaced" in refusal.reason
 
 
-def test_a_life_that_continues_an_older_one_is_a_restored_copy() -> None:
+def test_an_incarnation_that_follows_an_outdated_one_is_a_restored_copy() -> None:
     memory = remembering(claim(7, 100), claim(7, 200, 100))
     refusal = memory.judge(claim(7, 300, 100))
     assert code(refusal) is RefusalCode.AMNESIA
@@ -86,7 +86,7 @@ def test_a_restored_copy_does_not_pass_by_being_started_twice() -> None:
     assert code(memory.judge(claim(7, 400, 300, 100))) is RefusalCode.AMNESIA
 
 
-def test_a_peer_that_was_away_for_longer_than_the_list_of_lives_refuses_nobody() -> None:
+def test_a_peer_that_missed_the_whole_incarnation_history_refuses_no_member() -> None:
     memory = remembering(claim(7, 100))
     lives = range(1000 + MAX_EARLIER, 1000, -1)
     assert memory.judge(claim(7, 9000, *lives)) is None
@@ -101,7 +101,7 @@ def test_a_late_greeting_of_a_dead_process_is_not_taken_for_its_successor() -> N
     assert code(memory.judge(claim(7, 100))) is RefusalCode.AMNESIA
 
 
-def test_a_life_before_its_own_past_is_no_life() -> None:
+def test_an_incarnation_older_than_its_own_history_is_refused() -> None:
     assert code(PeerIdentities().judge(claim(7, 100, 100))) is RefusalCode.SENDER
 
 
@@ -110,7 +110,7 @@ def test_the_same_machine_under_a_new_member_id_is_a_new_member() -> None:
     assert memory.judge(claim(8, 200, member_id=0xB)) is None
 
 
-def test_the_replicated_state_stands_in_for_a_memory_that_was_lost() -> None:
+def test_the_replicated_state_replaces_a_lost_identity_file() -> None:
     known = Evidence(KnownIdentity(7, 200))
     assert code(PeerIdentities().judge(claim(8, 300), known)) is RefusalCode.AMNESIA
     assert code(PeerIdentities().judge(claim(7, 300, 100), known)) is RefusalCode.AMNESIA
@@ -118,7 +118,7 @@ def test_the_replicated_state_stands_in_for_a_memory_that_was_lost() -> None:
     assert PeerIdentities().judge(claim(7, 200, 100), known) is None
 
 
-def test_an_incarnation_without_a_birth_is_no_evidence() -> None:
+def test_an_incarnation_without_a_store_id_proves_nothing() -> None:
     """As after a backup was restored into new directories: the sessions are of the old ones."""
     assert PeerIdentities().judge(claim(7, 300), Evidence(KnownIdentity(0, 200))) is None
 
@@ -127,7 +127,7 @@ def test_a_former_member_is_told_that_it_is_one() -> None:
     assert code(PeerIdentities().judge(claim(7, 100), Evidence(departed=True))) is RefusalCode.REMOVED
 
 
-def test_the_memory_has_an_end() -> None:
+def test_the_remembered_identities_are_bounded() -> None:
     memory = remembering(*(claim(7, 100, member_id=n + 1) for n in range(MAX_REMEMBERED)))
     stranger = claim(7, 100, member_id=MAX_REMEMBERED + 1)
     assert memory.judge(stranger) is None
@@ -303,7 +303,7 @@ def test_any_flipped_bit_is_noticed_or_harmless() -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"\x00\xff", b"[1]"])
-def test_bytes_that_are_no_memory_are_damaged(content: bytes) -> None:
+def test_a_malformed_identity_file_counts_as_damaged(content: bytes) -> None:
     with pytest.raises(DamagedPeerFile):
         PeerIdentities.decode(content, CLUSTER)
 
@@ -343,7 +343,7 @@ def test_a_member_is_let_in_when_it_is_remembered_durably(tmp_path: Path) -> Non
     asyncio.run(main())
 
 
-def test_a_refused_life_is_not_remembered(tmp_path: Path) -> None:
+def test_a_refused_incarnation_is_not_recorded(tmp_path: Path) -> None:
     async def main() -> None:
         register = open_register(tmp_path / "peers.json", [])
         await admitted(register, claim(7, 100), claim(7, 200, 100))
@@ -354,7 +354,7 @@ def test_a_refused_life_is_not_remembered(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [None, b"", b'{"checksum": "x"}'])
-def test_a_lost_or_damaged_file_is_an_empty_memory(tmp_path: Path, content: bytes | None) -> None:
+def test_a_lost_or_damaged_identity_file_counts_as_empty(tmp_path: Path, content: bytes | None) -> None:
     async def main() -> None:
         path = tmp_path / "peers.json"
         if content is not None:
@@ -367,7 +367,7 @@ def test_a_lost_or_damaged_file_is_an_empty_memory(tmp_path: Path, content: byte
     asyncio.run(main())
 
 
-def test_a_disk_that_takes_no_memory_ends_the_member(tmp_path: Path) -> None:
+def test_a_failed_write_of_the_identity_file_stops_the_member(tmp_path: Path) -> None:
     async def main() -> None:
         fatal: list[Exception] = []
         register = open_register(tmp_path / "gone" / "peers.json", fatal)
@@ -387,7 +387,7 @@ def test_a_disk_that_takes_no_memory_ends_the_member(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_what_a_life_finds_remembered_survives_a_loss_of_power() -> None:
+def test_identities_read_at_startup_survive_a_power_loss() -> None:
     """The life before was killed between giving the file its name and syncing that."""
     disk, path = SimDisk(random.Random(1)), Path("/data/peers.json")
     disk.make_directory(path.parent)

@@ -64,7 +64,7 @@ def metrics(address: str) -> dict[str, float]:
         return {sample.name: sample.value for family in families for sample in family.samples}
 
 
-def test_members_keep_a_bounded_past_of_a_few_keys_and_nobody_compacts(cluster: ChainFire) -> None:
+def test_members_bound_their_history_without_client_compactions(cluster: ChainFire) -> None:
     value = "v" * 20_000
     with cluster.client() as client:
         for number in range(400):  # eight MiB

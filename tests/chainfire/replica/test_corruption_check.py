@@ -51,7 +51,7 @@ def restart_altered(cluster: ChainFire, node: Node) -> None:
 
 
 @pytest.mark.extended
-def test_who_holds_other_data_is_named_and_rebuilt_with_the_printed_command(tmp_path: Path) -> None:
+def test_a_corrupt_member_is_named_and_rebuilt_with_the_printed_command(tmp_path: Path) -> None:
     with ChainFire(tmp_path, members=3, flags=_OFTEN) as cluster, cluster.client() as client:
         fill(cluster)
         wrong = cluster.leader()
@@ -84,7 +84,7 @@ def test_who_holds_other_data_is_named_and_rebuilt_with_the_printed_command(tmp_
 
 
 @pytest.mark.extended
-def test_of_two_that_differ_an_operator_says_whose_data_is_wrong(tmp_path: Path) -> None:
+def test_the_operator_chooses_which_of_two_diverged_members_to_rebuild(tmp_path: Path) -> None:
     with ChainFire(tmp_path, members=2, flags=_OFTEN) as cluster, cluster.client() as client:
         fill(cluster)
         wrong = cluster.followers()[0]

@@ -66,7 +66,7 @@ def write_until_refused(client: SyncClient) -> tuple[list[str], RequestRefused]:
 
 
 @pytest.mark.extended
-def test_on_full_disks_writes_are_refused_and_go_on_by_themselves(cluster: ChainFire) -> None:
+def test_writes_are_refused_on_full_disks_and_resume_when_space_is_freed(cluster: ChainFire) -> None:
     for node in cluster.nodes:
         fill(node)
     with cluster.client() as client:
@@ -113,7 +113,7 @@ def _is_taken(client: SyncClient) -> bool:
 
 
 @pytest.mark.extended
-def test_one_full_disk_holds_nobody_up_and_does_not_lead(cluster: ChainFire) -> None:
+def test_a_leader_with_a_full_disk_hands_over_and_writes_continue(cluster: ChainFire) -> None:
     leader = cluster.leader()
     fill(leader)
     with SyncClient([node.client for node in cluster.nodes if node is not leader], timeout=DEADLINE_S) as client:

@@ -23,7 +23,7 @@ def test_a_quota_counts_what_is_stored_and_what_will_be() -> None:
     assert quota.check(101)
 
 
-def test_an_alarm_ends_when_there_is_room_and_not_with_the_first_free_page() -> None:
+def test_the_alarm_clears_only_well_below_the_quota() -> None:
     quota = Quota(1000)
     quota.stored_bytes = 1001
     assert quota.check(0)
@@ -35,7 +35,7 @@ def test_an_alarm_ends_when_there_is_room_and_not_with_the_first_free_page() -> 
     assert not quota.check(0)
 
 
-def test_without_a_quota_any_state_is_right() -> None:
+def test_a_quota_of_zero_is_unlimited() -> None:
     quota = Quota(0)
     quota.stored_bytes = 1 << 50
     assert not quota.check(1 << 50)
@@ -59,7 +59,7 @@ def is_taken(client: SyncClient, key: str = "again", value: bytes = b"v") -> boo
     return True
 
 
-def test_deleting_and_compacting_is_all_it_takes(tmp_path: Path) -> None:
+def test_deleting_and_compacting_clears_the_quota_alarm(tmp_path: Path) -> None:
     with (
         ChainFire(tmp_path, flags=["--quota-backend-bytes", str(8 * _MIB)]) as cluster,
         cluster.client() as client,
@@ -88,7 +88,7 @@ def test_deleting_and_compacting_is_all_it_takes(tmp_path: Path) -> None:
         assert fill(client) > keys // 2
 
 
-def test_one_small_quota_of_three_stops_nobody(tmp_path: Path) -> None:
+def test_one_member_over_its_quota_does_not_stop_writes(tmp_path: Path) -> None:
     cluster = ChainFire(tmp_path, members=3)
     small = cluster.nodes[2]
     small.flags += ["--quota-backend-bytes", "4MiB"]
@@ -114,5 +114,5 @@ def test_the_flag_takes_what_etcd_takes_and_sizes(text: str, limit: int) -> None
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("0", 0.0), ("0s", 0.0), ("none", 0.0), ("240m", 14_400.0)])
-def test_the_time_between_comparisons_may_be_never(text: str, seconds: float) -> None:
+def test_the_corruption_check_can_be_disabled(text: str, seconds: float) -> None:
     assert Interval().convert(text, None, None) == seconds

@@ -65,7 +65,7 @@ def test_a_request_above_the_limit_of_grpc_is_refused_and_not_in_doubt(member: s
         assert client.get("big").count == 0
 
 
-def test_every_page_that_is_got_has_a_head(member: str) -> None:
+def test_every_get_route_supports_head(member: str) -> None:
     for path in ("/health", "/livez", "/readyz", "/version", "/metrics"):
         (status, headers, _), (again, same, body) = (ask(member, method, path) for method in ("GET", "HEAD"))
         assert (status, again, body) == (200, 200, b"")

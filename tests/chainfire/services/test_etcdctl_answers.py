@@ -134,7 +134,7 @@ def plain(text: str) -> str:
 
 
 @pytest.mark.extended
-def test_both_answer_alike(tmp_path: Path) -> None:
+def test_etcdctl_prints_the_same_for_chainfire_and_etcd(tmp_path: Path) -> None:
     program = etcd_binary().with_name("etcdctl")
     with running_etcd(tmp_path, "--bcrypt-cost=4") as etcd, ChainFire(tmp_path, flags=["--bcrypt-cost=4"]) as cluster:
         for command in COMMANDS.strip().splitlines():

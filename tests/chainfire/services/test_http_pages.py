@@ -94,7 +94,7 @@ def test_the_gateway_answers_as_etcds_does(pair: Pair) -> None:
 @pytest.mark.parametrize(
     "body", ["{", "[]", "7", '"text"', '{"key": 5}', '{"key": "!!"}', '{"key": "YQ==", "limit": "many"}', "{]"]
 )
-def test_what_is_no_request_is_refused_with_the_same_status(pair: Pair, body: str) -> None:
+def test_a_malformed_request_gets_the_same_status_as_from_etcd(pair: Pair, body: str) -> None:
     (ours_status, ours_kind, ours), (status, kind, theirs) = (
         ask(address, "POST", "/v3/kv/range", body) for address in (pair.chainfire, pair.etcd)
     )
@@ -107,7 +107,7 @@ def test_what_is_no_request_is_refused_with_the_same_status(pair: Pair, body: st
 
 
 @pytest.mark.parametrize("depth", [2_000, 100_000])
-def test_nesting_without_end_is_refused(pair: Pair, depth: int) -> None:
+def test_deeply_nested_json_is_refused(pair: Pair, depth: int) -> None:
     body = '{"compare":' * depth + "1" + "}" * depth
     status, _, answer = ask(pair.chainfire, "POST", "/v3/kv/txn", body)
     assert status == 400

@@ -56,7 +56,7 @@ def post(address: str, path: str, body: Document) -> Document:
         return found
 
 
-def test_a_watch_tells_what_etcds_tells(both: tuple[str, str]) -> None:
+def test_a_watch_reports_the_same_events_as_on_etcd(both: tuple[str, str]) -> None:
     told = []
     for address in both:
         first = post(address, "/v3/kv/put", {"key": "d2F0Y2hlZA==", "value": "MQ=="})["header"]["revision"]
@@ -102,7 +102,7 @@ def test_a_snapshot_comes_whole(member: str) -> None:
 
 
 @pytest.mark.parametrize(("path", "body"), [("/v3/watch", "{"), ("/v3/lease/keepalive", '{"ID":"1"} {"ID":"x"}')])
-def test_what_is_no_request_is_refused(member: str, path: str, body: str) -> None:
+def test_a_malformed_request_is_refused(member: str, path: str, body: str) -> None:
     with stream(member, path, body) as answer:
         assert answer.status == 400
         assert json.loads(answer.read())["code"] == 3
@@ -122,7 +122,7 @@ def test_a_filter_that_does_not_exist_is_refused_in_etcds_words(both: tuple[str,
         assert said[1]["error"] == words
 
 
-def test_a_client_that_has_gone_is_watched_for_no_longer(member: str) -> None:
+def test_a_watch_ends_when_its_client_disconnects(member: str) -> None:
     def open_now() -> int:
         with closing(http.client.HTTPConnection(member, timeout=DEADLINE_S)) as connection:
             connection.request("GET", "/metrics")
@@ -165,7 +165,7 @@ def test_http2_carries_streams_too(member: str) -> None:
         assert len(done.stdout.splitlines()) == count
 
 
-def test_watches_end_in_words_when_the_member_leaves(tmp_path: Path) -> None:
+def test_watches_end_with_an_error_when_the_member_shuts_down(tmp_path: Path) -> None:
     with ChainFire(tmp_path) as cluster:
         _ends_with_an_error(cluster)
 
@@ -177,7 +177,7 @@ def _ends_with_an_error(cluster: ChainFire) -> None:
         assert json.loads(answer.readline())["error"]["grpc_code"] == 14
 
 
-def test_a_closed_side_of_the_client_is_a_client_that_has_gone(member: str) -> None:
+def test_a_half_closed_connection_ends_its_watch(member: str) -> None:
     host, port = member.split(":")
     body = b'{"create_request":{"key":"YQ=="}}'
     with socket.create_connection((host, int(port)), timeout=DEADLINE_S) as raw:
@@ -190,7 +190,7 @@ def test_a_closed_side_of_the_client_is_a_client_that_has_gone(member: str) -> N
             pass
 
 
-def test_what_is_missing_is_named(both: tuple[str, str]) -> None:
+def test_an_unimplemented_method_is_named(both: tuple[str, str]) -> None:
     ours, theirs = both
     path, unknown = "/v3/maintenance/downgrade", "unknown method /etcdserverpb.Maintenance/Downgrade"
     with stream(ours, path, "{}") as answer:
@@ -205,7 +205,7 @@ def test_a_body_that_asks_for_no_watch_is_answered_at_once(member: str) -> None:
         assert (answer.status, answer.read()) == (200, b"")
 
 
-def test_locks_and_elections_are_etcds(both: tuple[str, str]) -> None:
+def test_locks_and_elections_behave_as_on_etcd(both: tuple[str, str]) -> None:
     """Each waits its turn over plain HTTP, and an observer hears who leads."""
     told = []
     for address in both:

@@ -77,7 +77,7 @@ def put_op(key: bytes, lease: int) -> RequestOp:
     return RequestOp(request_put=PutRequest(key=key, value=b"v", lease=lease))
 
 
-def test_what_is_refused_is_refused_in_the_same_words(stores: Stores) -> None:
+def test_errors_have_the_same_messages_as_on_etcd(stores: Stores) -> None:
     stores.call(LeaseGrantRequest(ID=7, TTL=1000))
     assert stores.call(LeaseGrantRequest(ID=7, TTL=5)) == ("FAILED_PRECONDITION", "etcdserver: lease already exists")
     assert stores.call(LeaseGrantRequest(ID=8, TTL=9_000_000_000)).TTL == 9_000_000_000
@@ -95,7 +95,7 @@ def test_what_is_refused_is_refused_in_the_same_words(stores: Stores) -> None:
         assert stores.call(LeaseTimeToLiveRequest(ID=lease)).TTL == -1
 
 
-def test_the_json_gateway_has_the_calls_that_are_no_streams(stores: Stores) -> None:
+def test_the_json_gateway_serves_the_unary_lease_calls(stores: Stores) -> None:
     requests: list[tuple[str, dict[str, object]]] = [
         ("/v3/lease/grant", {"ID": 7, "TTL": "1000"}),
         ("/v3/lease/grant", {"ID": 7, "TTL": "1000"}),
@@ -111,7 +111,7 @@ def test_the_json_gateway_has_the_calls_that_are_no_streams(stores: Stores) -> N
         assert ours == (etcd[0], as_upstream(etcd[1])), f"{path}: {ours} against {etcd}"
 
 
-def test_the_server_chooses_an_id_and_no_less_than_a_time_that_outlives_a_change_of_the_leader(stores: Stores) -> None:
+def test_the_server_chooses_the_id_and_enforces_a_minimum_ttl(stores: Stores) -> None:
     for ttl_s in (-5, 0, 1):
         ours, etcd = (store.call(LeaseGrantRequest(TTL=ttl_s)) for store in stores)
         assert 0 < ours.ID < 1 << 63

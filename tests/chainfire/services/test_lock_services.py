@@ -49,7 +49,7 @@ def same(clients: tuple[LockClient, LockClient], story: Callable[[LockClient], l
     return ours
 
 
-def test_locks_are_etcds(clients: tuple[LockClient, LockClient]) -> None:
+def test_locks_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None:
     def story(client: LockClient) -> list[Any]:
         client.grant(7, 8, 0xABC)
         answers = [client.lock(name=b"a", lease=7), client.lock(name=b"a", lease=7), client.lock(name=b"", lease=8)]
@@ -66,7 +66,7 @@ def test_locks_are_etcds(clients: tuple[LockClient, LockClient]) -> None:
     assert answers[8] == ("UNKNOWN", "etcdserver: key is not provided")
 
 
-def test_elections_are_etcds(clients: tuple[LockClient, LockClient]) -> None:
+def test_elections_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None:
     def story(client: LockClient) -> list[Any]:
         client.grant(7, 8)
         answers = [client.election("Leader", name=b"e")]
@@ -98,7 +98,7 @@ def test_elections_are_etcds(clients: tuple[LockClient, LockClient]) -> None:
     assert answers[-1].kv.value == b"next"
 
 
-def test_observers_hear_what_etcds_hear(clients: tuple[LockClient, LockClient]) -> None:
+def test_observers_see_the_same_leaders_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None:
     def story(client: LockClient) -> list[Any]:
         client.grant(7, 8)
         with client.observing(b"o") as heard:
@@ -159,7 +159,7 @@ def test_users_lock_what_their_roles_permit(clients: tuple[LockClient, LockClien
     assert answers[5:] == [("UNKNOWN", "etcdserver: permission denied")] * 4
 
 
-def test_who_brings_no_lease_gets_one(ours: LockClient) -> None:
+def test_a_caller_without_a_lease_is_granted_one(ours: LockClient) -> None:
     held = ours.lock(name=b"free")
     led = ours.election("Campaign", name=b"free-election", value=b"v").leader
     assert led.lease
@@ -178,7 +178,7 @@ def test_a_proclamation_that_names_no_lease_keeps_the_leaders(ours: LockClient) 
     assert (now.value, now.lease) == (b"2", 7)
 
 
-def test_turns_come_in_the_order_of_arrival_through_whichever_member(calm_cluster: ChainFire, ours: LockClient) -> None:
+def test_waiters_acquire_in_arrival_order_across_members(calm_cluster: ChainFire, ours: LockClient) -> None:
     others = [LockClient(endpoint) for endpoint in calm_cluster.endpoints]
     leases = range(100, 130)
     ours.grant(*leases)
@@ -201,7 +201,7 @@ def test_turns_come_in_the_order_of_arrival_through_whichever_member(calm_cluste
             client.close()
 
 
-def test_a_lease_that_ends_ends_the_wait(ours: LockClient) -> None:
+def test_revoking_the_lease_of_a_waiter_ends_its_call(ours: LockClient) -> None:
     ours.lock(name=b"over", lease=7)
     ours.election("Campaign", name=b"over-election", lease=7)
     lock, campaign = ours.begin_lock(b"over", 8), ours.begin_campaign(b"over-election", 8, b"")
@@ -214,7 +214,7 @@ def test_a_lease_that_ends_ends_the_wait(ours: LockClient) -> None:
 
 
 @pytest.mark.parametrize("lease", [8, 0], ids=["own lease", "no lease"])
-def test_who_waits_no_longer_is_out_of_the_queue(ours: LockClient, lease: int) -> None:
+def test_a_cancelled_waiter_leaves_the_queue(ours: LockClient, lease: int) -> None:
     ours.lock(name=b"gone", lease=7)
     waiting = ours.begin_lock(b"gone", lease)
     ours.until_keys(b"gone/", 2)
@@ -222,7 +222,7 @@ def test_who_waits_no_longer_is_out_of_the_queue(ours: LockClient, lease: int) -
     assert ours.until_keys(b"gone/", 1) == [b"gone/7"]
 
 
-def test_who_comes_back_keeps_its_place(ours: LockClient) -> None:
+def test_a_reconnecting_waiter_keeps_its_place(ours: LockClient) -> None:
     """A client whose connection broke asks again; its old call ends later, and must not take the place away."""
     ours.lock(name=b"back", lease=7)
     broken = ours.begin_lock(b"back", 8)
@@ -244,7 +244,7 @@ def test_who_comes_back_keeps_its_place(ours: LockClient) -> None:
     assert outcome(third, LockResponse).key == b"back/9"
 
 
-def test_a_wait_outlives_the_leader_and_a_place_the_member(cluster: ChainFire) -> None:
+def test_a_waiter_survives_a_failover_and_the_loss_of_its_member(cluster: ChainFire) -> None:
     leader, (asked, other) = cluster.leader(), cluster.followers()
     client = LockClient(asked.client)
     client.grant(7, 8)
@@ -271,7 +271,7 @@ def test_a_wait_outlives_the_leader_and_a_place_the_member(cluster: ChainFire) -
     client.close()
 
 
-def test_a_queue_longer_than_what_a_member_looks_at(ours: LockClient) -> None:
+def test_a_queue_longer_than_one_page_advances(ours: LockClient) -> None:
     """Keys of others count as in etcd, and whoever deletes them moves the queue."""
     ours.put(*(b"deep/%04d" % n for n in range(1200)))
     waiting = ours.begin_lock(b"deep", 7)

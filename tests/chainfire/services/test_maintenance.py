@@ -124,7 +124,7 @@ def checkpointer(machine: StateMachine, store: FullStore) -> Checkpointer:
     return Checkpointer(replica, store, None, interval_s=1.0, on_fatal=fatal)  # type: ignore[arg-type]
 
 
-def test_who_cannot_wait_for_space_is_told_and_nothing_is_lost() -> None:
+def test_a_caller_that_cannot_wait_for_space_gets_an_error_and_nothing_is_lost() -> None:
     async def main() -> None:
         store = FullStore()
         machine = new_machine(store.inner)
@@ -147,7 +147,7 @@ def test_who_cannot_wait_for_space_is_told_and_nothing_is_lost() -> None:
     asyncio.run(main())
 
 
-def test_who_waits_for_space_holds_up_nobody_who_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_caller_that_waits_for_space_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr("plasmacloud.chainfire.replica.checkpoints._RETRY_S", 0.01)
         store = FullStore()

@@ -253,7 +253,7 @@ def test_admin_adds_by_name_and_replaces(three: MembershipServer) -> None:
     assert three.submitted[-1] == CommandKind.LEAVE_JOINT
 
 
-def test_a_follower_tells_what_it_knows(three: MembershipServer) -> None:
+def test_a_follower_reports_its_own_view(three: MembershipServer) -> None:
     three.leads = False
     with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
         view = client.cluster_view()
@@ -262,7 +262,7 @@ def test_a_follower_tells_what_it_knows(three: MembershipServer) -> None:
     assert {member.state for member in view.members} == {""}
 
 
-def test_hashes_agree_on_what_agrees() -> None:
+def test_equal_stores_have_equal_hashes() -> None:
     with (
         running_membership_server() as one,
         running_membership_server() as other,

@@ -71,7 +71,7 @@ def plain(answer: Any) -> Any:
     return [plain(value) for value in answer] if isinstance(answer, list) else answer
 
 
-def test_every_answer_is_etcds(tmp_path: Path) -> None:
+def test_patronis_requests_are_answered_as_by_etcd(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd, ChainFire(tmp_path) as cluster:
         for path, body in REQUESTS:
             ours, theirs = (ask(address, path, body) for address in (cluster.endpoints[0], etcd.address))

@@ -58,7 +58,7 @@ def run(story: Callable[[Queue], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
-def test_one_after_the_other() -> None:
+def test_waiters_are_served_in_order() -> None:
     async def story(queue: Queue) -> None:
         queue.put(b"a", b"b", b"c")
         calls = [queue.wait(key) for key in (b"c", b"b", b"a")]
@@ -75,7 +75,7 @@ def test_one_after_the_other() -> None:
     run(story)
 
 
-def test_a_key_that_is_put_again_is_another_one() -> None:
+def test_a_recreated_key_is_a_new_queue_entry() -> None:
     async def story(queue: Queue) -> None:
         queue.put(b"a", b"b")
         old, behind = queue.wait(b"a"), queue.wait(b"b")
@@ -91,7 +91,7 @@ def test_a_key_that_is_put_again_is_another_one() -> None:
     run(story)
 
 
-def test_who_is_deleted_hears_of_it() -> None:
+def test_a_waiter_whose_key_is_deleted_is_notified() -> None:
     async def story(queue: Queue) -> None:
         queue.put(b"a", b"b")
         twice = [queue.wait(b"b"), queue.wait(b"b")]
@@ -103,7 +103,7 @@ def test_who_is_deleted_hears_of_it() -> None:
     run(story)
 
 
-def test_more_keys_than_are_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_queue_longer_than_one_page_advances(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_order, "OLDEST", 3)
 
     async def story(queue: Queue) -> None:
@@ -120,7 +120,7 @@ def test_more_keys_than_are_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
     run(story)
 
 
-def test_when_the_member_leaves_everybody_hears_of_it() -> None:
+def test_all_waiters_are_notified_when_the_member_shuts_down() -> None:
     async def story(queue: Queue) -> None:
         queue.put(b"a", b"b")
         waiting = queue.wait(b"b")
@@ -134,7 +134,7 @@ def test_when_the_member_leaves_everybody_hears_of_it() -> None:
     run(story)
 
 
-def test_a_compaction_takes_nothing_from_who_has_kept_up() -> None:
+def test_a_compaction_does_not_affect_waiters_that_are_up_to_date() -> None:
     async def story(queue: Queue) -> None:
         queue.put(b"a", b"b")
         waiting = queue.wait(b"b")

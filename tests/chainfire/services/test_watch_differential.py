@@ -104,7 +104,7 @@ def same(pair: Pair) -> dict[int, list[Any]]:
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release("third-party")) for seed in (2, 3))]
 )
-def test_the_same_watches_hear_the_same(pair: Pair, seed: int) -> None:
+def test_random_watches_get_the_same_events_as_on_etcd(pair: Pair, seed: int) -> None:
     rng = random.Random(seed)
     pair.write("Put", PutRequest(key=b"a", value=b"begin").SerializeToString())
     for method, body in RequestSource(seed).stream(600):
@@ -152,7 +152,7 @@ def test_corner_cases(pair: Pair) -> None:
     assert heard[7][-1] == (False, True, 0, "")
 
 
-def test_progress_is_told_to_who_asks(pair: Pair) -> None:
+def test_a_progress_request_is_answered(pair: Pair) -> None:
     pair.create(b"a")
     pair.create(b"b", b"c")
     for stream in pair.streams:

@@ -54,7 +54,7 @@ def test_a_client_that_asks_for_no_more_watches_keeps_those_it_has(server: Watch
     call.until(lambda answers: answers[-1].events)
 
 
-def test_a_very_large_revision_comes_in_fragments_to_who_understands_them(
+def test_a_large_revision_is_fragmented_on_request(
     server: WatchServer, call: WatchCall, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(WatchHub, "part_bytes", 5_000)
@@ -130,7 +130,7 @@ def test_more_watches_than_allowed_are_refused_at_once() -> None:
         other.close()
 
 
-def test_a_reader_that_stands_still_gets_everything_when_it_goes_on(server: WatchServer, call: WatchCall) -> None:
+def test_a_stalled_reader_gets_all_events_when_it_resumes(server: WatchServer, call: WatchCall) -> None:
     frozen = WatchCall(server.address, options=SMALL_WINDOW, reading=False)
     frozen.create(b"a", start_revision=2)  # it reads nothing, so nobody knows when its watch begins
     call.create(b"a")
@@ -146,7 +146,7 @@ def test_a_reader_that_stands_still_gets_everything_when_it_goes_on(server: Watc
     frozen.close()
 
 
-def test_a_reader_that_stands_still_for_too_long_is_left(call: WatchCall) -> None:
+def test_a_reader_that_stalls_too_long_is_disconnected(call: WatchCall) -> None:
     with watch_server(limits=WatchLimits(stall_s=0.3)) as server:
         frozen = WatchCall(server.address, options=SMALL_WINDOW, reading=False)
         frozen.create(b"a")
@@ -179,7 +179,7 @@ def test_a_new_watch_that_needs_a_leader_waits_out_an_election(server: WatchServ
     demanding.close()
 
 
-def test_who_needs_a_leader_is_told_when_there_is_none(server: WatchServer, call: WatchCall) -> None:
+def test_a_watch_that_requires_a_leader_fails_without_one(server: WatchServer, call: WatchCall) -> None:
     demanding = WatchCall(server.address, metadata=[("hasleader", "true")])
     for stream in (demanding, call):
         stream.create(b"a")

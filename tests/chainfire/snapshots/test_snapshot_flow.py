@@ -134,9 +134,7 @@ def test_what_was_sent_and_what_was_installed_is_removed(tmp_path: Path) -> None
     asyncio.run(main())
 
 
-def test_a_member_without_space_is_not_sent_one_after_the_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_member_without_space_is_not_sent_repeated_snapshots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plasmacloud.chainfire.snapshots.flow._RETRY_S", 0.01)
 
     async def main() -> None:
@@ -182,7 +180,7 @@ class ToNobody(Side):
         return [member for member, frame in self.sent if isinstance(frame, Offer)]
 
 
-def test_who_was_receiving_an_old_snapshot_is_offered_the_new_one(tmp_path: Path) -> None:
+def test_the_receiver_of_an_outdated_snapshot_is_offered_the_new_one(tmp_path: Path) -> None:
     async def main() -> None:
         sender = ToNobody(tmp_path / "a", 1, StateStore)
 
@@ -203,7 +201,7 @@ def test_who_was_receiving_an_old_snapshot_is_offered_the_new_one(tmp_path: Path
     asyncio.run(main())
 
 
-def test_the_log_is_kept_for_who_has_just_received_a_snapshot(tmp_path: Path) -> None:
+def test_the_log_is_kept_for_a_member_that_just_received_a_snapshot(tmp_path: Path) -> None:
     """Until it has started anew with it; or it would need the next one."""
 
     async def main() -> None:
@@ -247,7 +245,7 @@ def test_a_snapshot_that_is_here_already_is_not_fetched_again(tmp_path: Path) ->
     asyncio.run(main())
 
 
-def test_a_defect_is_told_and_not_the_end_of_all_transfers_in_silence(tmp_path: Path) -> None:
+def test_an_unexpected_error_in_a_transfer_is_reported(tmp_path: Path) -> None:
     class Defective(ToNobody):
         async def _make(self, path: Path) -> SnapshotInfo:
             raise AssertionError(f"{path.name} cannot be")

@@ -47,7 +47,7 @@ def test_the_table_shows_who_leads_and_who_follows(run: Cli) -> None:
     assert table["n2"]["CONTACT"] == "0.0s"
 
 
-def test_the_way_of_a_new_member(run: Cli, host: MembershipServer) -> None:
+def test_a_member_is_added_promoted_updated_and_removed(run: Cli, host: MembershipServer) -> None:
     added = run("chainfire", "member", "add", "n4", "127.0.0.1:3000")
     assert added.exit_code == 0, added.output
     (new,) = host.cluster.conf.learners
@@ -88,7 +88,7 @@ def test_the_way_of_a_new_member(run: Cli, host: MembershipServer) -> None:
     assert "n4" not in rows(run("chainfire", "members").stdout)
 
 
-def test_a_replacement(run: Cli, host: MembershipServer) -> None:
+def test_a_member_is_replaced(run: Cli, host: MembershipServer) -> None:
     added = run("chainfire", "member", "add", "n3b", "127.0.0.1:3000", "--replace", "n3", "-o", "json")
     shown = json.loads(added.stdout)
     assert shown["is_learner"] is True
@@ -136,16 +136,14 @@ def test_a_cluster_without_leader_shows_what_is_known(run: Cli, host: Membership
     assert "no leader is known" in result.stderr
 
 
-def test_help_tells_the_whole_story(plasma: Cli) -> None:
+def test_the_help_explains_membership_changes(plasma: Cli) -> None:
     for args in (("member", "--help"), ("member", "add", "--help")):
         text = plasma("chainfire", *args).stdout
         for line in ("A new member joins in three steps", "--join 10.0.0.1:2379", "not count toward the quorum"):
             assert line in text
 
 
-def test_etcd_is_looked_after_with_the_same_commands(
-    plasma: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_same_commands_manage_etcd(plasma: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Etcd(tmp_path, members=1) as etcd:
         monkeypatch.setenv("PLASMA_ENDPOINTS", ",".join(etcd.endpoints))
         monkeypatch.setenv("PLASMA_TIMEOUT", "10s")

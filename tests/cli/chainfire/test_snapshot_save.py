@@ -43,7 +43,7 @@ def test_save_writes_the_whole_file_with_its_hash(plasma: Cli, etcd: Etcd, tmp_p
     assert [path.name for path in tmp_path.iterdir()] == ["backup"]
 
 
-def test_a_backup_is_its_owners_alone_and_replaces_files_only(plasma: Cli, etcd: Etcd, tmp_path: Path) -> None:
+def test_a_backup_is_private_and_replaces_only_regular_files(plasma: Cli, etcd: Etcd, tmp_path: Path) -> None:
     save = ("chainfire", "snapshot", "save", "--endpoints", etcd.endpoints[0], "--timeout", "20s")
     file, link, pipe = tmp_path / "file", tmp_path / "link", tmp_path / "pipe"
     file.write_text("old, and everybody's to read")

@@ -57,7 +57,7 @@ def backend(rig: Rig) -> list[str]:
     return ["--backend", f"{rig.postgres.url()}?passfile={rig.postgres.passfile}"]
 
 
-def test_there_and_back_into_an_empty_database(plasma: Cli, rig: Rig, other: Rig, tmp_path: Path) -> None:
+def test_a_backup_is_restored_into_an_empty_database(plasma: Cli, rig: Rig, other: Rig, tmp_path: Path) -> None:
     leader, follower = rig.pair()
     election = leader.status()["election"]
     assert (
@@ -93,7 +93,7 @@ def test_there_and_back_into_an_empty_database(plasma: Cli, rig: Rig, other: Rig
     assert other.sql(same) == rig.sql(same)
 
 
-def test_a_pipe_a_device_and_a_link_stay_what_they_are(plasma: Cli, rig: Rig, tmp_path: Path) -> None:
+def test_a_backup_does_not_replace_a_pipe_a_device_or_a_link(plasma: Cli, rig: Rig, tmp_path: Path) -> None:
     rig.server("n1", election=new_name()).wait_ready()
     create = ("ha", "backup", "create")
     pipe, link, target = tmp_path / "pipe", tmp_path / "link", tmp_path / "target"
@@ -124,7 +124,7 @@ def test_a_running_election_is_not_restored_over(plasma: Cli, rig: Rig, tmp_path
     assert leader.leads
 
 
-def test_what_is_refused_before_anything_is_opened(plasma: Cli, rig: Rig, tmp_path: Path) -> None:
+def test_invalid_files_and_backends_are_refused(plasma: Cli, rig: Rig, tmp_path: Path) -> None:
     file = tmp_path / "ha.backup"
     file.write_bytes(encode(made({"jobs": 3})))
     assert plasma("ha", "backup", "restore", str(file), *backend(rig)).exit_code == 2
@@ -157,7 +157,7 @@ def test_epochs_only_go_up(saved: dict[str, int], current: dict[str, int], margi
 
 
 @given(st.binary(max_size=200))
-def test_any_other_bytes_are_no_backup(data: bytes) -> None:
+def test_arbitrary_bytes_are_refused_as_a_backup(data: bytes) -> None:
     with pytest.raises(DamagedBackup):
         decode(data)
 

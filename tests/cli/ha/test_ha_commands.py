@@ -113,7 +113,9 @@ def test_split_brain_detect_recover_release(plasma: Cli, pair: tuple[ElectionSer
     assert plasma("ha", "split-brain", "release", *every, *ORDER).exit_code == 3
 
 
-def test_what_is_found_is_an_exit_code(rig: Rig, plasma: Cli, pair: tuple[ElectionServer, ElectionServer]) -> None:
+def test_a_detected_split_brain_exits_with_1(
+    rig: Rig, plasma: Cli, pair: tuple[ElectionServer, ElectionServer]
+) -> None:
     election = pair[0].status()["election"]
     rig.sql("UPDATE leadership_state SET holder_id = 'n9' WHERE election = $1 RETURNING 1", election)
     rig.sql("UPDATE leadership_state SET lock_pid = 1 WHERE election = $1 RETURNING 1", election)
@@ -123,7 +125,7 @@ def test_what_is_found_is_an_exit_code(rig: Rig, plasma: Cli, pair: tuple[Electi
     assert json.loads(plasma("ha", "split-brain", "detect", *servers(*pair), "-o", "json").stdout)["detected"] is True
 
 
-def test_with_a_token(rig: Rig, plasma: Cli, tmp_path: Path) -> None:
+def test_a_token_is_read_from_the_flag_or_the_environment(rig: Rig, plasma: Cli, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(TOKEN)
     server = rig.server("n1", "--token-file", str(file), election="with-token")
@@ -149,13 +151,13 @@ def test_with_a_token(rig: Rig, plasma: Cli, tmp_path: Path) -> None:
         ("split-brain", "release", *ORDER),
     ],
 )
-def test_nobody_answers(plasma: Cli, command: tuple[str, ...]) -> None:
+def test_an_unreachable_server_exits_with_5(plasma: Cli, command: tuple[str, ...]) -> None:
     result = plasma("ha", *command, "--server", "127.0.0.1:1")
     assert result.exit_code == 5
     assert "connection refused" in result.stderr
 
 
-def test_wrong_words(plasma: Cli, tmp_path: Path) -> None:
+def test_invalid_arguments_are_refused(plasma: Cli, tmp_path: Path) -> None:
     assert plasma("ha", "failover", "trigger", "--operator", "ann").exit_code == 2
     assert plasma("ha", "split-brain", "recover", "--strategy", "hope", *ORDER).exit_code == 2
     assert plasma("ha", "status", "--server", "ftp://x").exit_code == 6
@@ -164,7 +166,7 @@ def test_wrong_words(plasma: Cli, tmp_path: Path) -> None:
     assert plasma("election", "serve").exit_code == 2
 
 
-def test_an_order_without_an_answer_may_have_been_executed(plasma: Cli) -> None:
+def test_an_unanswered_request_has_an_unknown_outcome(plasma: Cli) -> None:
     """A server that says that it leads, takes the order, and goes away."""
     status = b'{"node_id": "n1", "role": "leader", "leader_id": "n1", "quorum_health": "healthy"}'
     head = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(status)

@@ -107,7 +107,7 @@ def test_keep_alive_goes_on_until_ctrl_c(kv: Cli, store: Store) -> None:
     kv("kv", "lease", "revoke", granted)
 
 
-def test_what_makes_no_sense_is_message(plasma: Cli) -> None:
+def test_invalid_arguments_are_explained(plasma: Cli) -> None:
     for args, message in (
         (("watch", ""), "KEY must not be empty"),
         (("watch", "a", "b", "--prefix"), "are mutually exclusive"),

@@ -57,7 +57,7 @@ def test_options_behind_the_command_are_its_own(store: Store) -> None:
             assert done.returncode == 0
 
 
-def test_one_at_a_time_and_the_token_grows(store: Store) -> None:
+def test_commands_run_one_at_a_time_with_increasing_tokens(store: Store) -> None:
     script = 'echo "$PLASMA_LOCK_TOKEN $PLASMA_LOCK_KEY"'
     with (
         store.client() as client,
@@ -79,7 +79,7 @@ def test_one_at_a_time_and_the_token_grows(store: Store) -> None:
         wait_until(lambda: not client.get("turns/", prefix=True).kvs, "the lock is free")
 
 
-def test_who_does_not_wait_is_told_who_has_the_lock(kv: Cli, store: Store) -> None:
+def test_a_caller_that_does_not_wait_learns_the_holder(kv: Cli, store: Store) -> None:
     with store.client() as client, client.lock("taken", value="host-1"):
         for how in (["--no-wait"], ["--timeout", "100ms"]):
             result = kv("lock", "taken", *how, "--", "echo", "no")
@@ -89,7 +89,7 @@ def test_who_does_not_wait_is_told_who_has_the_lock(kv: Cli, store: Store) -> No
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_who_is_stopped_while_it_waits_is_out_of_the_queue(store: Store, signum: int) -> None:
+def test_a_signalled_waiter_leaves_the_queue(store: Store, signum: int) -> None:
     with store.client() as client, client.lock("patient"):
         with locking(store.endpoints, "patient", "--", "echo", "no") as waiting:
             wait_until(lambda: client.get("patient/", prefix=True).count == 2, "it waits")
@@ -145,7 +145,7 @@ def test_if_plasma_is_killed_so_is_the_command(store: Store) -> None:
         wait_until(lambda: not is_running(pid), "the command has ended")
 
 
-def test_what_makes_no_sense_is_said(plasma: Cli, tmp_path: Path) -> None:
+def test_invalid_arguments_are_explained(plasma: Cli, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no program")
     for args, status, said in (
         (["a"], ExitCode.USAGE, "COMMAND"),

@@ -72,7 +72,7 @@ def test_a_snapshot_has_what_etcd_had(saved: Saved) -> None:
     assert is_etcd_file(path)
 
 
-def test_so_has_the_file_of_a_stopped_member(tmp_path: Path) -> None:
+def test_the_database_of_a_stopped_member_has_all_of_its_data(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as client:
         client.put("a", "1")
         client.put("a", "2")

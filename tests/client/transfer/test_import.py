@@ -109,7 +109,7 @@ def fill(client: SyncClient) -> None:
 
 
 @pytest.mark.parametrize("kind", ["running", "saved"])
-def test_everything_is_taken_over(etcd: SyncClient, chainfire: SyncClient, tmp_path: Path, kind: str) -> None:
+def test_all_keys_and_leases_are_imported(etcd: SyncClient, chainfire: SyncClient, tmp_path: Path, kind: str) -> None:
     fill(etcd)
     source = url(etcd) if kind == "running" else save(etcd, tmp_path / "backup.db")
     report = json.loads(run(source, chainfire, "-o", "json").stdout)
@@ -141,7 +141,7 @@ def test_a_cluster_with_other_data_is_left_alone(etcd: SyncClient, chainfire: Sy
     run(url(etcd), chainfire, "--dry-run")
 
 
-def test_a_part_can_be_taken_over(etcd: SyncClient, chainfire: SyncClient) -> None:
+def test_a_prefix_is_imported_without_its_leased_keys(etcd: SyncClient, chainfire: SyncClient) -> None:
     etcd.lease_grant(600, 200)
     for key in ("a/1", "b/1", "b/2", "c/1"):
         etcd.put(key, key)
@@ -200,7 +200,7 @@ def followed(etcd: SyncClient, chainfire: SyncClient, *more: str) -> subprocess.
     raise AssertionError(f"it ended with {process.wait()}")
 
 
-def test_programs_work_on_until_the_cluster_has_caught_up(etcd: SyncClient, chainfire: SyncClient) -> None:
+def test_follow_copies_writes_until_the_cutover(etcd: SyncClient, chainfire: SyncClient) -> None:
     fill(etcd)
     writer = Writer(etcd)
     writer.start()
@@ -219,7 +219,7 @@ def test_programs_work_on_until_the_cluster_has_caught_up(etcd: SyncClient, chai
     assert [kv.key for kv in by_creation(chainfire, "election/")] == order
 
 
-def test_a_program_that_was_not_stopped_is_noticed(etcd: SyncClient, chainfire: SyncClient) -> None:
+def test_writes_after_the_cutover_are_detected(etcd: SyncClient, chainfire: SyncClient) -> None:
     writer = Writer(etcd)
     writer.start()
     process = followed(etcd, chainfire)
@@ -252,7 +252,7 @@ def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient)
 
 
 @pytest.mark.extended
-def test_changes_that_etcd_has_forgotten_are_found_all_the_same(etcd: SyncClient, chainfire: SyncClient) -> None:
+def test_changes_that_etcd_has_compacted_are_still_imported(etcd: SyncClient, chainfire: SyncClient) -> None:
     fill(etcd)
     process = followed(etcd, chainfire)
     process.send_signal(signal.SIGSTOP)
@@ -276,7 +276,7 @@ def test_an_interrupted_import_goes_on(etcd: SyncClient, chainfire: SyncClient) 
     run(url(etcd), chainfire)
 
 
-def test_what_is_no_etcd_is_refused(chainfire: SyncClient, tmp_path: Path) -> None:
+def test_a_source_that_is_not_etcd_is_refused(chainfire: SyncClient, tmp_path: Path) -> None:
     text = tmp_path / "notes.txt"
     text.write_text("hello\n" * 1000)
     assert "not an etcd database" in run(text, chainfire, code=8).stderr

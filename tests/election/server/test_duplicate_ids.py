@@ -18,7 +18,7 @@ from support.wait import DEADLINE_S, wait_until
 OTHER = ServerIncarnation("other", "http://other", 5)
 
 
-def test_what_an_earlier_run_left_is_no_twin() -> None:
+def test_the_row_of_an_earlier_run_is_not_a_duplicate() -> None:
     own = DuplicateDetector()
     own.wrote(OTHER, joined=7)
     for _ in range(5):
@@ -27,7 +27,7 @@ def test_what_an_earlier_run_left_is_no_twin() -> None:
     assert not own.must_leave
 
 
-def test_the_last_word_of_an_earlier_run_that_arrives_late_is_no_twin() -> None:
+def test_a_late_write_of_an_earlier_run_is_not_a_duplicate() -> None:
     own = DuplicateDetector()
     own.wrote(OTHER, joined=7)
     own.wrote(OTHER, joined=7)
@@ -36,7 +36,7 @@ def test_the_last_word_of_an_earlier_run_that_arrives_late_is_no_twin() -> None:
 
 
 @pytest.mark.parametrize(("joined", "leaves"), [(7, True), (3, False)])
-def test_the_later_one_leaves(joined: int, leaves: bool) -> None:
+def test_the_later_of_two_duplicates_exits(joined: int, leaves: bool) -> None:
     own = DuplicateDetector()
     own.wrote(None, joined=joined)
     own.wrote(OTHER, joined=joined)
@@ -55,14 +55,14 @@ def test_of_two_exactly_one_leaves_also_when_they_joined_together() -> None:
     assert one.must_leave is not two.must_leave
 
 
-def test_a_row_of_a_program_that_knows_no_instances_is_no_twin() -> None:
+def test_a_row_without_an_instance_is_not_a_duplicate() -> None:
     own = DuplicateDetector()
     for _ in range(4):
         own.wrote(ServerIncarnation("", "http://old", 0), joined=7)
     assert own.twin is None
 
 
-def test_the_judge_names_them() -> None:
+def test_split_brain_detection_names_duplicates() -> None:
     claims = (
         Claim("n1", "http://a", True, Epoch(1, 1), "i1"),
         Claim("n1", "http://b", False, Epoch(1, 1), "i2"),

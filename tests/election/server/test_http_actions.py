@@ -90,12 +90,12 @@ def test_only_what_may_have_changed_something_is_remembered(outcome: ProblemOutc
     asyncio.run(main())
 
 
-def test_a_backend_without_its_secrets() -> None:
+def test_the_backend_url_is_shown_without_secrets() -> None:
     assert public_url("postgres://ha:secret@h1:1,h2/db?password=secret&x=1") == "postgres://ha@h1:1,h2/db"
     assert public_url("postgres://h1/db") == "postgres://h1/db"
 
 
-def test_what_only_this_machine_reaches() -> None:
+def test_loopback_addresses_are_recognized() -> None:
     assert [is_loopback(host) for host in ("127.0.0.1", "127.9.9.9", "::1", "localhost")] == [True] * 4
     assert [is_loopback(host) for host in ("0.0.0.0", "::", "10.0.0.1", "example.org")] == [False] * 4
 
@@ -111,7 +111,7 @@ def test_what_only_this_machine_reaches() -> None:
         ("follower", 5.0, False, False),
     ],
 )
-def test_who_would_take_over(role: str, age_s: float, alive: bool, waits: bool) -> None:
+def test_possible_successors_are_identified(role: str, age_s: float, alive: bool, waits: bool) -> None:
     contender = Participant("n1", "http://n1", role, "1.1", age_s)
     assert (contender.alive(2.0), contender.waits(2.0)) == (alive, waits)
 
@@ -138,13 +138,13 @@ class Standing:
 
 
 @pytest.mark.parametrize(("alive", "contends_at", "looks"), [(1, 3, 3), (1, 0, 0), (0, 3, 0)])
-def test_leadership_is_kept_until_somebody_would_take_it(alive: int, contends_at: int, looks: int) -> None:
+def test_a_failover_waits_for_a_successor(alive: int, contends_at: int, looks: int) -> None:
     service: Any = Standing(alive=alive, contends_at=contends_at)
     asyncio.run(_until_somebody_waits(service))
     assert service.looks == looks
 
 
-def test_there_and_back_at_once_makes_no_third_leader_and_no_gap(tmp_path: Path) -> None:
+def test_two_immediate_failovers_leave_no_extra_leader_and_no_epoch_gap(tmp_path: Path) -> None:
     """The second order comes while the first leader still stands back, or just behind that."""
     order = b'{"operator": "ann", "reason": "drill"}'
     with running_rig(tmp_path) as rig:

@@ -133,7 +133,7 @@ def test_pages_of_other_origins_change_nothing(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "short", "with a space in it and long", "x" * 15, "ü" * 20])
-def test_what_is_no_token(tmp_path: Path, content: str) -> None:
+def test_invalid_tokens_are_refused(tmp_path: Path, content: str) -> None:
     file = tmp_path / "token"
     file.write_text(content)
     with pytest.raises(ConfigError) as refused:
@@ -141,7 +141,7 @@ def test_what_is_no_token(tmp_path: Path, content: str) -> None:
     assert not content or content not in str(refused.value).replace(str(file), "")
 
 
-def test_either_way_will_do() -> None:
+def test_a_token_or_a_certificate_is_sufficient() -> None:
     both = Authenticator(token=TOKEN, certificates=True)
     both.admit(authorization=f"bearer {TOKEN}", subject="", origin="", host="h")
     both.admit(authorization="", subject="ann", origin="", host="h")

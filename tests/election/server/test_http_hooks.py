@@ -41,7 +41,7 @@ def play(texts: dict[HookEvent, str], fired: list[HookPayload], *, timeout_s: fl
     return asyncio.run(main())
 
 
-def test_a_command_gets_its_facts_in_the_environment_and_no_shell(tmp_path: Path) -> None:
+def test_a_command_gets_the_event_in_its_environment_without_a_shell(tmp_path: Path) -> None:
     script = tmp_path / "hook"
     script.write_text('#!/bin/sh\nenv > "$1"\nprintf "%s" "$2" > "$1.argument"\necho done\n')
     script.chmod(0o755)
@@ -89,7 +89,7 @@ def test_what_a_command_leaves_in_the_background_is_not_stopped_by_its_output(tm
     wait_until(lambda: beat.exists() and len(beat.read_text().split()) >= 8)
 
 
-def test_a_url_gets_them_as_json() -> None:
+def test_a_webhook_gets_the_event_as_json() -> None:
     async def main() -> None:
         received: asyncio.Queue[bytes] = asyncio.Queue()
 
@@ -140,7 +140,7 @@ def test_when_hooks_are_slower_than_events_the_oldest_are_dropped() -> None:
     asyncio.run(main())
 
 
-def test_reading_a_hook() -> None:
+def test_hook_specifications_are_parsed() -> None:
     assert parse_hook(" ", what="hook") is None
     assert parse_hook("systemctl start 'my app'", what="hook") == Hook(argv=("systemctl", "start", "my app"))
     with pytest.raises(ConfigError):

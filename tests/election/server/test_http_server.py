@@ -65,13 +65,13 @@ def test_one_leads_and_both_know_it(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/health/read-ready", "/v1/ha/status", "/livez", "/readyz", "/metrics"])
-def test_head_wherever_there_is_a_get(served: ElectionServer, path: str) -> None:
+def test_every_get_route_supports_head(served: ElectionServer, path: str) -> None:
     got, head = call("GET", served.url + path), call("HEAD", served.url + path)
     assert (head.status, head.body) == (got.status, b"")
     assert head.headers["content-type"] == got.headers["content-type"]
 
 
-def test_what_curl_sees(served: ElectionServer) -> None:
+def test_curl_gets_a_problem_document_for_an_unknown_path(served: ElectionServer) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
@@ -99,7 +99,9 @@ def test_what_curl_sees(served: ElectionServer) -> None:
         ("PUT", "/v1/probe/a", b'{"value": 7}', 400, "invalid-request"),
     ],
 )
-def test_problems(served: ElectionServer, method: str, path: str, body: bytes | None, status: int, kind: str) -> None:
+def test_invalid_requests_get_problem_documents(
+    served: ElectionServer, method: str, path: str, body: bytes | None, status: int, kind: str
+) -> None:
     answer = call(method, served.url + path, body, headers={"x-request-id": "mine-1"})
     problem = answer.json()
     assert (answer.status, problem["type"]) == (status, f"urn:plasma:problem:{kind}")
@@ -107,7 +109,7 @@ def test_problems(served: ElectionServer, method: str, path: str, body: bytes | 
     assert answer.headers["x-request-id"] == "mine-1"
 
 
-def test_a_failover_is_ordered_done_audited_and_done_once(rig: Rig) -> None:
+def test_a_requested_failover_is_audited_and_idempotent(rig: Rig) -> None:
     leader, follower = rig.pair()
     refused = follower.post("/v1/ha/failover", ORDER)
     assert refused.status == 409
@@ -245,7 +247,7 @@ def test_health_metrics_and_the_openapi_document(rig: Rig) -> None:
 
 
 @pytest.mark.extended
-def test_what_ends_a_server_before_it_serves(rig: Rig, tmp_path: Path) -> None:
+def test_invalid_settings_stop_the_server_at_startup(rig: Rig, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     first = rig.server("n1", election=new_name())
     first.wait_ready()

@@ -41,7 +41,7 @@ def kinds(*claims: Claim, hosts: tuple[HostView, ...] = (DB,)) -> list[str]:
     return [finding.kind for finding in judge(ElectionSnapshot("jobs", claims, hosts))]
 
 
-def test_where_all_agree_there_is_nothing() -> None:
+def test_consistent_views_give_no_finding() -> None:
     assert kinds(N1, N2) == []
     standby = HostView(host="db2", timeline=1, system_id="77", epoch=Epoch(1, 7), newest_row=7, holder_id="n1")
     assert kinds(N1, N2, hosts=(DB, standby)) == []
@@ -80,14 +80,14 @@ def test_two_primaries_and_a_fork() -> None:
     assert kinds(N1, hosts=(DB, following)) == ["timeline-fork"]
 
 
-def test_only_what_lasts_counts() -> None:
+def test_only_persistent_findings_count() -> None:
     first = judge(ElectionSnapshot("jobs", (N1, Claim("n2", "http://n2", True, Epoch(1, 6))), (DB,)))
     assert persistent_findings(first, []) == []
     assert persistent_findings(first, first) == first
     assert persistent_findings([], first) == []
 
 
-def test_who_stays() -> None:
+def test_the_promotion_plan_keeps_the_legitimate_leader() -> None:
     plan = plan_promotion(ElectionSnapshot("jobs", (N1, Claim("n2", "", True, Epoch(1, 6))), (DB,)))
     assert plan is not None
     assert plan.stays == "n1"

@@ -89,7 +89,7 @@ def test_what_each_role_may_do(site: Site) -> None:
         assert 401 not in said.values()
 
 
-def test_who_calls_without_a_token_learns_who_leads_and_nothing_else(site: Site) -> None:
+def test_an_anonymous_caller_learns_only_the_leader(site: Site) -> None:
     server = site.server("n1", new_name())
     wait_until(lambda: server.leads, "it leads")
     for path in ("/v1/ha/status", "/v1/health/leader", "/v1/health/write-ready", "/livez", "/readyz"):
@@ -120,7 +120,7 @@ def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
     assert rows == [("ann", True)]
 
 
-def test_orders_are_taken_without_the_store(site: Site) -> None:
+def test_requests_are_authorized_while_the_store_is_down(site: Site) -> None:
     server = site.server("n1", new_name())
     wait_until(lambda: server.leads, "it leads")
     operator = site.token_for(server, "night-shift", "operator")

@@ -89,7 +89,7 @@ def test_large_messages_and_the_limit() -> None:
     with_channel(test)
 
 
-def test_an_answer_that_the_client_does_not_take_is_an_answer() -> None:
+def test_a_response_that_the_client_rejects_counts_as_executed() -> None:
     """Whoever took it for a lost one would ask again and again."""
 
     async def main() -> None:
@@ -270,7 +270,9 @@ async def read_until(reader: asyncio.StreamReader, mark: bytes) -> None:
     ],
     ids=["death", "refused", "reset", "goaway below", "goaway above", "goaway error", "404", "no status", "garbage"],
 )
-def test_what_a_dying_or_odd_server_leaves_known(answer: bytes, code: StatusCode, executed: Execution) -> None:
+def test_server_failures_give_the_correct_execution_status(
+    answer: bytes, code: StatusCode, executed: Execution
+) -> None:
     async def script(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await read_until(reader, b"request body")
         writer.write(answer)

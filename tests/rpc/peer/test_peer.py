@@ -257,7 +257,7 @@ def test_a_process_that_was_frozen_itself_does_not_blame_its_peers() -> None:
     run(main)
 
 
-def test_the_second_direction_is_news_again_once_it_outlived_the_first() -> None:
+def test_the_later_loss_of_the_second_connection_is_reported_again() -> None:
     async def main() -> None:
         one = await Member(1, options=PeerOptions(keepalive_s=0.02)).start()
         answerer = Answerer()
@@ -380,7 +380,7 @@ def test_other_kinds_of_address(host: str) -> None:
     run(main)
 
 
-def test_a_name_that_nobody_has_is_an_error_of_that_peer() -> None:
+def test_an_unresolvable_name_is_an_error_of_that_peer_only() -> None:
     async def main() -> None:
         one = await Member(1).start()
         one.knows(2, 1, host="no-such-host.invalid").knows(3, 1, host="x" * 80)

@@ -127,7 +127,7 @@ def test_a_removed_member_is_told_that_it_is_final() -> None:
     run(main)
 
 
-def test_nobody_is_let_in_before_it_is_remembered() -> None:
+def test_a_peer_is_admitted_only_after_its_identity_is_saved() -> None:
     async def main() -> None:
         bench = Bench(asyncio.get_running_loop().create_future())
         one = await Member(1, judge=bench).start()
@@ -143,7 +143,7 @@ def test_nobody_is_let_in_before_it_is_remembered() -> None:
     run(main)
 
 
-def test_nobody_is_let_in_who_cannot_be_remembered() -> None:
+def test_a_peer_whose_identity_cannot_be_saved_is_not_admitted() -> None:
     async def main() -> None:
         bench = Bench(asyncio.get_running_loop().create_future())
         one = await Member(1, judge=bench).start()
@@ -157,7 +157,7 @@ def test_nobody_is_let_in_who_cannot_be_remembered() -> None:
     run(main)
 
 
-def test_who_sends_before_it_is_let_in_is_no_member() -> None:
+def test_a_peer_that_sends_before_admission_is_disconnected() -> None:
     async def main() -> None:
         bench = Bench(asyncio.get_running_loop().create_future())
         one = await Member(1, judge=bench).start()
@@ -263,7 +263,7 @@ def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() ->
     run(main)
 
 
-def test_what_is_lost_or_removed_while_held_is_no_news() -> None:
+def test_a_peer_lost_or_removed_before_admission_is_not_reported() -> None:
     async def main() -> None:
         answerer = Answerer(welcome=False)
         one = Member(1, options=PeerOptions(settle_s=NEVER_S))

@@ -42,7 +42,7 @@ def test_a_wrong_caller_is_told_why_and_sent_away(changes: dict[str, int], code:
     run(main)
 
 
-def test_a_version_that_is_required_from_now_on_parts_those_who_do_not_speak_it_and_nobody_else() -> None:
+def test_raising_the_required_version_disconnects_only_older_peers() -> None:
     """As when a cluster's version rises: the others notice nothing."""
 
     async def main() -> None:
@@ -199,7 +199,7 @@ def test_a_listener_that_answers_for_somebody_else_is_left() -> None:
     run(main)
 
 
-def test_waiting_strangers_are_bounded_and_the_oldest_gives_way() -> None:
+def test_unauthenticated_connections_are_bounded_by_dropping_the_oldest() -> None:
     async def main() -> None:
         one = await Member(1, options=PeerOptions(handshake_timeout_s=NEVER_S, max_unauthenticated=3)).start()
         strangers = [await Caller.dial(one.port) for _ in range(4)]

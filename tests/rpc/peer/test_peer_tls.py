@@ -118,7 +118,7 @@ def test_a_judge_learns_whose_certificate_it_is_in_both_directions(pki: Path) ->
     run(scene)
 
 
-def test_a_clients_certificate_is_no_members(pki: Path) -> None:
+def test_a_client_certificate_is_refused_for_a_member(pki: Path) -> None:
     async def scene() -> None:
         one = await secured(pki, 1, "one").start()
         context = ClientTls(TlsFiles.of(pki, "client"), check_server_name=False).context
@@ -135,7 +135,7 @@ def test_a_clients_certificate_is_no_members(pki: Path) -> None:
 
 
 @pytest.mark.parametrize("shown", ["nothing", "a stranger's", "an expired one"])
-def test_who_has_no_certificate_of_the_authority_hears_why(
+def test_a_peer_without_a_trusted_certificate_learns_the_reason(
     pki: Path, tmp_path: Path, logged: list[str], shown: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if shown == "a stranger's":
@@ -296,7 +296,7 @@ def test_without_certificates_nothing_is_said_of_them() -> None:
     run(scene)
 
 
-def test_a_context_for_members_offers_no_session_to_come_back_with(pki: Path) -> None:
+def test_the_peer_context_disables_session_resumption(pki: Path) -> None:
     context = ServerTls(TlsFiles.of(pki, "one"), require_client=True).context
     assert context.num_tickets == 0
     assert context.options & ssl.OP_NO_TICKET

@@ -159,7 +159,7 @@ def test_floods_get_equal_shares() -> None:
     on_crowd(10, test)
 
 
-def test_whoever_comes_while_others_wait_stands_behind_them() -> None:
+def test_a_new_connection_queues_behind_waiting_ones() -> None:
     def test(crowd: Crowd) -> None:
         crowd.send(0, 500)
         crowd.send(1, 500)
@@ -217,7 +217,7 @@ def test_a_client_that_does_not_read_is_not_read_either_when_its_turn_has_passed
     on_crowd(1, test)
 
 
-def test_whoever_is_no_client_waits_for_one_budget_at_most_whatever_clients_send() -> None:
+def test_other_tasks_wait_at_most_one_budget_under_client_load() -> None:
     """Heartbeats, ticks and finished disk writes are callbacks of the loop, as this beat is."""
 
     def test(crowd: Crowd) -> None:

@@ -338,7 +338,7 @@ def test_answers_that_are_never_read_stay_within_the_limit() -> None:
     run_attack(unread_answers, check, attack_s=3.0)
 
 
-def test_whoever_connects_and_says_nothing_is_put_out_and_whoever_comes_too_late_is_not_let_in() -> None:
+def test_silent_connections_time_out_and_excess_connections_are_refused() -> None:
     async def main() -> None:
         limits = Limits(handshake_timeout_s=2.0, max_connections=3)
         async with serving(EchoService().table, limits) as (server, host, port):

@@ -83,7 +83,7 @@ def call_by_description(port: int) -> bytes:
         return put(request(key=b"found out"), timeout=DEADLINE_S).prev_kv.key
 
 
-def test_what_is_told_is_enough_to_make_a_call() -> None:
+def test_the_reflected_descriptors_suffice_to_make_a_call() -> None:
     async def main() -> None:
         async with serving(table()) as (_, _, port):
             assert await asyncio.to_thread(call_by_description, port) == b"found out"
@@ -101,7 +101,7 @@ def test_what_is_told_is_enough_to_make_a_call() -> None:
         (Request(), StatusCode.INVALID_ARGUMENT),
     ],
 )
-def test_what_is_not_known_is_an_answer(request_: Request, code: StatusCode) -> None:
+def test_an_unknown_symbol_gets_an_error_response(request_: Request, code: StatusCode) -> None:
     answer = ReflectionService(table()).answer(request_)
     assert answer.error_response.error_code == code
     assert answer.original_request == request_

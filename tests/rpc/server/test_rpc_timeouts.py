@@ -89,7 +89,7 @@ def test_each_wait_ends_unless_there_is_progress(stuck: dict, moves: dict, after
         assert verdict is (None if progress else overdue)
 
 
-def test_silence_is_asked_and_then_given_up() -> None:
+def test_a_silent_connection_is_pinged_and_then_closed() -> None:
     timeouts = Timeouts(LIMITS, 0.0)
     assert timeouts.look(seen(), 99.0) is None
     assert timeouts.look(seen(), 100.0) is Overdue.SILENCE
@@ -150,7 +150,7 @@ def test_a_server_pings_the_silent_and_drops_the_dead() -> None:
     ],
     ids=["settings never acknowledged", "half a frame", "half a header block"],
 )
-def test_what_is_begun_has_to_be_finished(begun: bytes, after_s: float, code: ErrorCode) -> None:
+def test_an_incomplete_frame_times_out(begun: bytes, after_s: float, code: ErrorCode) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         wire.send(begun)
         now = wire.connection.received_s
@@ -184,7 +184,7 @@ def test_an_idle_connection_is_told_to_go_and_a_call_that_crosses_is_served() ->
     on_wire(test, LIMITS)
 
 
-def test_a_reader_of_nothing_is_refused_new_calls_then_closed() -> None:
+def test_a_client_that_never_reads_is_refused_and_then_closed() -> None:
     limits = Limits(max_queued_bytes=10_000, stall_timeout_s=30.0)
 
     async def test(wire: Wire, service: EchoService) -> None:
@@ -218,7 +218,7 @@ def test_answers_that_nobody_reads_do_not_pile_up() -> None:
     on_wire(test, Limits(max_queued_bytes=10_000))
 
 
-def test_one_answer_may_be_as_large_as_it_is() -> None:
+def test_a_single_response_may_exceed_the_queue_limit() -> None:
     """A client that lists everything is not to blame for how much that is."""
 
     async def test(wire: Wire, service: EchoService) -> None:
@@ -263,7 +263,7 @@ def test_too_many_pings_are_named_as_grpc_clients_expect() -> None:
     on_wire(test, Limits(ping_burst=10, ping_per_s=0))
 
 
-def test_one_connection_that_fails_to_be_looked_at_does_not_end_the_patience_with_others(
+def test_a_failed_timeout_check_does_not_affect_other_connections(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     class Odd:

@@ -199,7 +199,7 @@ def test_what_has_waited_for_its_turn_for_too_long_is_shed() -> None:
     run(main())
 
 
-def test_who_asks_how_the_server_is_is_not_shed() -> None:
+def test_health_requests_are_not_shed() -> None:
     async def main() -> None:
         rig = Rig()
         rig.shed = True
@@ -261,7 +261,7 @@ def test_requests_in_line_are_answered_when_the_server_closes(rest: bytes) -> No
     run(main())
 
 
-def test_what_is_large_is_converted_beside_the_loop() -> None:
+def test_large_bodies_are_converted_off_the_event_loop() -> None:
     threads: list[tuple[str, bool]] = []
     loops = threading.get_ident()
     many = rpc_pb2.RangeResponse(
@@ -310,7 +310,7 @@ def test_what_is_large_is_converted_beside_the_loop() -> None:
     run(main())
 
 
-def test_large_answers_wait_while_others_are_made_json_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_responses_queue_for_json_conversion(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would pile up: what makes JSON of them is slower than what reads them."""
     monkeypatch.setattr(gateway, "_MAX_WAITING_BYTES", 100_000)
     monkeypatch.setattr(gateway, "_MAX_REPLY_BYTES", 300_000)
