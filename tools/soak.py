@@ -63,10 +63,17 @@ def _client(name: str, turn: Turn) -> Sequence[str]:
     return (sys.executable, "tests/vmc/ec2_clients_run.py", name, f"--out={turn.out}")
 
 
+def _raft(turn: Turn) -> Sequence[str]:
+    modules = ("tests/raft/test_simulation.py", "tests/raft/test_membership_churn.py")
+    seeds = f"PLASMA_RAFT_SEEDS={max(60, int(turn.seconds))}"
+    return ("env", seeds, sys.executable, "-m", "pytest", "--timeout=0", *modules)
+
+
 STAGES = {
     "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(1))),
     "sim-vms": Stage("simulated VM failovers and migrations", lambda turn: (*PLASMA, "sim", "vms", turn.seeds(50))),
     "sim-regions": Stage("simulated FlareDB regions", lambda turn: (*PLASMA, "sim", "regions", turn.seeds(3))),
+    "raft": Stage("the Raft core under more of its fixed random schedules than CI runs", _raft),
     "fuzz": Stage(
         "coverage-guided fuzzing of the wire protocols",
         lambda turn: (sys.executable, "tests/rpc/fuzz_run.py", f"--seconds={turn.seconds:.0f}", f"--seed={turn.seed}"),

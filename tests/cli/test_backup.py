@@ -6,7 +6,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from cli_runner import Plasma
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.operations.backup import mounts
@@ -14,9 +13,10 @@ from plasmacloud.operations.backup.creation import verify_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.folder import Folder
 from plasmacloud.operations.backup.sources import StoreSource
+from support.cli import Cli
 
 
-def test_a_backup_is_proven_and_can_begin_a_store(kv: Plasma, tmp_path: Path) -> None:
+def test_a_backup_is_proven_and_can_begin_a_store(kv: Cli, tmp_path: Path) -> None:
     folder, key = tmp_path / "backups", str(tmp_path / "key")
     assert kv("kv", "put", "backup/a", "secret of mine").exit_code == 0
     assert kv("backup", "key", key).exit_code == 0
@@ -44,7 +44,7 @@ def test_a_backup_is_proven_and_can_begin_a_store(kv: Plasma, tmp_path: Path) ->
     assert (tmp_path / "r1" / "member.json").exists()
 
 
-def test_a_backup_that_lacks_something_is_found_out(kv: Plasma, tmp_path: Path) -> None:
+def test_a_backup_that_lacks_something_is_found_out(kv: Cli, tmp_path: Path) -> None:
     assert kv("backup", "run", str(tmp_path), "--no-trial").exit_code == 0
     folder = Folder(tmp_path)
     (backup,) = folder.backups()
@@ -63,7 +63,7 @@ def test_a_backup_that_lacks_something_is_found_out(kv: Plasma, tmp_path: Path) 
     assert "checksum mismatch" in altered.stderr
 
 
-def test_an_unmounted_folder_is_not_recreated_on_the_local_disk(kv: Plasma, tmp_path: Path) -> None:
+def test_an_unmounted_folder_is_not_recreated_on_the_local_disk(kv: Cli, tmp_path: Path) -> None:
     nas, run = tmp_path / "nas", ("backup", "run", str(tmp_path / "nas" / "plasma"), "--no-trial", "--machine", "n7")
     assert kv(*run).exit_code == 0
     nas.rename(tmp_path / "unmounted")
@@ -76,7 +76,7 @@ def test_an_unmounted_folder_is_not_recreated_on_the_local_disk(kv: Plasma, tmp_
 
 
 def test_a_new_folder_below_an_unmounted_fstab_entry_is_refused(
-    kv: Plasma, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kv: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "fstab").write_text(f"# NAS\nnas:/plasma {tmp_path}/my\\040nas nfs defaults 0 0\n")
     monkeypatch.setattr(mounts, "FSTAB", tmp_path / "fstab")
@@ -85,7 +85,7 @@ def test_a_new_folder_below_an_unmounted_fstab_entry_is_refused(
     assert kv("kv", "del", "/plasmacloud/backup/v1/reports/n8").exit_code == 0
 
 
-def test_a_run_without_rules_follows_those_of_the_destination(kv: Plasma, tmp_path: Path) -> None:
+def test_a_run_without_rules_follows_those_of_the_destination(kv: Cli, tmp_path: Path) -> None:
     for flags in (("--keep", "2"), (), ()):
         assert kv("backup", "run", str(tmp_path), "--no-trial", *flags).exit_code == 0
     assert len(Folder(tmp_path).backups()) == 2
@@ -94,7 +94,7 @@ def test_a_run_without_rules_follows_those_of_the_destination(kv: Plasma, tmp_pa
     assert "is not encrypted" in kv("backup", "fetch", str(tmp_path), name, "--to", str(tmp_path / "x"), *key).stderr
 
 
-def test_a_manual_backup_to_the_scheduled_destination_uses_its_key(kv: Plasma, tmp_path: Path) -> None:
+def test_a_manual_backup_to_the_scheduled_destination_uses_its_key(kv: Cli, tmp_path: Path) -> None:
     config, key = tmp_path / "etc" / "server.toml", tmp_path / "key"
     config.parent.mkdir()
     config.write_text(f'name = "n1"\n[backup]\nto = "{tmp_path}/nas/"\nkey-file = "{key}"\n')

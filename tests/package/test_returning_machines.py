@@ -5,7 +5,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from etcd_process import ChainFire
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.identity import WrongDirectoryError
@@ -15,6 +14,7 @@ from plasmacloud.client import Client
 from plasmacloud.control.directory_identity import claim_in_store
 from plasmacloud.operations.backup.mounts import claim_folder
 from plasmacloud.vmc.storage.main import DIRECTORIES
+from support.store import ChainFire
 
 
 def test_a_new_machine_with_a_departed_machines_name_may_have_empty_directories(tmp_path: Path) -> None:

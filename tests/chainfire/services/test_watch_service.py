@@ -146,10 +146,11 @@ def test_a_stalled_reader_gets_all_events_when_it_resumes(server: WatchServer, c
     frozen.close()
 
 
-def test_a_reader_that_stalls_too_long_is_disconnected(call: WatchCall) -> None:
+def test_a_reader_that_stalls_too_long_is_disconnected() -> None:
     with watch_server(limits=WatchLimits(stall_s=0.3)) as server:
         frozen = WatchCall(server.address, options=SMALL_WINDOW, reading=False)
         frozen.create(b"a")
+        wait_until(lambda: server.do(lambda: server.store.watches.feeds), "the watch exists")
         for number in range(200):
             server.put(b"a", b"%d" % number + b"x" * 20_000)
         streams = server.service._streams

@@ -80,12 +80,14 @@ class Rig:
         self.processes.append(self.iam.process)
         self.iam.start()
         for api in self.apis.values():
-            wait_until(lambda api=api: "serving" in api.log_path.read_text(), "an API server does not start")  # type: ignore[misc]
+            wait_until(lambda api=api: "serving" in api.log_path.read_text(), "an API server starts")  # type: ignore[misc]
         self.admin = self.log_in("admin")
         self.admin.ok("iam", "project", "put", "shop")
         self.sam = self.add_user("sam", "admin", "shop")
-        wait_until(lambda: [host["state"] for host in self.root.json("host", "list")] == ["ready"] * 2, "no hosts")
-        wait_until(lambda: bool(self.root.json("pool", "list")["pools"]), "no pool")
+        wait_until(
+            lambda: [host["state"] for host in self.root.json("host", "list")] == ["ready"] * 2, "both hosts are ready"
+        )
+        wait_until(lambda: bool(self.root.json("pool", "list")["pools"]), "the pool exists")
 
     def stop(self) -> None:
         for process in reversed(self.processes):
@@ -114,7 +116,7 @@ class Rig:
     def restart(self, api: ManagedProcess) -> None:
         before = api.log_path.read_text().count("serving")
         api.start()
-        wait_until(lambda: api.log_path.read_text().count("serving") > before, "the API server does not start")
+        wait_until(lambda: api.log_path.read_text().count("serving") > before, "the API server starts")
 
     def _serve(self, name: str, *args: object) -> ManagedProcess:
         argv = [*PLASMA, *map(str, args), "--endpoints", self.store.address]

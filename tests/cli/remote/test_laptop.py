@@ -203,7 +203,7 @@ def test_a_project_admin_backs_up_and_restores_a_vm(rig: Rig) -> None:
     assert rig.sam.ok("vm", "backup", "restore", "db", made["name"], "--as", "back", "--start").startswith(
         "restored back@shop"
     )
-    wait_until(lambda: "boot" in rig.sam.ok("vm", "console", "back", "--log"), "the restored VM prints nothing")
+    wait_until(lambda: "boot" in rig.sam.ok("vm", "console", "back", "--log"), "the restored VM boots")
     rig.sam.ok("vm", "delete", "back", "--force")
 
 
@@ -228,14 +228,14 @@ def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission
         olga.started("vm", "screen", "desk", "--port", vnc) as (_, screen),
         olga.started("vm", "forward", "desk", f"{forwarded}:80") as (_, forward),
     ):
-        wait_until(lambda: bool(ticks(serial)) and b"desk@shop" in events.read_bytes(), "no console output, or no list")
-        wait_until(lambda: b"VNC viewer" in screen.read_bytes() and b"forwards" in forward.read_bytes(), "no listeners")
+        wait_until(lambda: bool(ticks(serial)) and b"desk@shop" in events.read_bytes(), "console and list output")
+        wait_until(lambda: b"VNC viewer" in screen.read_bytes() and b"forwards" in forward.read_bytes(), "both listen")
         assert greeting() == b"RFB "
 
         first.kill()
-        wait_until(lambda: not first.running, "the API server is still running")
+        wait_until(lambda: not first.running, "the API server has exited")
         seen = len(ticks(serial))
-        wait_until(lambda: len(ticks(serial)) > seen + 40, "the console does not continue")
+        wait_until(lambda: len(ticks(serial)) > seen + 40, "the console continues")
         shown = ticks(serial)
         assert shown == list(range(shown[0], shown[0] + len(shown))), "output was lost or repeated"
         assert greeting() == b"RFB "
@@ -243,11 +243,11 @@ def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission
             assert (
                 client.recv(1) == b""
             )  # The ticker has no network stack, so its host's reason is all that can arrive.
-        wait_until(lambda: b"forwarded connection closed" in forward.read_bytes(), forward.read_text())
+        wait_until(lambda: b"forwarded connection closed" in forward.read_bytes(), explain=forward.read_text)
         olga.ok("vm", "migrate", "desk")
         wait_until(
             lambda: b"now runs on" in serial.read_bytes() and b"  vm  " in events.read_bytes(),
-            "the move is not followed",
+            "the move is followed",
         )
 
         rig.restart(first)

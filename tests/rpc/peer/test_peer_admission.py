@@ -71,9 +71,8 @@ def test_a_member_that_answers_and_is_not_accepted_is_told_and_sent_nothing() ->
     async def main() -> None:
         answerer = Answerer()
         one = (await Member(1, judge=Bench(FORGOTTEN)).start()).knows(2, await answerer.start())
-        await wait_until_async(
-            lambda: len(answerer.greetings) == 1
-        )  # until then, the answerer itself reads from the stream
+        # until then, the answerer itself reads from the stream
+        await wait_until_async(lambda: len(answerer.greetings) == 1)
         kind, payload = await answerer.callers[0].read_frame()
         assert (kind, decode_refusal(payload)) == (FrameType.REFUSAL, FORGOTTEN)
         await answerer.callers[0].closed_by_other_side()
@@ -198,9 +197,8 @@ def test_no_frame_passes_before_every_peer_has_given_its_verdict() -> None:
         caller.writer.write(encode_frame(FrameType.DATA, b"early"))
         await wait_until_async(lambda: len(one.transport._admission._held) == 2)
         held_at = asyncio.get_running_loop().time()
-        await wait_until_async(
-            lambda: one.transport._ticked_at > held_at + 0.3
-        )  # longer than a silent connection lives
+        # longer than a silent connection lives
+        await wait_until_async(lambda: one.transport._ticked_at > held_at + 0.3)
         assert one.frames == one.connected == one.lost == []
         assert not one.transport.send(2, b"x")
         answerer.callers[0].writer.write(encode_welcome(Welcome(PROTOCOL_VERSION, 0xC1, 3, 9)))
