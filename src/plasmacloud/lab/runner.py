@@ -1,5 +1,6 @@
-"""The runner: executes scenarios one at a time, each on a fresh cluster, and writes the evidence.
+"""The runner: executes scenarios one at a time, and writes the evidence.
 
+Each scenario gets a fresh cluster, unless its suite can use the previous one (see `cluster_sharing`).
 Whatever happens (a target that does not recover, Ctrl-C, a bug in the lab), every started process is stopped by its PID
 and the observations made so far are kept.
 """
@@ -22,6 +23,7 @@ from plasmacloud.base.logging import configure_logging, get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.cluster import Cluster
+from plasmacloud.lab.engine.cluster_sharing import SpareCluster
 from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.lab.engine.evidence import LAB_LOG, RUN, command_line, describe_run, write_manifest
 from plasmacloud.lab.engine.plan import NETWORK, ScenarioPlan
@@ -39,6 +41,7 @@ from plasmacloud.lab.report.report import Report, build_report, write_report
 from plasmacloud.lab.targets.service.rig import ServiceRig
 from plasmacloud.lab.targets.service.target import ServiceTarget
 from plasmacloud.lab.targets.service.target_file import described_target
+from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.events import Stopped
 
 DATA = ".data"
@@ -101,15 +104,21 @@ async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisp
     stop_on_signals(stop.set, again=stop.set)  # Even after repeated signals, keep and evaluate the evidence.
     loop.set_exception_handler(_log_stray_error)
     judged: dict[Path, ScenarioResult] = {}
-    for plan in plans:
-        if stop.is_set():
-            break
-        display.begin(plan)
-        await _run_one(plan, root, display, stop)
-        directory = root / directory_name(plan)
-        judged[directory] = judge_directory(directory)
-        write_suite_reports(directory, judged[directory])
-        display.end(judged[directory])
+    spare = SpareCluster()
+    try:
+        for plan in plans:
+            if stop.is_set():
+                break
+            display.begin(plan)
+            await _run_one(plan, root, display, stop, spare)
+            directory = root / directory_name(plan)
+            judged[directory] = judge_directory(directory)
+            if judged[directory].verdict is not Verdict.PASS:
+                spare.discard()
+            write_suite_reports(directory, judged[directory])
+            display.end(judged[directory])
+    finally:
+        spare.discard()
     return judged
 
 
@@ -120,12 +129,19 @@ def _log_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -
     )
 
 
-async def _run_one(plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: asyncio.Event) -> None:
-    """Run one scenario on one target, and stop all its processes afterwards."""
-    directory = root / directory_name(plan)
-    data = root / DATA / directory_name(plan)
-    data.mkdir(parents=True)
-    rig, course = _prepare(plan, directory, data)
+async def _run_one(
+    plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: asyncio.Event, spare: SpareCluster
+) -> None:
+    """Run one scenario on one target. Afterwards, stop all its processes or leave them to ``spare``."""
+    suite, recorder = SUITES.get(plan.scenario), Recorder(root / directory_name(plan), plan)
+    if (reused := spare.offer(suite, plan, recorder)) is not None:
+        rig, data = reused
+        course = SUITES[plan.scenario].drive(rig)
+    else:
+        data = root / DATA / directory_name(plan)
+        data.mkdir(parents=True)
+        rig, course = _prepare(plan, recorder, data)
+    is_kept = False
     scenario = asyncio.create_task(course)
     stopping = asyncio.create_task(stop.wait())
     try:
@@ -137,21 +153,22 @@ async def _run_one(plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: 
             rig.record(Stopped, cause="user", reason="interrupted by a signal")
         else:
             _record_failure(rig, scenario.exception())
+            is_kept = scenario.exception() is None and spare.keep(suite, rig)
     finally:
         stopping.cancel()
         await rig.stop()
-        shutil.rmtree(data, ignore_errors=True)
+        if not is_kept:
+            shutil.rmtree(data, ignore_errors=True)
 
 
-def _prepare(plan: ScenarioPlan, directory: Path, data: Path) -> tuple[AnyRig, Coroutine[None, None, None]]:
+def _prepare(plan: ScenarioPlan, recorder: Recorder, data: Path) -> tuple[AnyRig, Coroutine[None, None, None]]:
     """Return the rig for a plan and the coroutine that drives it, without starting either."""
-    recorder = Recorder(directory, plan)
     suite = SUITES.get(plan.scenario)
     if suite is not None:
         own = suite.rig(plan, data, recorder)
         return own, suite.drive(own)
     what = find_scenario(plan.scenario)
-    logs = directory / LOGS
+    logs = recorder.directory / LOGS
     target = described_target(plan) or find_target(plan.target)
     cluster = Cluster(
         target,

@@ -5,6 +5,7 @@ outside the machines can use forwarded ports.
 """
 
 import shutil
+import sys
 import time
 from collections.abc import Mapping
 from typing import Any, Final
@@ -18,6 +19,7 @@ from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
 from plasmacloud.sandbox.network.base import LOOPBACK
 
 _PREFIX: Final = "/plasmacloud/cluster/v1/"
+_DEBIAN_PACKAGE: Final = "/usr/lib/plasmacloud"
 
 
 def install(cloud: CloudPlan, *, bootstrap: bool) -> None:
@@ -29,6 +31,7 @@ def install(cloud: CloudPlan, *, bootstrap: bool) -> None:
         _issue_certificates(cloud)
     for machine in cloud.machines:
         write_config(cloud, machine, bootstrap=bootstrap and machine is cloud.founder)
+        _follow_package(machine)
         roster = roster_file(machine.pki / f"{machine.name}.crt")
         if cloud.is_closed and not roster.exists():
             known = [machine] if machine is cloud.founder else cloud.machines
@@ -83,6 +86,14 @@ def admits_all(cloud: CloudPlan, machine: MachinePlan) -> bool:
         return True
     roster = read_roster(roster_file(machine.pki / f"{machine.name}.crt"))
     return {each.name for each in cloud.machines} <= set(roster.values())
+
+
+def _follow_package(machine: MachinePlan) -> None:
+    """Let a machine run the Debian package itself. An installed one would copy the release and stay on that copy."""
+    release = machine.run_dir / "release"
+    if sys.prefix == _DEBIAN_PACKAGE and machine.python == sys.executable and not release.is_symlink():
+        machine.run_dir.mkdir(mode=0o700, exist_ok=True)
+        release.symlink_to(sys.prefix)
 
 
 def _issue_certificates(cloud: CloudPlan) -> None:
