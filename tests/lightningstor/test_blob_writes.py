@@ -24,7 +24,7 @@ from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import ObjectDisk, ObjectServer
 from plasmacloud.rpc import bulk
 from plasmacloud.rpc.bulk import serve_bulk
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 
 @contextlib.asynccontextmanager
@@ -65,6 +65,10 @@ async def read(blobs, blob):
     return b"".join([stripe async for stripe in blobs.read([blob], 0, blob.size)])
 
 
+async def hold(disks, counts):
+    return await held(disks) == counts
+
+
 async def held(disks):
     return [len(await disk.names(b"", b"\xff" * 32, 1000)) for disk in disks]
 
@@ -96,8 +100,7 @@ def test_what_comes_together_goes_together_to_servers_that_know_how(tmp_path, la
         async with machines(tmp_path, 3, last_call) as (blobs, disks, made):
             bodies = [random.randbytes(number + 1) for number in range(100)]
             written = await asyncio.gather(*(write(blobs, body) for body in bodies))
-            while await held(disks) != [100] * 3:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: hold(disks, [100] * 3))
             assert (made, blobs.writer.short_writes) == (calls, 0)
             assert [await read(blobs, blob) for blob in written] == bodies
 
@@ -110,12 +113,10 @@ def test_other_disks_take_the_place_of_one_and_a_single_copy_is_no_success(tmp_p
         async with machines(tmp_path, 4) as (blobs, disks, _):
             disks[0].put = fault
             await asyncio.gather(*(write(blobs, b"a") for _ in range(20)))
-            while await held(disks) != [0, 20, 20, 20]:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: hold(disks, [0, 20, 20, 20]))
             disks[1].put = fault
             await write(blobs, b"b")
-            while not blobs.writer.short_writes:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: blobs.writer.short_writes)
             disks[2].put = fault
             with pytest.raises(S3Error, match="fewer than 2 machines"):
                 await write(blobs, b"c")

@@ -8,7 +8,7 @@ import pytest
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 WRITER = """
 import os, sys, time
@@ -36,8 +36,7 @@ def test_each_fault_hits_only_its_directory_and_can_be_undone(tmp_path):
 
     async def prints(line):
         start = log.stat().st_size
-        while line not in log.read_text()[start:]:
-            await asyncio.sleep(0.01)
+        await wait_until_async(lambda: line in log.read_text()[start:], line)
 
     async def main():
         syncs = SupervisedSyncs(tmp_path / "supervisor.log")
@@ -51,8 +50,11 @@ def test_each_fault_hits_only_its_directory_and_can_be_undone(tmp_path):
             await syncs.request("n1", SyncAction.FULL, directory=str(disk))
             await prints("overwrite: ok, append: No space left on device, elsewhere: ok")
             await syncs.request("n1", SyncAction.HANG, directory=str(disk))
-            while not (await syncs.request("n1", SyncAction.LOOK)).delayed:
-                await asyncio.sleep(0.01)
+
+            async def hangs():
+                return (await syncs.request("n1", SyncAction.LOOK)).delayed
+
+            await wait_until_async(hangs)
             printed = log.read_text()
             await asyncio.sleep(0.1)
             assert log.read_text() == printed

@@ -14,7 +14,7 @@ from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
 from plasmacloud.sandbox.disks.small_disk import SmallDisk, small_disks_problem
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 from plasmacloud.sandbox.disks.unsynced import PAGE_BYTES, SECTOR_BYTES, changed, lost_pages, torn
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 WRITER = """
 import os, sys, time
@@ -59,8 +59,8 @@ def test_a_failed_sync_loses_whole_pages() -> None:
 Course = Callable[[SupervisedSyncs, ManagedProcess, Callable[[str], Awaitable[list[str]]]], Awaitable[None]]
 
 
-def carried_out(folder: Path, course: Course, program: str = WRITER) -> bytes:
-    """What is in the file of a program that syncs after each page, once the course is over."""
+def carried_out(folder: Path, steps: Course, program: str = WRITER) -> bytes:
+    """What is in the file of a program that syncs after each page, once the steps is over."""
     if problem := syncs_problem():
         pytest.skip(problem)
 
@@ -71,16 +71,15 @@ def carried_out(folder: Path, course: Course, program: str = WRITER) -> bytes:
 
         async def says(text: str) -> list[str]:
             """Wait until the program says it; returns all lines."""
-            async with asyncio.timeout(DEADLINE_S):
-                while text not in (said := writer.log_path.read_text()):
-                    assert writer.running, said
-                    await asyncio.sleep(0.01)
-                return said.split("\n")[:-1]
+            await wait_until_async(lambda: text in writer.log_path.read_text() or not writer.running, text)
+            output = writer.log_path.read_text()
+            assert text in output
+            return output.split("\n")[:-1]
 
         try:
             writer.start()
             await says("5 synced")
-            await course(syncs, writer, says)
+            await steps(syncs, writer, says)
         finally:
             writer.kill()
             syncs.close()
@@ -89,17 +88,18 @@ def carried_out(folder: Path, course: Course, program: str = WRITER) -> bytes:
     return (folder / "file").read_bytes()
 
 
-async def until(syncs: SupervisedSyncs, reached: Callable[[Syncs], bool]) -> Syncs:
-    async with asyncio.timeout(DEADLINE_S):
-        while not reached(found := await syncs.request("n1", SyncAction.LOOK)):
-            await asyncio.sleep(0.01)
-        return found
+async def wait_for_syncs(syncs: SupervisedSyncs, reached: Callable[[Syncs], bool]) -> Syncs:
+    async def counters() -> Syncs | None:
+        current = await syncs.request("n1", SyncAction.LOOK)
+        return current if reached(current) else None
+
+    return await wait_until_async(counters)
 
 
 def test_a_failed_sync_is_reported_once_and_what_it_was_for_is_lost(tmp_path: Path) -> None:
     numbers: list[int] = []
 
-    async def course(
+    async def steps(
         syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
     ) -> None:
         assert (await syncs.request("n1", SyncAction.FAIL)).failed == 0
@@ -109,7 +109,7 @@ def test_a_failed_sync_is_reported_once_and_what_it_was_for_is_lost(tmp_path: Pa
         writer.kill()
         assert (await syncs.request("n1", SyncAction.POWER_OFF)).lost == 1
 
-    content = carried_out(tmp_path, course)
+    content = carried_out(tmp_path, steps)
     (failed,) = numbers
     pages = [content[at : at + 4] for at in range(0, len(content), PAGE_BYTES)]
     assert pages[failed - 1 : failed + 2] == [b"%04d" % (failed - 1), bytes(4), b"%04d" % (failed + 1)]
@@ -121,41 +121,41 @@ def test_a_page_that_is_written_again_with_the_same_bytes_is_not_lost(tmp_path):
         pytest.skip("pages of tmpfs are always dirty")
     again = 'as error:\n        os.pwrite(file, b"%04d" % number * 1024, 4096 * number)'
 
-    async def course(syncs, writer, says):
+    async def steps(syncs, writer, says):
         await syncs.request("n1", SyncAction.FAIL)
         await says(f"{len(await says('Input/output error')) + 2} synced")
         writer.kill()
         assert (await syncs.request("n1", SyncAction.POWER_OFF)).lost == 0
 
-    assert b"\0" not in carried_out(tmp_path, course, WRITER.replace("as error:", again))
+    assert b"\0" not in carried_out(tmp_path, steps, WRITER.replace("as error:", again))
 
 
 def test_half_of_the_last_write_is_there_after_a_power_loss(tmp_path: Path) -> None:
-    async def course(
+    async def steps(
         syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
     ) -> None:
         await syncs.request("n1", SyncAction.TEAR)
-        await until(syncs, lambda found: found.caught)
+        await wait_for_syncs(syncs, lambda found: found.caught)
         writer.kill()
         found = await syncs.request("n1", SyncAction.POWER_OFF)
         assert (found.file, found.arrived, found.lost) == ("file", 4, 4)
 
-    content = carried_out(tmp_path, course)
+    content = carried_out(tmp_path, steps)
     last = (tmp_path / "log").read_text().split("\n")[-2].split()[0]
     assert content[-PAGE_BYTES:] == (b"%04d" % (int(last) + 1)) * 512 + bytes(2048)
 
 
 def test_slow_syncs(tmp_path: Path) -> None:
-    async def course(
+    async def steps(
         syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
     ) -> None:
         await syncs.request("n1", SyncAction.DELAY, delay_ms=50)
-        assert (await until(syncs, lambda found: found.delayed >= 3)).failed == 0
+        assert (await wait_for_syncs(syncs, lambda found: found.delayed >= 3)).failed == 0
         before = (await syncs.request("n1", SyncAction.PASS)).seen
         assert before == 0
-        await until(syncs, lambda found: found.seen >= 3 and not found.delayed)
+        await wait_for_syncs(syncs, lambda found: found.seen >= 3 and not found.delayed)
 
-    carried_out(tmp_path, course)
+    carried_out(tmp_path, steps)
 
 
 def test_a_small_disk_is_full_and_has_space_again(tmp_path: Path) -> None:

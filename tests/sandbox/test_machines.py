@@ -7,19 +7,19 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from echo_client import wait_for_echo
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError, free_ports
 from plasmacloud.sandbox.network import both
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.sandbox.network.processes import pid_namespace, processes_of, thread_states
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 ECHO_PORT = 7
 ECHO = """
@@ -76,29 +76,6 @@ def output(made: Machines, host: str, script: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
 
 
-async def until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, what
-        await asyncio.sleep(0.01)
-
-
-async def echoed(port: int) -> None:
-    """Wait until the service answers on loopback."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            try:
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
-                writer.write(b"y")
-                answer = await reader.read(1)
-                writer.transport.abort()
-                if answer == b"y":
-                    return
-            except OSError:
-                pass
-            await asyncio.sleep(0.02)
-
-
 def test_a_host_has_a_name_processes_and_a_boot_id_of_its_own(tmp_path: Path) -> None:
     async def life() -> None:
         async with machines(tmp_path) as (made, _):
@@ -117,10 +94,10 @@ def test_power_off_ends_everything_at_once_and_nothing_is_said(tmp_path: Path) -
     async def life() -> None:
         async with machines(tmp_path) as (made, port):
             server = program(made, "b", tmp_path, sys.executable, "-c", ECHO)
-            await echoed(port)
+            await wait_for_echo(port)
             caller = program(made, "a", tmp_path, sys.executable, "-c", CALLER, made.address("b"))
             said = caller.log_path
-            await until(lambda: said.exists() and said.read_text().count("answered") > 5, "no answers")
+            await wait_until_async(lambda: said.exists() and said.read_text().count("answered") > 5)
             boot = output(made, "b", "cat /proc/sys/kernel/random/boot_id")
 
             proof = await made.power_off("b")
@@ -131,7 +108,7 @@ def test_power_off_ends_everything_at_once_and_nothing_is_said(tmp_path: Path) -
             assert await server.wait_async(DEADLINE_S) == -signal.SIGKILL
             assert not made.running("b")
             assert made.ways == frozenset()
-            await until(lambda: "silent" in said.read_text(), "the caller still hears something")
+            await wait_until_async(lambda: "silent" in said.read_text())
             assert "closed" not in said.read_text()
             assert caller.running, said.read_text()
             with pytest.raises(ProcessError, match="b is already powered off"):
@@ -141,7 +118,7 @@ def test_power_off_ends_everything_at_once_and_nothing_is_said(tmp_path: Path) -
             await made.power_on("b")
             assert output(made, "b", "cat /proc/sys/kernel/random/boot_id") != boot
             program(made, "b", tmp_path, sys.executable, "-c", ECHO)
-            await echoed(port)
+            await wait_for_echo(port)
 
     asyncio.run(life())
 
@@ -150,13 +127,13 @@ def test_killing_the_first_process_by_hand_is_a_power_cut_too(tmp_path: Path) ->
     async def life() -> None:
         async with machines(tmp_path) as (made, port):
             server = program(made, "b", tmp_path, sys.executable, "-c", ECHO)
-            await echoed(port)
+            await wait_for_echo(port)
             os.kill(made.pid("b"), signal.SIGKILL)
             assert await server.wait_async(DEADLINE_S) == -signal.SIGKILL
-            await until(lambda: not made.running("b"), "it still runs")
+            await wait_until_async(lambda: not made.running("b"))
             await made.power_on("b")
             program(made, "b", tmp_path, sys.executable, "-c", ECHO)
-            await echoed(port)
+            await wait_for_echo(port)
 
     asyncio.run(life())
 
@@ -167,7 +144,7 @@ def test_a_frozen_host_does_nothing_and_goes_on(tmp_path: Path) -> None:
     async def life() -> None:
         async with machines(tmp_path) as (made, _):
             log = program(made, "a", tmp_path, sys.executable, "-c", count).log_path
-            await until(lambda: log.exists() and log.stat().st_size > 10, "nothing is counted")
+            await wait_until_async(lambda: log.exists() and log.stat().st_size > 10)
 
             proof = await made.freeze("a")
 
@@ -178,7 +155,7 @@ def test_a_frozen_host_does_nothing_and_goes_on(tmp_path: Path) -> None:
             assert log.stat().st_size == before
             assert made.states("a").landed
             made.thaw("a")
-            await until(lambda: log.stat().st_size > before, "it does not go on")
+            await wait_until_async(lambda: log.stat().st_size > before)
             assert not made.states("a").landed
 
             await made.freeze("a")
@@ -193,16 +170,16 @@ def test_a_program_gets_signals_and_its_status_comes_back(tmp_path: Path) -> Non
             polite = program(
                 made, "a", tmp_path, "sh", "-c", "trap 'exit 7' TERM; echo on; while :; do sleep 0.01; done"
             )
-            await until(lambda: "on" in polite.log_path.read_text(), "it does not start")
+            await wait_until_async(lambda: "on" in polite.log_path.read_text())
             assert await polite.stop_async() == 7
             assert await program(made, "a", tmp_path, "sh", "-c", "kill -KILL $$").wait_async(DEADLINE_S) == -9
             assert await program(made, "a", tmp_path, "no-such-program").wait_async(DEADLINE_S) == 127
 
             namespace = pid_namespace(made.pid("a"))
             killed = program(made, "a", tmp_path, "sleep", "1000")
-            await until(lambda: len(processes_of(namespace)) == 2, "it does not start")
+            await wait_until_async(lambda: len(processes_of(namespace)) == 2)
             killed.kill()
-            await until(lambda: processes_of(namespace) == [made.pid("a")], "the program outlives its stand-in")
+            await wait_until_async(lambda: processes_of(namespace) == [made.pid("a")])
 
     asyncio.run(life())
 
@@ -211,7 +188,7 @@ def test_a_service_on_the_host_s_own_address_is_reached_from_outside(tmp_path: P
     async def life() -> None:
         async with machines(tmp_path) as (made, port):
             program(made, "b", tmp_path, sys.executable, "-c", ECHO.replace("0.0.0.0", made.address("b")))
-            await echoed(port)
+            await wait_for_echo(port)
 
     asyncio.run(life())
 
@@ -221,7 +198,7 @@ def test_orphans_are_reaped(tmp_path: Path) -> None:
         async with machines(tmp_path) as (made, _):
             output(made, "a", "(sleep 0.05 & sleep 0.06 &) >/dev/null 2>&1")
             namespace = pid_namespace(made.pid("a"))
-            await until(lambda: processes_of(namespace) == [made.pid("a")], "an orphan is not reaped")
+            await wait_until_async(lambda: processes_of(namespace) == [made.pid("a")])
 
     asyncio.run(life())
 
@@ -281,10 +258,7 @@ def test_machines_end_with_the_process_that_made_them(root: bool, tmp_path: Path
     namespaces = [pid_namespace(int(pid)) for pid in pids]
     maker.send_signal(signal.SIGKILL)
     maker.communicate(timeout=DEADLINE_S)
-    deadline = time.monotonic() + DEADLINE_S
-    while any(processes_of(namespace) for namespace in namespaces):
-        assert time.monotonic() < deadline, "machines outlive who made them"
-        time.sleep(0.02)
+    wait_until(lambda: not any(map(processes_of, namespaces)), "the machines have ended")
 
 
 def test_a_port_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """Networks that can be cut: what a cut stops, in which direction, what proves it, and that nothing stays behind."""
 
 import asyncio
-import contextlib
 import os
 import random
 import signal
@@ -12,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from echo_client import wait_for_echo
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -31,7 +31,7 @@ from plasmacloud.sandbox.network import namespaces as namespaces_module
 from plasmacloud.sandbox.network.impairment import ImpairedLink, Impairment
 from plasmacloud.sandbox.network.namespaces import namespaces_problem, read_counters
 from plasmacloud.sandbox.network.proxies import ProxyNetwork
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 ECHO = """
 import socket, sys, threading
@@ -132,9 +132,7 @@ def made(mechanism: str, directory: Path) -> tuple[Network, int]:
 async def answers(log: Path, more: int) -> None:
     """Wait for so many more answers in the caller's log."""
     wanted = count(log) + more
-    async with asyncio.timeout(DEADLINE_S):
-        while count(log) < wanted:
-            await asyncio.sleep(0.01)
+    await wait_until_async(lambda: count(log) >= wanted, f"{more} more answers")
 
 
 def count(log: Path) -> int:
@@ -143,12 +141,12 @@ def count(log: Path) -> int:
 
 async def stopped_on(network: Network, *ways: DirectedLink) -> None:
     """Wait until something was stopped on one of these."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            found = await network.stopped()
-            if any(found[way].packets for way in ways):
-                return
-            await asyncio.sleep(0.02)
+
+    async def dropped() -> bool:
+        counters = await network.stopped()
+        return any(counters[way].packets for way in ways)
+
+    await wait_until_async(dropped, "a packet is dropped")
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
@@ -166,14 +164,14 @@ def test_cut_both_ways_heal_and_cut_one_way(mechanism: str, tmp_path: Path) -> N
         where = network.reach("a", "b", port)
         await network.start()
         start("b", ECHO, network.listen("b"), str(port))
-        await reached(port)
+        await wait_for_echo(port)
         said = start("a", CALLER, where[0], str(where[1]))
         await answers(said, 10)
 
         await network.cut(both("a", "b"))
         await stopped_on(network, *both("a", "b"))  # what was under way: the question or its answer
         before = count(said)
-        await reached(port)  # the port on loopback is never cut
+        await wait_for_echo(port)  # the port on loopback is never cut
         await asyncio.sleep(0.2)
         assert count(said) <= before + 1
         assert "a -> b" in (await network.proof())[1]
@@ -230,7 +228,7 @@ def test_impaired_ways_are_slow_and_can_be_cut_and_repaired(mechanism: str, tmp_
             argv = [*network.inside(name), sys.executable, "-u", "-c", text, *words]
             programs.append(ManagedProcess(name, argv, log_path=tmp_path / f"{name}.log"))
             programs[-1].start()
-            await reached(port)
+            await wait_for_echo(port)
         said = programs[-1].log_path
         await answers(said, 5)
 
@@ -261,28 +259,6 @@ def test_impaired_ways_are_slow_and_can_be_cut_and_repaired(mechanism: str, tmp_
     asyncio.run(life_and_death())
 
 
-async def reached(port: int) -> None:
-    """Wait until the service answers on loopback."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            try:
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            except OSError:
-                await asyncio.sleep(0.02)
-                continue
-            try:
-                writer.write(b"y")
-                if await reader.read(1) == b"y":
-                    return
-            except OSError:
-                pass
-            finally:
-                writer.transport.abort()
-                with contextlib.suppress(OSError):
-                    await writer.wait_closed()
-            await asyncio.sleep(0.02)
-
-
 def test_a_port_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:
     network, port = made(NAMESPACES, tmp_path)
 
@@ -310,10 +286,7 @@ def test_namespaces_end_with_the_process_that_made_them(tmp_path: Path) -> None:
     assert all(Path(f"/proc/{pid}").exists() for pid in pids)
     maker.send_signal(signal.SIGKILL)
     maker.communicate(timeout=DEADLINE_S)
-    deadline = time.monotonic() + DEADLINE_S
-    while any(alive(pid) for pid in pids):
-        assert time.monotonic() < deadline, "they outlive who made them"
-        time.sleep(0.02)
+    wait_until(lambda: not any(map(alive, pids)), "the forwarders have ended")
 
 
 def alive(pid: int) -> bool:

@@ -41,6 +41,17 @@ def require(*names):
             pytest.skip(f"{name}: {problem}")
 
 
+def processes_in(directory):
+    """Return the command lines of the processes that name a file in the directory or log into it."""
+    commands = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+            if f"{directory}/" in command or (process / "fd/2").readlink().is_relative_to(directory):
+                commands.append(command)
+    return commands
+
+
 class LabRun:
     """A `plasma lab` command and its evidence in ``out``. ``env`` is added to the environment.
 
@@ -125,14 +136,7 @@ class LabRun:
         return again
 
     def processes(self):
-        """Return the command lines of the processes that name the evidence directory or log into it."""
-        commands = []
-        for process in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError):
-                command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-                if f"{self.out}/" in command or (process / "fd/2").readlink().is_relative_to(self.out):
-                    commands.append(command)
-        return commands
+        return processes_in(self.out)
 
     def explain(self):
         """Return the command, its output, the checks that did not pass, and the end of each server's log."""

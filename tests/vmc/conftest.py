@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from running_plane import Plasma, RunningPlane
+from scripted_plane import LEASE_S
 
 from plasmacloud.base.logging import kept_events
 from support.cli import Cli
@@ -20,14 +21,14 @@ def vm_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 @pytest.fixture(params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
 def any_store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    """A test runs with each of them."""
-    with request.param(tmp_path, 3) as store:
+    """Run the test on both kinds of store."""
+    with request.param(tmp_path) as store:
         yield store
 
 
 @contextlib.contextmanager
-def _plane(store: Store, *, alike: bool) -> Iterator[RunningPlane]:
-    running = RunningPlane(store.endpoints, alike=alike)
+def _plane(store: Store, *, alike: bool, lease_s: int = LEASE_S) -> Iterator[RunningPlane]:
+    running = RunningPlane(store.endpoints, alike=alike, lease_s=lease_s)
     with kept_events():  # a command's output is read in this process, too
         running.start()
         try:
@@ -37,9 +38,15 @@ def _plane(store: Store, *, alike: bool) -> Iterator[RunningPlane]:
 
 
 @pytest.fixture
-def plane(vm_store: Store) -> Iterator[RunningPlane]:
+def lease_s() -> int:
+    """The lease of the hosts in `plane`. Tests of its renewal or expiry override it with ``parametrize``."""
+    return LEASE_S
+
+
+@pytest.fixture
+def plane(vm_store: Store, lease_s: int) -> Iterator[RunningPlane]:
     """Three hosts, a pool, and two controllers of which one leads."""
-    with _plane(vm_store, alike=False) as running:
+    with _plane(vm_store, alike=False, lease_s=lease_s) as running:
         yield running
 
 

@@ -26,11 +26,12 @@ from plasmacloud.vmc.model.records import (
     encode_record,
 )
 from plasmacloud.vmc.service.vms import PREFIXES, read_inventory
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 POOL_ADDRESS = "127.0.0.1:10809"
 FEATURES: tuple[str, ...] = ()
-LEASE_S = 2
+LEASE_S = 120
+"""This lease never expires by accident. `ScriptedPlane.power_off` revokes it, but lets a shorter one expire."""
 
 
 class ScriptedPlane:
@@ -44,6 +45,7 @@ class ScriptedPlane:
         self.lives: dict[str, int] = {}
         self.obstinate: set[str] = set()  # VMs whose guests take long to shut down
         self._hosts: dict[str, asyncio.Task[None]] = {}
+        self._leases: dict[str, int] = {}
         self._pool: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -72,17 +74,21 @@ class ScriptedPlane:
             await ready.wait()
 
     async def power_off(self, name: str) -> None:
-        """It renews nothing and says nothing any more."""
+        """Stop the host, which then loses its lease."""
         task = self._hosts.pop(name)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+        if self.lease_s == LEASE_S:
+            await self.client.lease_revoke(self._leases[name])
 
-    async def until(self, condition: Callable[[Inventory], bool], timeout_s: float = 30.0) -> Inventory:
-        """Wait for it."""
-        async with asyncio.timeout(timeout_s):
-            while not condition(inventory := await read_inventory(self.client)):
-                await asyncio.sleep(0.02)
-        return inventory
+    async def until(self, condition: Callable[[Inventory], bool]) -> Inventory:
+        """Wait until the inventory meets the condition, and return it."""
+
+        async def matching_inventory() -> Inventory | None:
+            inventory = await read_inventory(self.client)
+            return inventory if condition(inventory) else None
+
+        return await wait_until_async(matching_inventory)
 
     async def _follow(self, serve: Callable[[Vm, KeyValue], Txn | None]) -> None:
         """Look at every VM after each change."""
@@ -119,6 +125,7 @@ class ScriptedPlane:
 
     async def _host(self, name: str, life: str, ready: asyncio.Event) -> None:
         granted = await self.client.lease_grant(self.lease_s)
+        self._leases[name] = granted.id
         qemu = "7.2" if self.alike else f"7.{int(name[1:]) + 1}"
         record = HostRecord(
             name=name,
@@ -137,7 +144,7 @@ class ScriptedPlane:
 
         async def renew() -> None:
             while True:
-                await asyncio.sleep(self.lease_s / 6)
+                await asyncio.sleep(min(self.lease_s / 6, 2))
                 await self.client.lease_keep_alive(granted.id)
 
         def serve(vm: Vm, key: KeyValue) -> Txn | None:

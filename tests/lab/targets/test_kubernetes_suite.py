@@ -1,18 +1,14 @@
 """The Kubernetes suite: its checks find what they claim, and a real API server runs on ChainFire."""
 
-import json
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from plasmacloud.lab.targets.kubernetes import checks
 from plasmacloud.lab.targets.kubernetes.observations import CacheReads, Compacted, Listed, Streamed, Watched
-from plasmacloud.lab.targets.kubernetes.scenarios import KubernetesSuite
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.history import Op, Outcome
-from support.cli import PLASMA
-from support.wait import DEADLINE_S
+from support.lab import lab_timeout, require, run_lab
 
 HISTORY = [Op(1, 0, seq, "apiserver", key, "", 0, 1, Outcome.OK, seq) for seq, key in enumerate("ab", 1)]
 A, B = Watched("ADDED", "a", 1), Watched("ADDED", "b", 2)
@@ -37,18 +33,12 @@ def test_each_check_passes_only_on_evidence_in_its_favor() -> None:
 
 @pytest.mark.slow
 @pytest.mark.extended
-@pytest.mark.timeout(600)
-def test_an_api_server_survives_leader_kills_and_understands_every_response(tmp_path: Path) -> None:
-    if problem := KubernetesSuite().missing():
-        pytest.skip(problem)
-    limits = [f"--threshold=kubernetes.{name}=60000" for name in KubernetesSuite.thresholds]  # the machine may be busy
-    lab, out = [*PLASMA, "lab"], tmp_path / "evidence"
-    command = [*lab, "run", "kubernetes", "--trials", "2", "--out", str(out), *limits]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    (result,) = json.loads((out / "report.json").read_text())["results"]
-    assert {check["verdict"] for check in result["checks"]} == {"PASS"}
-    log = (out / "kubernetes/logs/apiserver.log").read_text()
+@lab_timeout
+@pytest.mark.parametrize("trials", [1, pytest.param(2, marks=pytest.mark.release("third-party"))])
+def test_an_api_server_survives_leader_kills_and_understands_every_response(trials: int, tmp_path: Path) -> None:
+    require("kubernetes")
+    run = run_lab(tmp_path / "evidence", "kubernetes", "--trials", trials)
+    assert set(run.verdicts().values()) == {"PASS"}
+    log = (run.out / "kubernetes/logs/apiserver.log").read_text()
     assert not [text for text in ("wireType", "Unimplemented", "RequestWatchProgress") if text in log]
-    again = subprocess.run([*lab, "report", str(out)], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert "re-evaluating it gives the same report" in again.stdout, again.stdout
+    run.reevaluate()

@@ -19,7 +19,7 @@ from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, decode_record
-from support.wait import wait_until
+from support.wait import wait_until, wait_until_async
 
 GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
 ARRIVAL = MigrationTarget(uuid="u", generation=2, host="h2", address="127.0.0.1:1")
@@ -91,31 +91,25 @@ def departures(store: Store, path: Path) -> OutgoingMigrations:
     )
 
 
-async def until(condition: Any, within_s: float = 10) -> None:
-    async with asyncio.timeout(within_s):
-        while not condition():
-            await asyncio.sleep(0.001)
-
-
 def test_a_copy_is_broken_off_once_however_often_the_agent_looks(tmp_path: Path) -> None:
     async def main() -> None:
         monitor, store = Monitor(), Store()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             copies = departures(store, tmp_path / "ctl")
             copies.begin(GUEST, ARRIVAL, None, tasks)
-            await until(lambda: "migrate" in monitor.commands)
+            await wait_until_async(lambda: "migrate" in monitor.commands)
             given_up = msgspec.structs.replace(MIGRATING, phase=Phase.RUNNING, next_host="")
             copies.check("web", given_up)
-            await until(lambda: "migrate_cancel" in monitor.commands)
+            await wait_until_async(lambda: "migrate_cancel" in monitor.commands)
             for _ in range(3):  # other VMs have news meanwhile
                 copies.check("web", given_up)
                 await asyncio.sleep(0)
             assert copies.has("web"), "QEMU has not broken it off yet"
             assert monitor.clients == 1
             monitor.may_cancel.set()
-            await until(lambda: monitor.clients == 0)
+            await wait_until_async(lambda: monitor.clients == 0)
             copies.check("web", given_up)
-            await until(lambda: copies.check("web", given_up) or not copies.has("web"))
+            await wait_until_async(lambda: copies.check("web", given_up) or not copies.has("web"))
 
     asyncio.run(main())
 
@@ -126,7 +120,7 @@ def test_a_guest_whose_disk_fails_is_not_copied_any_further(tmp_path: Path) -> N
         monitor.may_cancel.set()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, None, tasks)
-            await until(lambda: store.said and store.said[-1].problem and not monitor.clients)
+            await wait_until_async(lambda: store.said and store.said[-1].problem and not monitor.clients)
         assert (store.said[-1].problem, store.said[-1].complete) == ("the VM's disk could not be reached", False)
 
     asyncio.run(main())
@@ -149,7 +143,7 @@ def test_a_host_without_a_certificate_is_told_by_name_what_it_lacks(tmp_path: Pa
         over_tls = msgspec.structs.replace(ARRIVAL, tls=True)
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             departures(store, tmp_path / "ctl").begin(GUEST, over_tls, None, tasks)
-            await until(lambda: store.said and store.said[-1].problem and not monitor.clients)
+            await wait_until_async(lambda: store.said and store.said[-1].problem and not monitor.clients)
         assert store.said[-1].problem.startswith("h1 has no certificate, but the peer requires TLS")
         assert "migrate" not in monitor.commands
 
@@ -164,7 +158,7 @@ def test_a_store_that_does_not_answer_is_mentioned_once(tmp_path: Path) -> None:
         monitor.may_cancel.set()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, before, tasks)
-            await until(lambda: store.said and not monitor.clients)
+            await wait_until_async(lambda: store.said and not monitor.clients)
         assert [said.problem for said in store.said] == ["the agent was restarted during the migration"]
 
     with kept_events() as events:
@@ -206,7 +200,9 @@ def test_a_guest_that_writes_faster_than_the_network_is_throttled(
         async with asyncio.TaskGroup() as tasks:
             source = departures(store, Path("source"))
             source.begin(GUEST, msgspec.structs.replace(ARRIVAL, address=address), None, tasks)
-            await until(lambda: any(each.throttle_percent or each.problem or each.complete for each in store.said), 50)
+            await wait_until_async(
+                lambda: any(each.throttle_percent or each.problem or each.complete for each in store.said)
+            )
             assert store.said[-1].throttle_percent >= 30, store.said
             source.check("web", None)
         async with connect("source") as monitor:

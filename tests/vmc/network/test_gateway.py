@@ -14,7 +14,7 @@ from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
 from plasmacloud.vmc.network.gateway import GatewayConfig
 from plasmacloud.vmc.network.switch import Switch
 from support.cli import PLASMA
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 ADDRESS = "10.0.0.7"
 
@@ -56,19 +56,16 @@ def test_a_port_of_a_guest_is_reached_from_its_host(
         ManagedProcess("gateway", [*gateway, config], log_path=tmp_path / "gateway.log"),
     ]
 
+    async def fetch_page() -> bytes:
+        problem, response = await ask(80)
+        return b"" if problem else response
+
     async def test() -> None:
         switch = Switch("h1")
         switch.apply(SwitchSpec(guests=(NicLink("g1", "lan"), NicLink("gw", "lan", gateway=True))))
         async with asyncio.timeout(DEADLINE_S):
-            while True:
-                try:
-                    problem, found = await ask(80)
-                except OSError:  # it is about to start
-                    problem = "no gateway"
-                if not problem:
-                    break
-                await asyncio.sleep(0.05)
-            assert found.endswith((tmp_path / "page").read_bytes())
+            page = await wait_until_async(fetch_page, tolerate=OSError)
+            assert page.endswith((tmp_path / "page").read_bytes())
             assert await ask(81) == ("Connection refused", b"")
         switch.apply(SwitchSpec())
 

@@ -14,7 +14,7 @@ from plasmacloud.vmc.network import guest_port
 from plasmacloud.vmc.network.control_protocol import NicLink, PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.tunnel import WAITING_BYTES as TUNNEL_BYTES
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 EVERYBODY = b"\xff" * 6
 _ROOM = guest_port.WAITING_BYTES // 1500  # frames
@@ -85,12 +85,6 @@ def guest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeGuest
         yield MakeGuest(sockets)
 
 
-async def eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 def test_guests_of_one_host_reach_each_other_in_their_network_only(guest: MakeGuest) -> None:
     async def test() -> None:
         one, two, other = guest(1), guest(2), guest(3, "dmz")
@@ -118,7 +112,7 @@ def test_hosts_reach_each_other_as_long_as_their_agents_say_so(guest: MakeGuest)
             await one.hears(b"to you", lambda: two.send(one.address, b"to you"))
 
             second.apply(SwitchSpec(guests=(two.cable,)))
-            await eventually(lambda: not first.connected)
+            await wait_until_async(lambda: not first.connected)
             two.heard()
             for _ in range(5):
                 one.send(EVERYBODY, b"to a host without a lease")
@@ -176,9 +170,9 @@ def test_a_switch_that_speaks_tls_only_takes_hosts_with_certificates(
             for switch, guests in ((none, ()), (client, ()), (second, (two.cable,)), (third, (three.cable,))):
                 switch.apply(SwitchSpec(guests=guests, hosts=hosts))
             await three.hears(b"hello", lambda: two.send(EVERYBODY, b"hello"))
-            await eventually(refused)
+            await wait_until_async(refused)
             assert third.connected == ("h2",)
-            await eventually(lambda: second.connected == ("h0", "h1", "h3"))
+            await wait_until_async(lambda: second.connected == ("h0", "h1", "h3"))
             for switch in (none, client):
                 switch.apply(SwitchSpec())
 
@@ -202,7 +196,7 @@ def test_a_guest_that_reads_late_finds_what_there_was_room_for(guest: MakeGuest)
             found.extend(int.from_bytes(said[:2]) for said in two.heard())
             return len(found) > _ROOM
 
-        await eventually(read)
+        await wait_until_async(read)
         assert found[:_ROOM] == list(range(_ROOM)), "the first ones, in their order"
         assert len(found) < sent, "and not all"
         switch.apply(SwitchSpec())

@@ -79,6 +79,7 @@ def test_a_host_with_a_long_lease_that_has_just_renewed_it_may_be_alive(plane: R
     assert "h3 may be alive: it has a lease of 60 s" in unclear.stderr
 
 
+@pytest.mark.parametrize("lease_s", [5])
 def test_on_the_command_line(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1")
     refused = plasma("host", "confirm-dead", "h1", "--reason", "no power")

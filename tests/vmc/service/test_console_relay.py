@@ -23,7 +23,7 @@ from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import HostRecord, Owner, Phase, VmSpec, encode_record
 from support.store import Store
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 
@@ -115,8 +115,7 @@ def test_a_viewer_types_after_another_has_left_and_resumes_after_a_move(vm_store
                 assert await first.recv() == f"{CONSOLE}?last=9&run=0&once=0".encode()
                 async with relay.open(f"{CONSOLE}?host=h1&from=7") as second:
                     assert await second.recv() == f"{CONSOLE}?from=7&once=0".encode()
-                while len(relay.viewers) > 1:
-                    await asyncio.sleep(0.01)
+                await wait_until_async(lambda: len(relay.viewers) <= 1, "the second viewer has left")
                 await first.send(b"\x1b\xff")
                 assert await first.recv() == b"\x1b\xff"
                 await relay.place("h2")  # The old host stays silent, as one without power does.

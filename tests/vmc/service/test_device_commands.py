@@ -8,16 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
+from curl_api import Api
 from running_plane import Plasma, RunningPlane
-from test_vm_api import Api, api, needs_curl
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import files_of, stored_seed
 from plasmacloud.vmc.model.records import DiskServer, VmSpec, encode_record
 from plasmacloud.vmc.service.vms import read_inventory
-
-__all__ = ["api", "needs_curl"]
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER ann@example"
 

@@ -3,7 +3,6 @@
 import json
 import signal
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,9 @@ import pytest
 from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.process import launch
 from support.cli import PLASMA
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until
 
 
 def hosts(plasma: Plasma) -> dict[str, tuple[str, list[str]]]:
@@ -36,10 +36,10 @@ def test_a_host_is_emptied_and_taken_back(plane: RunningPlane, plasma: Plasma) -
     assert drained.exit_code == ExitCode.OK, drained.output
     assert [line.split() for line in drained.stdout.splitlines()[1:3]] == [["a", "h2"], ["d", "h3"]]
     assert drained.stdout.splitlines()[-1].startswith("h1 is drained after ")
-    said = [line.split(maxsplit=1)[1] for line in drained.stderr.splitlines()]
-    assert said[0] == "h1  draining; VMs to move: a, d"
-    assert said[1] == "a  is shutting down on h1 to restart on h2"
-    assert said[-1] == "d  runs on h3"
+    output = [line.split(maxsplit=1)[1] for line in drained.stderr.splitlines()]
+    assert output[0] == "h1  draining; VMs to move: a, d"
+    assert output[1] == "a  is shutting down on h1 to restart on h2"
+    assert output[-1] == "d  runs on h3"
     assert hosts(plasma) == {"h1": ("drained", []), "h2": ("ready", ["a", "b"]), "h3": ("ready", ["c", "d"])}
 
     assert plasma("host", "undrain", "h1").stdout == "h1 accepts VMs again\n"
@@ -142,8 +142,8 @@ def test_a_lost_host_whose_vms_have_no_room_is_part_of_the_answer(plane: Running
     plane.do(lambda plane: plane.power_off("h3"))
     plane.do(lambda plane: plane.until(lambda now: now.hosts["h3"].lease is None))
     lost = plasma("host", "what-if", "h3")
-    said = "h3 is lost, and its VMs can run elsewhere: no, 1 VM of h3 would not fit on another host"
-    assert (lost.exit_code, lost.stdout.splitlines()[-1]) == (ExitCode.FAILED, said)
+    output = "h3 is lost, and its VMs can run elsewhere: no, 1 VM of h3 would not fit on another host"
+    assert (lost.exit_code, lost.stdout.splitlines()[-1]) == (ExitCode.FAILED, output)
     assert "1 VM of h3 would not fit on another host" in plasma("host", "what-if").stdout
 
 
@@ -154,17 +154,14 @@ def test_a_host_that_does_not_exist(plane: RunningPlane, plasma: Plasma, command
     assert "there is no host 'h11'\nhint: did you mean 'h1'?" in result.stderr
 
 
-def while_draining(said: Path, act: Callable[[subprocess.Popen[bytes]], object]) -> tuple[int, list[str]]:
+def while_draining(output: Path, act: Callable[[subprocess.Popen[bytes]], object]) -> tuple[int, list[str]]:
     """Do something while the command waits for the VM a; its exit code, and what it said."""
     argv = [*PLASMA, "host", "drain", "h1"]
-    with said.open("wb") as file, subprocess.Popen(argv, stderr=file, start_new_session=True) as draining:
+    with output.open("wb") as file, launch(argv, stderr=file, start_new_session=True) as draining:
         try:
-            deadline_s = time.monotonic() + 30
-            while b"VMs to move: a" not in said.read_bytes():
-                assert time.monotonic() < deadline_s
-                time.sleep(0.02)
+            wait_until(lambda: "VMs to move: a" in output.read_text(), "the drain begins", explain=output.read_text)
             act(draining)
-            return draining.wait(DEADLINE_S), said.read_text().strip().splitlines()
+            return draining.wait(DEADLINE_S), output.read_text().strip().splitlines()
         finally:
             draining.kill()
 
@@ -176,11 +173,11 @@ def test_a_drain_goes_on_when_its_command_does_not(plane: RunningPlane, plasma: 
     assert late.exit_code == ExitCode.FAILED
     assert "h1 is not empty after 300.0ms: a not moved yet" in late.stderr
 
-    code, said = while_draining(tmp_path / "interrupted", lambda draining: draining.send_signal(signal.SIGINT))
+    code, output = while_draining(tmp_path / "interrupted", lambda draining: draining.send_signal(signal.SIGINT))
     assert code == ExitCode.INTERRUPTED
-    assert said[-1].startswith("the drain of h1 continues")
-    code, said = while_draining(tmp_path / "undrained", lambda _: plasma("host", "undrain", "h1"))
-    assert (code, said[-1]) == (ExitCode.FAILED, "error: the drain of h1 was cancelled by another request")
+    assert output[-1].startswith("the drain of h1 continues")
+    code, output = while_draining(tmp_path / "undrained", lambda _: plasma("host", "undrain", "h1"))
+    assert (code, output[-1]) == (ExitCode.FAILED, "error: the drain of h1 was cancelled by another request")
 
     plane.plane.obstinate.clear()
     assert plasma("host", "drain", "h1", "--reason", "new disks", "--wait", "0").stdout == "h1: drain requested\n"

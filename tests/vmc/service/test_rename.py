@@ -5,7 +5,7 @@ from typing import cast
 import msgspec
 import pytest
 from msgspec.structs import replace
-from test_vms import Unlucky, on, spec_of
+from unreliable_client import UnreliableClient, spec_of, with_client
 
 from plasmacloud.client import Client
 from plasmacloud.common.network_model import records as network_records
@@ -31,7 +31,7 @@ def empty(vm_store):
         for prefix in ("/plasmacloud/vmc/", network_records.PREFIX):
             await client.delete(prefix, prefix=True)
 
-    on(vm_store, clean)
+    with_client(vm_store, clean)
 
 
 async def stopped_vm(client):
@@ -55,7 +55,7 @@ def test_every_record_and_reference_follows_the_name(vm_store, lost_answers):
         await vms.launch(client, "ticker", "proxy", after=["web"])
         groups = Topology(group={"locked": SecurityGroup(members=("web",))})
         await client.put(network_records.TOPOLOGY, msgspec.json.encode(groups))
-        renamed = await rename(cast(Client, Unlucky(client, lost_answers=lost_answers)), "web", "shop")
+        renamed = await rename(cast(Client, UnreliableClient(client, lost_answers=lost_answers)), "web", "shop")
 
         assert renamed == await spec_of(client, "shop") == replace(before, name="shop", original_name="web")
         assert not [kv.key for kv in await client.get("/plasmacloud/", prefix=True) if b"web" in kv.key.split(b"/")]
@@ -73,7 +73,7 @@ def test_every_record_and_reference_follows_the_name(vm_store, lost_answers):
         assert clone.disk.startswith("copy-")
         assert await rename(client, "store", "web") == before
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_a_refused_rename_changes_nothing(vm_store):
@@ -100,16 +100,16 @@ def test_a_refused_rename_changes_nothing(vm_store):
         await client.delete(records.SERVERS + "default/s1")
         await refused("web", "other", "offline")
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_a_concurrent_start_wins(vm_store):
     async def work(client):
         await stopped_vm(client)
-        unlucky = Unlucky(client)
+        unlucky = UnreliableClient(client)
         unlucky.before_write = lambda: vms.start(client, "web")
         with pytest.raises(vms.VmRuns):
             await rename(cast(Client, unlucky), "web", "shop")
         assert list((await vms.read_inventory(client)).vms) == ["web"]
 
-    on(vm_store, work)
+    with_client(vm_store, work)

@@ -1,77 +1,24 @@
 """The HTTP API of VMs and hosts, as curl sees it."""
 
 import json
-import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
+from curl_api import Api, Response
 from prometheus_client.parser import text_string_to_metric_families
 from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.pki import init_authority, issue
-from plasmacloud.base.process import ManagedProcess, free_ports
-from support.cli import PLASMA
 from support.store import Etcd, Store
 from support.wait import DEADLINE_S
 
 PROBES = ("/livez", "/readyz")
 LARGE = {"image": "ticker", "cloud_init": {"user_data": "#" * 70_000}}
-
-
-class Said(NamedTuple):
-    """Status code, and the decoded body; None: there is none."""
-
-    status: int
-    body: Any
-
-
-class Api:
-    """`plasma vm serve` as a process, and curl."""
-
-    def __init__(self, store: Store, directory: Path, *flags: str, scheme: str = "http") -> None:
-        (port,) = free_ports(1)
-        self.url = f"{scheme}://127.0.0.1:{port}"
-        argv = [*PLASMA, "vm", "serve", "--listen", f"127.0.0.1:{port}"]
-        argv += ["--endpoints", store.address, *flags]
-        self.process = ManagedProcess("api", argv, log_path=directory / "api.log")
-
-    def start(self) -> None:
-        self.process.start()
-        deadline_s = time.monotonic() + 60
-        while "serving" not in self.process.log_path.read_text():
-            assert self.process.running, self.process.log_path.read_text()
-            assert time.monotonic() < deadline_s, "it does not serve"
-            time.sleep(0.02)
-
-    def curl(self, method: str, path: str, body: object = None, *options: str) -> Said:
-        data = [] if body is None else ["--data-binary", body if isinstance(body, str) else json.dumps(body)]
-        argv = ["curl", "--silent", "--show-error", "--max-time", "60", "-X", method, *data, *options]
-        argv += ["--write-out", "\n%{http_code}", self.url + path]
-        text, _, status = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.rpartition("\n")
-        return Said(int(status), json.loads(text) if text else None)
-
-
-@pytest.fixture(autouse=True)
-def needs_curl() -> None:
-    if shutil.which("curl") is None:
-        pytest.skip("curl is not installed")
-
-
-@pytest.fixture(scope="module")
-def api(vm_store: Store, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
-    api = Api(vm_store, tmp_path_factory.mktemp("api"))
-    try:
-        api.start()
-        yield api
-    finally:
-        api.process.stop()
 
 
 def test_from_put_to_delete(plane: RunningPlane, api: Api) -> None:
@@ -91,8 +38,8 @@ def test_from_put_to_delete(plane: RunningPlane, api: Api) -> None:
 
     refused = api.curl("DELETE", "/v1/vms/web1")
     assert (refused.status, refused.body["type"]) == (409, "urn:plasma:problem:conflict")
-    assert api.curl("DELETE", "/v1/vms/web1?force=true&wait=30s") == Said(204, None)
-    assert api.curl("GET", "/v1/vms") == Said(200, [])
+    assert api.curl("DELETE", "/v1/vms/web1?force=true&wait=30s") == Response(204, None)
+    assert api.curl("GET", "/v1/vms") == Response(200, [])
 
 
 def test_orders(plane: RunningPlane, api: Api) -> None:
@@ -178,7 +125,7 @@ def test_without_the_store(tmp_path: Path) -> None:
     try:
         store.start()
         api.start()
-        assert api.curl("GET", "/v1/vms") == Said(200, [])
+        assert api.curl("GET", "/v1/vms") == Response(200, [])
         store.stop()
         for method, path in (("GET", "/v1/vms"), ("GET", "/v1/vms/a?wait=5s"), ("POST", "/v1/vms/a/start?wait=5s")):
             refused = api.curl(method, path)
@@ -214,6 +161,7 @@ def test_who_waits_when_the_server_ends_is_answered_first(plane: RunningPlane, v
         api.process.stop()
 
 
+@pytest.mark.parametrize("lease_s", [5])
 def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
     api.curl("PUT", "/v1/vms/web1?wait=30s", {"image": "ticker"})
     assert [(host["name"], host["state"], host["vms"]) for host in api.curl("GET", "/v1/hosts").body] == [
@@ -227,7 +175,7 @@ def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
     assert (outlook["may_die"], outlook["hosts"][0]["vms"][0]["to"]) == (True, "h2")
 
     drained = api.curl("POST", "/v1/hosts/h1/drain", {"reason": "new memory"})
-    assert drained == Said(200, {"drained": True, "was_drained": False})
+    assert drained == Response(200, {"drained": True, "was_drained": False})
     plane.do(lambda plane: plane.until(lambda now: (owner := now.vms["web1"].owner) is not None and owner.host == "h2"))
     assert api.curl("GET", "/v1/hosts").body[0]["drain"] == {"reason": "new memory"}
     assert api.curl("POST", "/v1/hosts/h1/drain").body["was_drained"] is True
@@ -237,7 +185,7 @@ def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
     refused = api.curl("POST", "/v1/hosts/h2/confirm-dead", word)
     assert (refused.status, refused.body["detail"]) == (409, "h2 is alive: it is still renewing its lease")
     plane.do(lambda plane: plane.power_off("h2"))
-    assert api.curl("POST", "/v1/hosts/h2/confirm-dead", word) == Said(200, word)
+    assert api.curl("POST", "/v1/hosts/h2/confirm-dead", word) == Response(200, word)
     assert api.curl("GET", "/v1/hosts").body[1]["death"] == word
 
 
@@ -274,7 +222,7 @@ def test_who_may_change_something_and_read_cloud_init(plane: RunningPlane, guard
     assert guarded.curl("GET", "/v1/vms/web1", None, *trusting).body == made.body
     assert guarded.curl("GET", "/v1/vms/web1/cloud-init", None, *trusting).status == 401
     for proof in (token, certificate):
-        assert guarded.curl("GET", "/v1/vms/web1/cloud-init", None, *proof) == Said(200, seed)
+        assert guarded.curl("GET", "/v1/vms/web1/cloud-init", None, *proof) == Response(200, seed)
     plane.do(lambda plane: plane.power_off("h3"))
     dead = guarded.curl("POST", "/v1/hosts/h3/confirm-dead", {"reason": "no power"}, *certificate)
     assert dead.body == {"operator": "ann", "reason": "no power"}, "the name in the certificate"

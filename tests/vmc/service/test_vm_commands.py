@@ -2,8 +2,6 @@
 
 import json
 import signal
-import subprocess
-import time
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +9,11 @@ import pytest
 from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.process import launch
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.service.vm_state import state_of
 from support.cli import PLASMA
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until
 
 
 def vm(plasma: Plasma, name: str) -> dict[str, Any]:
@@ -84,18 +83,18 @@ def test_who_is_not_protected_is_named_as_soon_as_it_is_so(plane: RunningPlane, 
     assert vm(plasma, "a")["protected"] is True
     assert "protected   yes" in plasma("vm", "show", "a").stdout
 
-    said = (
+    output = (
         "h1 must not die now: a would not fit on another host. The same applies to h2 and h3 "
         "(see `plasma host what-if`)"
     )
     for arguments in (("--no-wait",), ()):
         launched = plasma("vm", "launch", "ticker", "c", "--memory", "600MiB", *arguments)
-        assert (launched.exit_code, launched.stderr.splitlines()[-1]) == (ExitCode.OK, said)
+        assert (launched.exit_code, launched.stderr.splitlines()[-1]) == (ExitCode.OK, output)
         assert plasma("vm", "delete", "c", "--force").exit_code == ExitCode.OK
     file = tmp_path / "vms.toml"
     file.write_text('[vm.c]\nimage = "ticker"\nmemory = "300MiB"\n')
     assert plasma("vm", "apply", str(file)).stderr == ""
-    assert plasma("vm", "set", "c", "--memory", "600MiB").stderr == f"{said}\n"
+    assert plasma("vm", "set", "c", "--memory", "600MiB").stderr == f"{output}\n"
 
     why = "h2 has 424 of 1024 MiB free, 600 are needed; h3 has 424 of 1024 MiB free, 600 are needed"
     assert f"protected   no: {why}" in plasma("vm", "show", "a").stdout
@@ -163,16 +162,16 @@ def test_a_vm_that_fits_nowhere_says_what_each_host_lacks_and_runs_when_there_is
 def test_who_interrupts_a_command_hears_that_the_order_stands(
     plane: RunningPlane, plasma: Plasma, tmp_path: Path
 ) -> None:
-    said = tmp_path / "said"
+    output = tmp_path / "output"
     argv = [*PLASMA, "vm", "launch", "ticker", "big", "--memory", "5GiB"]
-    with said.open("wb") as file, subprocess.Popen(argv, stderr=file, start_new_session=True) as launching:
+    with output.open("wb") as file, launch(argv, stderr=file, start_new_session=True) as launching:
         try:
-            _until(said, "is waiting: no host has capacity")
+            wait_until(lambda: "is waiting: no host has capacity" in output.read_text(), explain=output.read_text)
         finally:
             launching.send_signal(signal.SIGINT)
             launching.wait(DEADLINE_S)
     assert launching.returncode == ExitCode.INTERRUPTED
-    assert "the request for big continues in the background; see `plasma vm show big`" in said.read_text()
+    assert "the request for big continues in the background; see `plasma vm show big`" in output.read_text()
 
 
 def test_vms_of_one_host(plane: RunningPlane, plasma: Plasma) -> None:
@@ -254,28 +253,21 @@ def test_words_of_others_do_not_reach_the_terminal_as_they_are(plane: RunningPla
 
 def test_watching_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     plasma("vm", "launch", "ticker", "web1")
-    said = tmp_path / "said"
+    output = tmp_path / "output"
     argv = [*PLASMA, "vm", "list", "--watch"]
-    with said.open("wb") as file, subprocess.Popen(argv, stdout=file, start_new_session=True) as watching:
+    with output.open("wb") as file, launch(argv, stdout=file, start_new_session=True) as watching:
         try:
-            _until(said, "web1  running")
+            wait_until(lambda: "web1  running" in output.read_text(), explain=output.read_text)
             plane.do(lambda plane: plane.power_off("h1"))
-            _until(said, "runs on h2")
+            wait_until(lambda: "runs on h2" in output.read_text(), explain=output.read_text)
         finally:
             watching.send_signal(signal.SIGINT)
             watching.wait(DEADLINE_S)
-    lines = [line.split(maxsplit=1)[1] for line in said.read_text().splitlines()[2:]]
+    lines = [line.split(maxsplit=1)[1] for line in output.read_text().splitlines()[2:]]
     assert lines[0] == "host  h1            has lost its lease"
     assert lines[1] == "vm    web1          host lost: generation 2 goes to h2"
     assert lines[-1] == "vm    web1          runs on h2"
     assert watching.returncode == ExitCode.INTERRUPTED
-
-
-def _until(file: Path, text: str, timeout_s: float = 30.0) -> None:
-    deadline_s = time.monotonic() + timeout_s
-    while text not in file.read_text():
-        assert time.monotonic() < deadline_s, f"{text!r} does not come: {file.read_text()}"
-        time.sleep(0.02)
 
 
 def test_vms_from_a_file(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
@@ -307,8 +299,8 @@ def test_changing_a_vm(plane: RunningPlane, plasma: Plasma) -> None:
     assert (now["memory_mib"], now["after"], now["spread"], now["priority"]) == (1024, ["db1"], "web", 0)
     assert "scheduling  after db1; spread group 'web'" in plasma("vm", "show", "web1").stdout
     assert vm(plasma, "db1")["after"] == []
-    said = json.loads(plasma("vm", "set", "web1", "--no-after", "--priority", "7", "-o", "json").stdout)
-    assert (said["after"], said["priority"], said["spread"]) == ([], 7, "web")
+    output = json.loads(plasma("vm", "set", "web1", "--no-after", "--priority", "7", "-o", "json").stdout)
+    assert (output["after"], output["priority"], output["spread"]) == ([], 7, "web")
 
     assert plasma("vm", "set", "web1").exit_code == ExitCode.USAGE
     refused = plasma("vm", "set", "web1", "--after", "db2")

@@ -1,56 +1,17 @@
 """Orders about VMs when answers are lost and others change the same VM. What users see of them: `test_vm_commands`."""
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, cast
+from collections.abc import Iterator
+from typing import cast
 
 import msgspec
 import pytest
+from unreliable_client import UnreliableClient, spec_of, with_client
 
-from plasmacloud.client import Client, OutcomeUnknown, Txn, TxnResult, Unavailable
+from plasmacloud.client import Client, OutcomeUnknown
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Owner, Phase, PoolRecord, VmSpec, encode_record
+from plasmacloud.vmc.model.records import Owner, Phase, PoolRecord, encode_record
 from plasmacloud.vmc.service import vms
 from support.store import Store
-from support.wait import DEADLINE_S
-
-
-class Unlucky:
-    """A client between whose reading and writing something happens, and who does not hear some answers to writes."""
-
-    def __init__(self, client: Client, *, lost_answers: int = 0, then_away: bool = False) -> None:
-        self._client = client
-        self._lost_answers = lost_answers
-        self._then_away = then_away
-        self.away = False
-        self.before_write: Callable[[], Awaitable[Any]] | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._client, name)
-
-    async def txn(self, txn: Txn) -> TxnResult:
-        if self.away:
-            raise Unavailable("there is no leader")
-        if txn.read_only:
-            return await self._client.txn(txn)
-        if self.before_write is not None:
-            happens, self.before_write = self.before_write, None
-            await happens()
-        result = await self._client.txn(txn)
-        if self._lost_answers:
-            self._lost_answers -= 1
-            self.away = self._then_away
-            raise OutcomeUnknown("the connection broke before the answer came")
-        return result
-
-
-def on(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with Client(store.endpoints, timeout=DEADLINE_S) as client:
-            await client.put(records.POOLS + "default", encode_record(PoolRecord(name="default", address="a:1")))
-            await work(client)
-
-    asyncio.run(main())
 
 
 @pytest.fixture(autouse=True)
@@ -60,20 +21,14 @@ def empty(vm_store: Store) -> Iterator[None]:
     async def clean(client: Client) -> None:
         await client.delete(records.PREFIX, prefix=True)
 
-    on(vm_store, clean)
-
-
-async def spec_of(client: Client, name: str) -> VmSpec:
-    spec = (await vms.read_inventory(client)).vms[name].spec
-    assert spec is not None
-    return spec
+    with_client(vm_store, clean)
 
 
 @pytest.mark.parametrize("lost_answers", [0, 1])
 def test_each_order_succeeds_although_an_answer_is_lost(vm_store: Store, lost_answers: int) -> None:
     async def work(client: Client) -> None:
         def unlucky() -> Client:
-            return cast(Client, Unlucky(client, lost_answers=lost_answers))
+            return cast(Client, UnreliableClient(client, lost_answers=lost_answers))
 
         launched = await vms.launch(unlucky(), "ticker", "web")
         assert await spec_of(client, "web") == launched
@@ -83,41 +38,41 @@ def test_each_order_succeeds_although_an_answer_is_lost(vm_store: Store, lost_an
         assert (await vms.delete(unlucky(), "web")).deleted
         assert (await spec_of(client, "web")).deleted
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_an_order_whose_outcome_stays_unknown_says_so(vm_store: Store) -> None:
     async def work(client: Client) -> None:
         with pytest.raises(OutcomeUnknown):
-            await vms.launch(cast(Client, Unlucky(client, lost_answers=9)), "ticker", "web")
+            await vms.launch(cast(Client, UnreliableClient(client, lost_answers=9)), "ticker", "web")
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_nobody_is_told_that_an_order_was_not_executed_because_the_second_attempt_was_not(vm_store: Store) -> None:
     async def work(client: Client) -> None:
         def unlucky() -> Client:
-            return cast(Client, Unlucky(client, lost_answers=1, then_away=True))
+            return cast(Client, UnreliableClient(client, lost_answers=1, then_away=True))
 
         with pytest.raises(OutcomeUnknown):
             await vms.launch(unlucky(), "ticker", "web")
         with pytest.raises(OutcomeUnknown):
             await vms.stop(unlucky(), "web")
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_two_who_change_a_vm_at_once_do_not_lose_each_others_words(vm_store: Store) -> None:
     async def work(client: Client) -> None:
         spec = await vms.launch(client, "ticker", "web")
-        unlucky = Unlucky(client)
+        unlucky = UnreliableClient(client)
         larger = msgspec.structs.replace(spec, memory_mib=512)
         unlucky.before_write = lambda: client.put(records.VMS + "web", encode_record(larger))
         await vms.stop(cast(Client, unlucky), "web")
         now = await spec_of(client, "web")
         assert (now.memory_mib, now.running) == (512, False)
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_a_vm_that_is_started_while_it_is_being_deleted_is_not_deleted(vm_store: Store) -> None:
@@ -129,13 +84,13 @@ def test_a_vm_that_is_started_while_it_is_being_deleted_is_not_deleted(vm_store:
             await vms.start(client, "web")
             await client.put(records.OWNERS + "web", encode_record(runs))
 
-        unlucky = Unlucky(client)
+        unlucky = UnreliableClient(client)
         unlucky.before_write = somebody_starts_it
         with pytest.raises(vms.VmRuns):
             await vms.delete(cast(Client, unlucky), "web")
         assert not (await spec_of(client, "web")).deleted
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 @pytest.mark.parametrize("phase", [Phase.STARTING, Phase.RUNNING, Phase.MIGRATING, Phase.FENCING, Phase.STOPPING])
@@ -148,7 +103,7 @@ def test_the_disk_of_a_vm_that_runs_is_deleted_only_by_force_also_while_it_moves
             await vms.delete(client, "web")
         assert (await vms.delete(client, "web", force=True)).deleted
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_a_name_is_free_again_when_all_records_of_the_old_vm_are_gone(vm_store: Store) -> None:
@@ -168,7 +123,7 @@ def test_a_name_is_free_again_when_all_records_of_the_old_vm_are_gone(vm_store: 
         await client.delete(records.OWNERS + "web")
         await vms.launch(client, "ticker", "web")
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a-", "A", "a b", "a/b", "a.b", "ü", "a" * 41, "a\n"])
@@ -206,7 +161,7 @@ def test_a_new_vm_gets_the_newest_hardware_that_all_live_hosts_support_and_keeps
         with pytest.raises(vms.VmError, match="there is no hardware version 99"):
             await vms.launch(client, "ticker", "future", hardware=99)
 
-    on(vm_store, work)
+    with_client(vm_store, work)
 
 
 def test_a_launch_heeds_what_the_pool_knows_about_the_image(vm_store: Store) -> None:
@@ -229,4 +184,4 @@ def test_a_launch_heeds_what_the_pool_knows_about_the_image(vm_store: Store) -> 
         assert (await vms.launch(client, "debian", "c")).memory_mib == 1024
         assert (await vms.launch(client, "debian", "d", memory_mib=256)).memory_mib == 256
 
-    on(vm_store, work)
+    with_client(vm_store, work)

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from volume_files import SIZE, opened
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import kept_events
@@ -17,7 +18,6 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
 from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.engine.link import Link, dial
 from plasmacloud.vmc.storage.engine.listener import NbdListener
 from plasmacloud.vmc.storage.engine.moment import parse_checkpoint
@@ -26,19 +26,8 @@ from plasmacloud.vmc.storage.replication.hangs import HUNG_S, LOCAL, TICK_S, Han
 from plasmacloud.vmc.storage.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.rollback import restore_volume
 
-SIZE = 5 * CHUNK_BYTES + 1536
 OPEN = SimpleNamespace(closed=False)
 WRITES = st.lists(st.tuples(st.integers(0, SIZE - 1), st.integers(1, 3 * CHUNK_BYTES), st.integers(0, 3)), max_size=5)
-
-
-def opened(directory, size=SIZE, faults=None):
-    """Return a group as a new process would have it, and its one volume."""
-    path = directory / "disk.raw"
-    if not path.exists():
-        with path.open("wb") as file:
-            file.truncate(size)
-    group = VolumeGroup(lambda fault, _: faults.append(fault))
-    return group, group.add("", path, size)
 
 
 def write(group, writes, model=None):

@@ -5,7 +5,7 @@ import os
 import stat
 
 import pytest
-from test_engine import opened
+from volume_files import opened
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.files.machine_roster import roster_file, write_roster

@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
+from ova_files import ova
 from pool_rig import Pool, serving
-from test_image_unpacking import ova
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, ExitCode

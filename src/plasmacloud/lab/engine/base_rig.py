@@ -66,7 +66,7 @@ class BaseRig:
         if timeout is None:
             timeout = self.plan.recovery_deadline_s if self.plan.untimed else _TRAFFIC_S
         target = self.workload.acknowledged + count
-        await self.workload.wait(lambda: self.workload.acknowledged >= target, timeout=timeout)
+        await self.workload.wait(lambda: self.workload.acknowledged >= target or self.hopeless(), timeout=timeout)
 
     def hopeless(self) -> bool:
         """Return whether no node is left that could serve requests."""

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from test_election_rig import HOST, Stub, failed
+from election_helpers import HOST, Stub, failed
 from val13x_handmade import plan
 
 from plasmacloud.base.process import free_ports
@@ -17,7 +17,7 @@ from plasmacloud.lab.targets.election.contended_keys import PREFIX, ContendedKey
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.linearizability import Answer
 from plasmacloud.verify.registers import Kind, RegisterOp, check_registers
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 Handler = Callable[[str, str], Awaitable[tuple[int, bytes] | None]]
 
@@ -127,9 +127,7 @@ class Counting(Recorder):
     async def until(self, condition: Callable[[list[RegisterOp]], bool]) -> None:
         """Wait until what was recorded from now on is so."""
         begin = len(self.seen)
-        async with asyncio.timeout(DEADLINE_S):
-            while not condition(self.seen[begin:]):
-                await asyncio.sleep(0.01)
+        await wait_until_async(lambda: condition(self.seen[begin:]))
 
 
 def taken(ops: list[RegisterOp], outcome: Outcome) -> bool:

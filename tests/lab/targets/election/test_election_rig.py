@@ -1,17 +1,17 @@
 """The rig's own parts: a connection that knows what a failure proves, writers that find the leader, plans of suites."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
 import pytest
+from election_helpers import HOST, Answer, Stub, failed
 from val13_handmade import plan
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.lab import planner
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
+from plasmacloud.lab.engine.etcd_connection import AttemptOutcome
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.engine.plan import DEMO, FULL, RESILIENCE, Preset
 from plasmacloud.lab.engine.ports import holder_of
@@ -23,49 +23,6 @@ from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.election.writers import FencedWrites, trial_prefix
 from plasmacloud.verify.history import Op, Outcome, broken_assumptions
 from support.wait import DEADLINE_S
-
-HOST = "127.0.0.1"
-Answer = Callable[[str, str], Awaitable[tuple[int, bytes] | None]]
-
-
-class Stub:
-    """An HTTP server that answers as it is told; None: it hangs up."""
-
-    def __init__(self, answer: Answer) -> None:
-        self._answer = answer
-        self.connections = 0
-
-    async def __aenter__(self) -> "Stub":
-        self._server = await asyncio.start_server(self._serve, HOST, 0)
-        self.port = self._server.sockets[0].getsockname()[1]
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self._server.close()
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.connections += 1
-        try:
-            while head := await reader.readuntil(b"\r\n\r\n"):
-                lines = head.decode().lower().split("\r\n")
-                length = next((int(line.split(":")[1]) for line in lines if line.startswith("content-length")), 0)
-                await reader.readexactly(length)
-                method, path, _ = head.decode().split(" ", 2)
-                answer = await self._answer(method, path)
-                if answer is None:
-                    return
-                status, body = answer
-                writer.write(f"HTTP/1.1 {status} x\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
-        except (asyncio.IncompleteReadError, ConnectionError):
-            pass
-        finally:
-            writer.close()
-
-
-async def failed(call: Awaitable[object]) -> AttemptFailed:
-    with pytest.raises(AttemptFailed) as caught:
-        await call
-    return caught.value
 
 
 def test_requests_share_one_connection() -> None:

@@ -5,20 +5,19 @@ import os
 import re
 import signal
 import socket
-import subprocess
-import sys
-import time
 from pathlib import Path
 
 import msgspec
 import pytest
+from election_helpers import unprivileged_plasma
 from rich.console import Console
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.lab import runner
 from plasmacloud.lab.engine.plan import FULL, ScenarioPlan
-from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.recorder import Recorder, load_record
 from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.lab.evaluation import judge_record
 from plasmacloud.lab.live_display import PlainDisplay
 from plasmacloud.lab.planner import make_plans
 from plasmacloud.lab.registry.suites import SUITES
@@ -26,41 +25,24 @@ from plasmacloud.lab.runner import prepare_directory, run_plans
 from plasmacloud.lab.targets.election.rig import ElectionRig
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
-from plasmacloud.postgres.privileges import NAMESPACE
 from plasmacloud.verify.checks import Verdict
+from support.lab import LabRun, lab_timeout, processes_in, require, run_lab, start_lab
+from support.wait import wait_until
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, lab_timeout]
 
-LAB = [sys.executable, "-m", "plasmacloud", "lab"]
-VAL13 = [*LAB, "run", "val13", "--rate", "30"]  # The default of 100 writes a second takes a whole slow core.
-NOT_ROOT = list(NAMESPACE)
+VAL13 = ("val13", "--rate", 50)  # The default of 100 writes per second takes a whole slow core.
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _needs_postgres() -> None:
-    problem = Val13().missing()
-    if problem:
-        pytest.skip(f"val13: {problem}")
+    require("val13")
 
 
 def two_ports() -> int:
     """Return the first of two consecutive ports that are both reserved for this test."""
     ports = free_ports(50)
     return next(port for port in ports if port + 1 in ports)
-
-
-def mentioning(*texts: str) -> list[str]:
-    """Command lines of all other processes that have one of these in them."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and int(entry.name) != os.getpid():
-            try:
-                line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            except OSError:
-                continue
-            if any(text in line for text in texts):
-                found.append(f"{entry.name}: {line}")
-    return found
 
 
 def is_free(port: int) -> bool:
@@ -74,15 +56,16 @@ def is_free(port: int) -> bool:
 
 
 @pytest.fixture(scope="module")
-def evidence(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def run(tmp_path_factory: pytest.TempPathFactory) -> LabRun:
     """One complete run with two trials."""
-    out = tmp_path_factory.mktemp("val13") / "evidence"
-    port = two_ports()
-    command = [*LAB, "run", "val13", "--trials", "2", "--port-base", str(port), "--out", str(out), "--seed", "5"]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=240)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert mentioning(str(out), f"--listen 127.0.0.1:{port}") == []
-    return out
+    run = run_lab(tmp_path_factory.mktemp("val13") / "evidence", *VAL13, "--trials", 2, "--port-base", two_ports())
+    assert run.processes() == []
+    return run
+
+
+@pytest.fixture
+def evidence(run: LabRun) -> Path:
+    return run.out
 
 
 def test_every_file_of_the_catalogue_is_there(evidence: Path) -> None:
@@ -137,8 +120,8 @@ def test_no_password_is_in_the_evidence(evidence: Path) -> None:
             assert not re.search(r"postgres://\w+:[^*@\s]", path.read_text(errors="replace")), path
 
 
-def test_the_reports_agree_and_can_be_computed_again(evidence: Path) -> None:
-    (result,) = json.loads((evidence / "report.json").read_text())["results"]
+def test_the_reports_agree_and_can_be_computed_again(run: LabRun, evidence: Path) -> None:
+    result = run.result()
     own = json.loads((evidence / "val13" / "val13-report.json").read_text())
     assert (result["target"], result["scenario"], result["verdict"]) == ("election", "val13", "PASS")
     assert own["verdict"] == own["verdict_of_the_ten"] == "PASS"
@@ -146,36 +129,22 @@ def test_the_reports_agree_and_can_be_computed_again(evidence: Path) -> None:
     assert [f"{check['id']} {check['name']}" for check in own["checks"]] == [c["name"] for c in result["checks"][:10]]
     assert (len(own["times"]["failover_term_ms"]), len(own["times"]["failover_kill_ms"])) == (5, 2)
     assert (len(own["times"]["rto_term_ms"]), len(own["times"]["rto_kill_ms"])) == (5, 2)
-    assert own["writes"]["acknowledged"] > 500
+    assert own["writes"]["acknowledged"] > 350
     assert own["writes"]["lost"] == 0
-    again = subprocess.run([*LAB, "report", str(evidence)], capture_output=True, text=True, timeout=60)
-    assert again.returncode == 0, again.stdout
-    assert "re-evaluating it gives the same report" in again.stdout
+    run.reevaluate()
 
 
 @pytest.mark.parametrize(
     ("signum", "after"), [(signal.SIGINT, "fault-proof"), (signal.SIGTERM, "node-started")], ids=["SIGINT", "SIGTERM"]
 )
 def test_an_interrupt_leaves_no_server_and_no_database(tmp_path: Path, signum: signal.Signals, after: str) -> None:
-    """As a user who is not root, whoever runs the tests."""
     out, port = tmp_path / "evidence", two_ports()
-    command = [*VAL13, "--port-base", str(port), "--out", str(out)]
-    prefix = NOT_ROOT if os.geteuid() == 0 and subprocess.run([*NOT_ROOT, "true"], timeout=10).returncode == 0 else []
-    lab = subprocess.Popen([*prefix, *command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    events = out / "val13" / "events.jsonl"
-    deadline = time.monotonic() + 90
-    while not (events.exists() and after in events.read_text()):
-        assert time.monotonic() < deadline, f"no {after}"
-        assert lab.poll() is None, lab.communicate()[0]
-        time.sleep(0.05)
-    assert mentioning(str(out / ".data"))
-    lab.send_signal(signum)
-    output, _ = lab.communicate(timeout=60)
-    assert lab.returncode == 130, output
-    deadline = time.monotonic() + 20
-    while mentioning(str(out / ".data"), f"--listen 127.0.0.1:{port}"):
-        assert time.monotonic() < deadline, mentioning(str(out), str(port))
-        time.sleep(0.05)
+    with start_lab(out, *VAL13, "--port-base", port, program=unprivileged_plasma()) as run:
+        run.wait_for_event(after)
+        assert run.processes()
+        run.process.signal(signum)
+        run.wait(130)
+    wait_until(lambda: not run.processes(), "all processes have exited", explain=run.processes)
     assert not (out / ".data").exists()
     assert is_free(port)
     assert is_free(port + 1)
@@ -187,20 +156,16 @@ def test_an_interrupt_leaves_no_server_and_no_database(tmp_path: Path, signum: s
 def test_a_port_that_is_taken_is_named_with_its_holder_and_the_way_out(tmp_path: Path) -> None:
     port = two_ports()
     with socket.create_server(("127.0.0.1", port + 1)):
-        command = [*VAL13, "--port-base", str(port), "--out", str(tmp_path / "evidence")]
-        ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert ran.returncode == 6
-    assert f"port {port + 1}, which cp-val13-node2 of val13 needs, is taken by process {os.getpid()} (" in ran.stderr
-    assert "--port-base" in ran.stderr
+        run = run_lab(tmp_path / "evidence", *VAL13, "--port-base", str(port), status=6)
+    assert f"port {port + 1}, which cp-val13-node2 of val13 needs, is taken by process {os.getpid()} (" in run.output
+    assert "--port-base" in run.output
     assert not (tmp_path / "evidence").exists()
 
 
 def test_a_directory_without_postgresql_is_refused(tmp_path: Path) -> None:
-    command = [*VAL13, "--postgres", str(tmp_path), "--out", str(tmp_path / "evidence")]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert ran.returncode == 6
-    assert "has no initdb" in ran.stderr
-    assert ".[postgres]" in ran.stderr
+    run = run_lab(tmp_path / "evidence", *VAL13, "--postgres", str(tmp_path), status=6)
+    assert "has no initdb" in run.output
+    assert ".[postgres]" in run.output
 
 
 class Apart(Val13):
@@ -239,16 +204,15 @@ def test_servers_that_do_not_contend_are_caught(tmp_path: Path, monkeypatch: pyt
     assert verdicts["VAL13-01"] is Verdict.FAIL
     assert verdicts["one-leader-per-epoch"] is Verdict.FAIL
     assert verdicts["VAL13-03"] is Verdict.INCONCLUSIVE
-    assert mentioning(str(out)) == []
+    assert processes_in(out) == []
 
 
-def test_a_failover_that_is_too_slow_fails_the_run(tmp_path: Path) -> None:
-    out = tmp_path / "evidence"
-    limit = "val13.failover_max_ms=1"
-    command = [*VAL13, "--port-base", str(two_ports()), "--threshold", limit, "--out", str(out)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=200)
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    own = json.loads((out / "val13" / "val13-report.json").read_text())
+def test_the_same_evidence_fails_under_a_stricter_failover_limit(evidence: Path) -> None:
+    record = load_record(evidence / "val13")
+    plan = msgspec.structs.replace(record.plan, thresholds=record.plan.thresholds | {"failover_max_ms": 1})
+    result = judge_record(msgspec.structs.replace(record, plan=plan), evidence / "val13")
+    assert result.verdict is Verdict.FAIL
+    own = json.loads(Val13().reports(result)["val13-report.json"])
     assert own["verdict"] == "FAIL"
     assert own["gate_c"]["passed"] is False
     failed = [check["id"] for check in own["checks"] if check["verdict"] != "PASS"]

@@ -4,47 +4,24 @@ The others (databases killed, standbys, failover) take minutes: `plasma lab run 
 """
 
 import json
-import os
-import signal
-import subprocess
-import sys
-import time
 from pathlib import Path
 
 import pytest
+from election_helpers import unprivileged_plasma
 
 from plasmacloud.lab.targets.election.pgbouncer import find_pgbouncer
 from plasmacloud.lab.targets.election.val13x import names
-from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
-from plasmacloud.postgres.privileges import NAMESPACE
 from plasmacloud.sandbox.network import NAMESPACES, PROXIES
 from plasmacloud.sandbox.network.namespaces import namespaces_problem
+from support.lab import lab_timeout, require, run_lab, start_lab
+from support.wait import wait_until
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(240)]
-
-LAB = [sys.executable, "-m", "plasmacloud", "lab"]
-NOT_ROOT = list(NAMESPACE)
+pytestmark = [pytest.mark.extended, lab_timeout]
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _needs_postgres() -> None:
-    problem = Val13x().missing()
-    if problem:
-        pytest.skip(f"val13x: {problem}")
-
-
-def mentioning(text: str) -> list[str]:
-    """Command lines of all other processes that have this in them."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and int(entry.name) != os.getpid():
-            try:
-                line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            except OSError:
-                continue
-            if text in line:
-                found.append(f"{entry.name}: {line}")
-    return found
+    require("val13x")
 
 
 def first_processes(directory: Path) -> list[int]:
@@ -67,12 +44,8 @@ def test_leaders_frozen_cut_off_and_overtaken(network: str, tmp_path: Path) -> N
     scenarios = (names.SIGSTOP, names.PARTITION, names.STALE)
     out = tmp_path / "evidence"
     only = [word for name in scenarios for word in ("--only", name)]
-    # The limit of two seconds is for machines of one's own; here others are at work.
-    command = [*LAB, "run", "val13x", *only, "--trials", "1", "--network", network, "--out", str(out), "--seed", "5"]
-    command += ["--threshold", "val13x.takeover_max_ms=20000", "--rate", "30"]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=180)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert mentioning(str(out)) == []
+    run = run_lab(out, "val13x", *only, "--trials", 1, "--network", network, "--rate", 50)
+    assert run.processes() == []
     assert first_processes(out) == []
     own = json.loads((out / "val13x" / names.REPORT_JSON).read_text())
     assert own["verdict"] == "PASS"
@@ -86,17 +59,13 @@ def test_leaders_frozen_cut_off_and_overtaken(network: str, tmp_path: Path) -> N
     ]
     assert len(proofs) == 3
     assert ("frames" if network == NAMESPACES else "pieces") in proofs[1]
-    again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
-    assert again.returncode == 0, again.stdout
-    assert "re-evaluating it gives the same report" in again.stdout
+    run.reevaluate()
 
 
 def test_a_pooler_is_refused_and_split_brains_are_found_and_ended(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     only = ["--only", names.POOLER, "--only", "VAL13X-10"]
-    command = [*LAB, "run", "val13x", *only, "--rate", "30", "--out", str(out)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=180)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    run_lab(out, "val13x", *only, "--rate", "30")
     own = out / "val13x"
     poolers = (own / names.POOLER_FILE).read_text()
     wanted = 1 if find_pgbouncer() is None else 2
@@ -110,25 +79,13 @@ def test_a_pooler_is_refused_and_split_brains_are_found_and_ended(tmp_path: Path
 def test_an_interrupt_leaves_no_process_and_no_namespace(tmp_path: Path) -> None:
     """As a user who is not root, whoever runs the tests, and in the middle of a partition."""
     out = tmp_path / "evidence"
-    command = [*LAB, "run", "val13x", "--only", names.PARTITION, "--trials", "50", "--out", str(out)]
-    can = os.geteuid() == 0 and subprocess.run([*NOT_ROOT, "true"], timeout=10).returncode == 0
-    lab = subprocess.Popen(
-        [*(NOT_ROOT if can else []), *command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    with start_lab(out, "val13x", "--only", names.PARTITION, "--trials", 50, program=unprivileged_plasma()) as run:
+        run.wait_for_event("fault-injected")
+        assert run.processes()
+        run.interrupt()
+    wait_until(
+        lambda: not run.processes() and not first_processes(out), "all processes have exited", explain=run.processes
     )
-    events = out / "val13x" / "events.jsonl"
-    deadline = time.monotonic() + 90
-    while not (events.exists() and "fault-injected" in events.read_text()):
-        assert time.monotonic() < deadline, "no partition"
-        assert lab.poll() is None, lab.communicate()[0]
-        time.sleep(0.05)
-    assert mentioning(str(out / ".data"))
-    lab.send_signal(signal.SIGINT)
-    output, _ = lab.communicate(timeout=60)
-    assert lab.returncode == 130, output
-    deadline = time.monotonic() + 20
-    while mentioning(str(out)) or first_processes(out):
-        assert time.monotonic() < deadline, (mentioning(str(out)), first_processes(out))
-        time.sleep(0.05)
     assert not (out / ".data").exists()
     own = json.loads((out / "val13x" / names.REPORT_JSON).read_text())
     assert own["interrupted"]
@@ -136,9 +93,7 @@ def test_an_interrupt_leaves_no_process_and_no_namespace(tmp_path: Path) -> None
 
 
 def test_a_network_and_a_scenario_that_do_not_exist_are_refused(tmp_path: Path) -> None:
-    command = [*LAB, "run", "val13x", "--only", "leader-kill", "--out", str(tmp_path / "evidence")]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert ran.returncode == 6
-    assert "val13x has no scenario leader-kill" in ran.stderr
-    assert "sigstop_leader" in ran.stderr
+    run = run_lab(tmp_path / "evidence", "val13x", "--only", "leader-kill", status=6)
+    assert "val13x has no scenario leader-kill" in run.output
+    assert "sigstop_leader" in run.output
     assert not (tmp_path / "evidence").exists()

@@ -1,29 +1,22 @@
 """Bad networks and disks under services that a file describes: a good one passes, a broken one is caught."""
 
-import json
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from plasmacloud.lab import examples
 from plasmacloud.sandbox.network.namespaces import namespaces_problem
-from support.cli import PLASMA
-from support.wait import DEADLINE_S
+from support.lab import lab_timeout, run_lab
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow]
+pytestmark = [pytest.mark.extended, lab_timeout]
 
-LAB = [*PLASMA, "lab"]
 EXAMPLES = Path(examples.__path__[0])
 
 
-def run_lab(target: Path | str, out: Path, *scenarios: str, more: tuple[str, ...] = ()) -> dict[str, dict]:
-    """The results by scenario, of one trial each. How long it takes is the machine's business here."""
-    limits = [word for name in scenarios for word in ("--threshold", f"{name}.rto_max_ms=25000")]
-    command = [*LAB, "run", *scenarios, "--target", str(target), "--trials", "1", "--rate", "40", *limits, *more]
-    ran = subprocess.run([*command, "--out", str(out)], capture_output=True, text=True, timeout=DEADLINE_S)
-    assert ran.returncode in (0, 1), ran.stdout + ran.stderr
-    return {each["scenario"]: each for each in json.loads((out / "report.json").read_text())["results"]}
+def run_faults(target: Path | str, out: Path, *arguments: str, status: int = 0) -> dict[str, dict]:
+    """Run one trial of each scenario, and return the results by scenario."""
+    run = run_lab(out, *arguments, "--target", target, "--trials", 1, "--rate", 40, status=status)
+    return {each["scenario"]: each for each in run.report["results"]}
 
 
 def copy_of_replicated(folder: Path, right: str, wrong: str) -> Path:
@@ -37,8 +30,8 @@ def copy_of_replicated(folder: Path, right: str, wrong: str) -> Path:
 
 
 def test_a_replicated_service_on_bad_networks_loses_nothing(tmp_path: Path) -> None:
-    found = run_lab(EXAMPLES / "replicated.toml", tmp_path / "out", "partition", "loss")
-    assert {name: (each["verdict"], each["lost"]) for name, each in found.items()} == {
+    result = run_faults(EXAMPLES / "replicated.toml", tmp_path / "out", "partition", "loss")
+    assert {name: (each["verdict"], each["lost"]) for name, each in result.items()} == {
         "partition": ("PASS", 0),
         "loss": ("PASS", 0),
     }
@@ -49,27 +42,27 @@ def test_a_leader_that_acknowledges_without_a_majority_is_caught_by_a_partition(
     right = "return 204 if self.committed > at and self.disk.term == term else 500"
     # If the lab's own barrier were lost too, the run would fail before the lost writes are counted.
     file = copy_of_replicated(tmp_path, right, right.replace(" if ", ' if "barrier" not in key or '))
-    found = run_lab(file, tmp_path / "out", "partition", more=("--network", "proxies"))["partition"]
-    assert (found["verdict"], found["lost"] > 0) == ("FAIL", True)
+    result = run_faults(file, tmp_path / "out", "partition", "--network", "proxies", status=1)["partition"]
+    assert (result["verdict"], result["lost"] > 0) == ("FAIL", True)
     assert "proxies on loopback" in (tmp_path / "out/replicated/partition/events.jsonl").read_text()
 
 
 def test_sqlite_keeps_what_it_has_acknowledged_on_a_disk_that_fails(tmp_path: Path) -> None:
-    found = run_lab(EXAMPLES / "sqlite.toml", tmp_path / "out", "fsync-error", "torn-write")
-    assert {name: (each["verdict"], each["lost"]) for name, each in found.items()} == {
+    result = run_faults(EXAMPLES / "sqlite.toml", tmp_path / "out", "fsync-error", "torn-write")
+    assert {name: (each["verdict"], each["lost"]) for name, each in result.items()} == {
         "fsync-error": ("PASS", 0),
         "torn-write": ("PASS", 0),
     }
 
 
 def test_a_service_that_acknowledges_before_it_syncs_loses_it_with_the_power(tmp_path: Path) -> None:
-    found = run_lab(EXAMPLES / "broken.toml", tmp_path / "out", "torn-write")["torn-write"]
-    assert (found["verdict"], found["lost"] > 0) == ("FAIL", True)
+    result = run_faults(EXAMPLES / "broken.toml", tmp_path / "out", "torn-write", status=1)["torn-write"]
+    assert (result["verdict"], result["lost"] > 0) == ("FAIL", True)
 
 
 def test_sites_far_apart_go_on_without_one_of_them(tmp_path: Path) -> None:
     if problem := namespaces_problem():
         pytest.skip(problem)
-    found = run_lab("chainfire", tmp_path / "out", "wan")["wan"]
-    assert (found["verdict"], found["lost"]) == ("PASS", 0)
+    result = run_faults("chainfire", tmp_path / "out", "wan")["wan"]
+    assert (result["verdict"], result["lost"]) == ("PASS", 0)
     assert "between the sites (50 +- 5 ms delay, 1% loss)" in (tmp_path / "out/chainfire/wan/events.jsonl").read_text()

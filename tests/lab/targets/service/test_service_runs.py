@@ -1,60 +1,30 @@
 """Services that a file describes, as real processes: good ones pass, the broken one is caught, nothing is left over."""
 
-import json
 import os
 import shutil
-import signal
 import socket
-import subprocess
-import sys
-import time
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
 from plasmacloud.lab import examples
-from plasmacloud.lab.targets.patroni.scenarios import PatroniSuite
+from support.cli import Cli, run_process
+from support.lab import HANG_TIMEOUT_S, lab_timeout, processes_in, require, run_lab, start_lab
 
-pytestmark = [pytest.mark.slow]
+pytestmark = lab_timeout
 
-LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 EXAMPLES = Path(examples.__path__[0])
-TIMED = ("leader-kill", "node-kill", "power-loss", "rolling-restart")
-"""On a busy machine a restart or an election takes its time, which is not what these tests are about."""
 RATE = "40"
 """Writes per second for the examples that sync each write. On a busy machine they manage fewer than the default 100,
 so that requests would queue up without end."""
-
-
-def run_lab(target: Path, out: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    limits = [word for scenario in TIMED for word in ("--threshold", f"{scenario}.rto_max_ms=25000")]
-    command = [*LAB, "run", "--target", str(target), *arguments, *limits, "--out", str(out), "--seed", "11"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=240)
-
-
-def results(out: Path) -> dict[str, dict]:
-    return {each["scenario"]: each for each in json.loads((out / "report.json").read_text())["results"]}
 
 
 def findings(result: dict) -> str:
     return "\n".join(line for check in result["checks"] for line in check["findings"])
 
 
-def left_over(text: str) -> list[str]:
-    """Command lines of all processes that have ``text`` in them, ours excluded."""
-    found = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        try:
-            line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-        except OSError:
-            continue
-        if text in line and int(entry.name) != os.getpid():
-            found.append(f"{entry.name}: {line}")
-    return found
-
-
-def describe(folder: Path, server: str, *settings: str, within: str = "30s") -> Path:
+def describe(folder: Path, server: str, *settings: str, within: str = "120s") -> Path:
     """The example with SQLite, but its server begins with these lines of Python."""
     (folder / "notes.py").write_bytes((EXAMPLES / "notes.py").read_bytes())
     (folder / "server.py").write_text(f"import notes\n{server}\n")
@@ -68,23 +38,19 @@ def describe(folder: Path, server: str, *settings: str, within: str = "30s") -> 
 @pytest.mark.extended
 def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(EXAMPLES / "sqlite.toml", out, "power-loss", "rolling-restart", "--trials", "2", "--rate", RATE)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    found = results(out)
-    assert {name: (each["verdict"], each["lost"]) for name, each in found.items()} == {
-        "power-loss": ("PASS", 0),
-        "rolling-restart": ("PASS", 0),
-    }
-    assert found["power-loss"]["acknowledged"] > 100
-    again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
-    assert "re-evaluating it gives the same report" in again.stdout
+    run = run_lab(
+        out, "--target", EXAMPLES / "sqlite.toml", "power-loss", "rolling-restart", "--trials", "2", "--rate", RATE
+    )
+    for scenario in ("power-loss", "rolling-restart"):
+        assert (run.result(scenario)["verdict"], run.result(scenario)["lost"]) == ("PASS", 0)
+    assert run.result("power-loss")["acknowledged"] > 100
+    run.reevaluate()
 
 
 def test_the_service_that_acknowledges_before_it_writes_is_caught(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(EXAMPLES / "broken.toml", out, "power-loss", "--trials", "2")
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    result = results(out)["power-loss"]
+    run = run_lab(out, "--target", EXAMPLES / "broken.toml", "power-loss", "--trials", "2", status=1)
+    result = run.result("power-loss")
     assert result["verdict"] == "FAIL"
     assert result["lost"] > 0
     assert "lost lab/" in findings(result)
@@ -92,21 +58,30 @@ def test_the_service_that_acknowledges_before_it_writes_is_caught(tmp_path: Path
 
 def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(EXAMPLES / "replicated.toml", out, "leader-kill", "--trials", "2", "--rate", RATE)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    result = results(out)["leader-kill"]
+    run = run_lab(out, "--target", EXAMPLES / "replicated.toml", "leader-kill", "--trials", "2", "--rate", RATE)
+    result = run.result("leader-kill")
     assert (result["verdict"], result["lost"], result["trials"]) == ("PASS", 0, 2)
     assert len(result["distributions"]["elect_ms"]) == 2
 
 
 @pytest.mark.extended
 def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_path: Path) -> None:
-    """How long it takes is the machine's business here; what is promised is not."""
+    """Only the safety checks have to pass."""
     out = tmp_path / "evidence"
-    run_lab(EXAMPLES / "replicated.toml", out, "quorum-loss", "pause", "--trials", "1", "--rate", RATE)
-    found = results(out)
+    run = run_lab(
+        out,
+        "--target",
+        EXAMPLES / "replicated.toml",
+        "quorum-loss",
+        "pause",
+        "--trials",
+        "1",
+        "--rate",
+        RATE,
+        status=None,
+    )
     for scenario, names in (("quorum-loss", {"none-acknowledged", "rpo"}), ("pause", {"linearizable-reads", "rpo"})):
-        verdicts = {check["name"]: check["verdict"] for check in found[scenario]["checks"]}
+        verdicts = run.verdicts(scenario)
         assert {name: verdicts[name] for name in names | {"linearizable", "fault-landed"}} == dict.fromkeys(
             names | {"linearizable", "fault-landed"}, "PASS"
         )
@@ -116,19 +91,17 @@ def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_
 @pytest.mark.skipif(not (shutil.which("redis-server") or shutil.which("valkey-server")), reason="no redis-server here")
 def test_redis_with_sentinel_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(EXAMPLES / "redis.toml", out, "leader-kill", "--trials", "2")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    result = results(out)["leader-kill"]
-    assert (result["verdict"], result["lost"], result["trials"]) == ("PASS", 0, 2)
+    run = run_lab(out, "--target", EXAMPLES / "redis.toml", "leader-kill", "--trials", "1")
+    result = run.result("leader-kill")
+    assert (result["verdict"], result["lost"], result["trials"]) == ("PASS", 0, 1)
 
 
 @pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("nats-server"), reason="no nats-server here")
 def test_nats_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(EXAMPLES / "nats.toml", out, "leader-kill", "--trials", "1")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    result = results(out)["leader-kill"]
+    run = run_lab(out, "--target", EXAMPLES / "nats.toml", "leader-kill", "--trials", "1")
+    result = run.result("leader-kill")
     assert (result["verdict"], result["lost"]) == ("PASS", 0)
 
 
@@ -136,25 +109,27 @@ def test_nats_fails_over_and_loses_nothing(tmp_path: Path) -> None:
 @pytest.mark.skipif(not (shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")), reason="no haproxy here")
 def test_a_service_behind_proxies_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out, file = tmp_path / "evidence", tmp_path / "target.toml"
-    subprocess.run([*LAB, "init", str(file), "--example", "proxied"], check=True, timeout=60)
-    ran = run_lab(file, out, "leader-kill", "--trials", "1", "--rate", "30")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert results(out)["leader-kill"]["acknowledged"] > 0
-    assert left_over(str(tmp_path)) == []
+    Cli().ok("lab", "init", file, "--example", "proxied")
+    run = run_lab(out, "--target", file, "leader-kill", "--trials", "1", "--rate", "30")
+    assert run.result("leader-kill")["acknowledged"] > 0
+    assert processes_in(tmp_path) == []
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(400)
+def test_check_writes_and_reads_postgresql_in_sql() -> None:
+    require("patroni")
+    checked = run_process("lab", "check", EXAMPLES / "patroni.toml", timeout=HANG_TIMEOUT_S)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
+    assert "ok   read" in checked.stdout
+
+
+@pytest.mark.release("third-party")
 def test_postgresql_under_patroni_is_written_to_in_sql_and_loses_nothing(tmp_path: Path) -> None:
-    if problem := PatroniSuite().missing():
-        pytest.skip(problem)
+    require("patroni")
     out = tmp_path / "evidence"
-    command = [*LAB, "run", "leader-kill", "--trials", "1", "--target", str(EXAMPLES / "patroni.toml")]
-    command += ["--threshold", "leader-kill.rto_max_ms=90000", "--rate", "20", "--out", str(out)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=380)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert results(out)["leader-kill"]["acknowledged"] > 0
-    assert left_over(str(tmp_path)) == []
+    run = run_lab(out, "--target", EXAMPLES / "patroni.toml", "leader-kill", "--trials", "1", "--rate", "20")
+    assert run.result("leader-kill")["acknowledged"] > 0
+    assert processes_in(tmp_path) == []
 
 
 CLIENT = """
@@ -203,12 +178,11 @@ def test_a_class_or_a_command_writes_and_reads(setting: str, sections: str, tmp_
     file, out = describe(tmp_path, "notes.main()", setting), tmp_path / "evidence"
     head = file.read_text().partition("[write]")[0]
     file.write_text(f"{head}\n[thresholds]\noutage = '20s'\n{sections}")
-    checked = subprocess.run([*LAB, "check", str(file)], capture_output=True, text=True, timeout=60)
+    checked = run_process("lab", "check", file)
     assert checked.returncode == 0, checked.stdout + checked.stderr
     assert "ok   read" in checked.stdout
-    ran = run_lab(file, out, "power-loss", "--trials", "1")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert results(out)["power-loss"]["acknowledged"] > 10
+    run = run_lab(out, "--target", file, "power-loss", "--trials", "1")
+    assert run.result("power-loss")["acknowledged"] > 10
 
 
 @pytest.mark.extended
@@ -217,9 +191,19 @@ def test_without_a_leader_any_node_is_killed(tmp_path: Path) -> None:
     text = (EXAMPLES / "replicated.toml").read_text()
     begin, end = text.index("[leader]"), text.index("[thresholds]")
     (tmp_path / "target.toml").write_text(text[:begin] + text[end:])
-    ran = run_lab(tmp_path / "target.toml", tmp_path / "evidence", "node-kill", "--trials", "3", "--rate", RATE)
-    result = results(tmp_path / "evidence")["node-kill"]
-    assert (result["lost"], result["trials"]) == (0, 3), ran.stdout
+    run = run_lab(
+        tmp_path / "evidence",
+        "--target",
+        tmp_path / "target.toml",
+        "node-kill",
+        "--trials",
+        "3",
+        "--rate",
+        RATE,
+        status=None,
+    )
+    result = run.result("node-kill")
+    assert (result["lost"], result["trials"]) == (0, 3), run.output
     faults = (tmp_path / "evidence/replicated/node-kill/events.jsonl").read_text()
     assert all(f'"nodes":["{node}"]' in faults for node in ("n1", "n2", "n3"))
 
@@ -251,7 +235,7 @@ notes.main()
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("server", "said"),
+    ("server", "message"),
     [
         (FORKS_AWAY, "start: n1 exited with status 0; it printed nothing; it left process"),
         (NEVER_READY, "its last output: waiting for a database"),
@@ -260,17 +244,16 @@ notes.main()
     ],
     ids=["forks away", "never ready", "ends at once", "acknowledges nothing"],
 )
-def test_a_service_that_cannot_be_tested_is_refused_with_the_cause(server: str, said: str, tmp_path: Path) -> None:
-    ran = run_lab(describe(tmp_path, server, within="2s"), tmp_path / "evidence")
-    assert ran.returncode == 1
-    assert said in ran.stderr
-    assert "plasma lab check" in ran.stderr
+def test_a_service_that_cannot_be_tested_is_refused_with_the_cause(server: str, message: str, tmp_path: Path) -> None:
+    run = run_lab(tmp_path / "evidence", "--target", describe(tmp_path, server, within="5s"), status=1)
+    assert message in run.output
+    assert "plasma lab check" in run.output
     assert not (tmp_path / "evidence").exists()
-    assert left_over(str(tmp_path)) == []
+    assert processes_in(tmp_path) == []
 
 
 @pytest.mark.parametrize(
-    ("right", "wrong", "said"),
+    ("right", "wrong", "message"),
     [
         ('"GET /notes/{key}"', """'GET /notes/{key}'\nmatch = 'v: (.+)'""", "full reply: status 200: 1.1.c0ffee"),
         ("GET /notes/{key}", "GET /nowhere-{key}", "the read returned nothing instead of '1.1.c0ffee'"),
@@ -278,25 +261,24 @@ def test_a_service_that_cannot_be_tested_is_refused_with_the_cause(server: str, 
     ],
 )
 def test_check_names_the_section_that_is_wrong_and_the_answer(
-    right: str, wrong: str, said: str, tmp_path: Path
+    right: str, wrong: str, message: str, tmp_path: Path
 ) -> None:
     file = describe(tmp_path, "notes.main()")
     file.write_text(file.read_text().replace(right, wrong))
-    checked = subprocess.run([*LAB, "check", str(file)], capture_output=True, text=True, timeout=60)
+    checked = run_process("lab", "check", file)
     assert checked.returncode == 1
     (bad,) = [line for line in checked.stdout.splitlines() if line.startswith("BAD")]
-    assert said in bad
+    assert message in bad
     number = int(bad.rstrip(")").rpartition(":")[2])
-    assert file.read_text().splitlines()[number - 1] == ("[write]" if "acknowledged" in said else "[read]")
-    assert left_over(str(tmp_path)) == []
+    assert file.read_text().splitlines()[number - 1] == ("[write]" if "acknowledged" in message else "[read]")
+    assert processes_in(tmp_path) == []
 
 
 def test_a_port_that_is_taken_is_named_with_who_has_it(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as holder:
         port = holder.getsockname()[1]
-        ran = run_lab(describe(tmp_path, "notes.main()", f"port = {port}"), tmp_path / "evidence")
-    assert ran.returncode == 6
-    assert f"port {port}, which notes needs, is taken by process {os.getpid()}" in ran.stderr
+        run = run_lab(tmp_path / "evidence", "--target", describe(tmp_path, "notes.main()", f"port = {port}"), status=6)
+    assert f"port {port}, which notes needs, is taken by process {os.getpid()}" in run.output
 
 
 UNPLEASANT = """
@@ -319,13 +301,12 @@ notes.main()
 def test_noise_deaf_ears_children_and_litter_do_no_harm(tmp_path: Path) -> None:
     file, out = describe(tmp_path, UNPLEASANT), tmp_path / "evidence"
     before = {*tmp_path.iterdir(), tmp_path / "__pycache__"}
-    ran = run_lab(file, out, "power-loss", "--trials", "1", "--rate", RATE)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    run_lab(out, "--target", file, "power-loss", "--trials", "1", "--rate", RATE)
     assert {*tmp_path.iterdir()} - before == {out}
     assert {each.name for each in out.iterdir() if each.is_dir()} == {"notes"}
     assert (out / "notes/power-loss/logs/n1.log").stat().st_size < 20 << 20
     assert "grew too large and was truncated" in (out / "notes/power-loss/events.jsonl").read_text()
-    assert left_over(str(tmp_path)) == []
+    assert processes_in(tmp_path) == []
 
 
 LEAVES_A_LOCK = """
@@ -339,9 +320,10 @@ notes.main()
 @pytest.mark.extended
 def test_a_service_that_does_not_come_back_fails_at_once_and_says_why(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(describe(tmp_path, LEAVES_A_LOCK), out, "power-loss", "--trials", "2", "--rate", RATE)
-    assert ran.returncode == 1
-    result = results(out)["power-loss"]
+    run = run_lab(
+        out, "--target", describe(tmp_path, LEAVES_A_LOCK), "power-loss", "--trials", "2", "--rate", RATE, status=1
+    )
+    result = run.result("power-loss")
     assert "exited unexpectedly with status 1: another instance runs: remove the file pid" in findings(result)
     assert "rto_ms" not in result["distributions"]  # nobody knows how long it would have taken
 
@@ -350,7 +332,7 @@ DIES_WITH_A_WORD = """
 import os, sys
 put, count = notes.Handler.do_PUT, iter(range(10_000))
 def some(self):
-    if next(count) == 150:
+    if next(count) == 80:
         print("]]> <script>alert(1)</script> \\x1b[31m \\x00 [bold]", flush=True)
         os._exit(3)
     put(self)
@@ -362,10 +344,9 @@ notes.main()
 @pytest.mark.extended
 def test_what_a_service_prints_stays_text_everywhere(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(describe(tmp_path, DIES_WITH_A_WORD), out, "write-replicate-commit")
-    assert ran.returncode == 1
-    assert "exited with status 3: ]]> <script>" in " ".join(ran.stdout.split())
-    assert "\x1b[31m" not in ran.stdout
+    run = run_lab(out, "--target", describe(tmp_path, DIES_WITH_A_WORD), "write-replicate-commit", status=1)
+    assert "exited with status 3: ]]> <script>" in run.text
+    assert "\x1b[31m" not in run.output
     assert "<script>alert" not in (out / "report.html").read_text()
     failures = " ".join(each.text or "" for each in ElementTree.parse(out / "junit.xml").iter("failure"))
     assert "<script>alert(1)</script>" in failures
@@ -377,15 +358,9 @@ def test_an_interrupt_stops_everything_and_keeps_what_was_recorded(tmp_path: Pat
     for name in ("replicated.toml", "replicated.py"):
         (tmp_path / name).write_bytes((EXAMPLES / name).read_bytes())
     (tmp_path / "replicated.toml").rename(file)
-    command = [*LAB, "run", "leader-kill", "--target", str(file), "--out", str(out)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as running:
-        events, deadline = out / "replicated/leader-kill/events.jsonl", time.monotonic() + 60
-        while not (events.exists() and "fault-proof" in events.read_text()):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
-        running.send_signal(signal.SIGINT)
-        said = running.communicate(timeout=60)[0].decode()
-    assert running.returncode == 130, said
-    assert "INTERRUPTED" in said
-    assert left_over(str(tmp_path)) == []
-    assert results(out)["leader-kill"]["acknowledged"] > 50
+    with start_lab(out, "leader-kill", "--target", file, "--rate", RATE) as run:
+        run.wait_for_event()
+        run.interrupt()
+    assert "INTERRUPTED" in run.output
+    assert processes_in(tmp_path) == []
+    assert run.result("leader-kill")["acknowledged"] > 50

@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,8 +9,7 @@ import pytest
 from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, make_target
 from plasmacloud.sandbox.network.namespaces import namespaces_problem
-from support.cli import PLASMA
-from support.wait import DEADLINE_S
+from support.lab import run_lab
 
 SERVER = """
 import http.server, pathlib, sys, time, urllib.request
@@ -101,15 +99,8 @@ def check(folder: Path, setup: str, *, apart: bool = False) -> list[Step]:
 @pytest.mark.slow
 def test_a_run_sets_the_cluster_up_before_it_waits_for_readiness(tmp_path: Path) -> None:
     describe(tmp_path, BY_HTTP)
-    command = [*PLASMA, "lab", "run", "write-replicate-commit", "--quick"]
     out = tmp_path / "evidence"
-    ran = subprocess.run(
-        [*command, "--target", tmp_path / "target.toml", "--out", out],
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    run_lab(out, "write-replicate-commit", "--target", tmp_path / "target.toml")
     # There are two clusters: that of the check before the run, and that of the scenario.
     assert re.fullmatch(r"(1 127\.0\.0\.1:\d+,127\.0\.0\.1:\d+\n){2}", (tmp_path / "setups").read_text())
     events = map(json.loads, (out / "joined/write-replicate-commit/events.jsonl").read_text().splitlines())

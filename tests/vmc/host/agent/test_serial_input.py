@@ -10,7 +10,7 @@ from host_rig import qemu_or_skip
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.agent import serial_input
 from plasmacloud.vmc.host.agent.serial_input import SerialInput
-from support.wait import DEADLINE_S
+from support.wait import wait_until_async
 
 ECHO = bytes.fromhex(
     "baf803 b03e ee"  # mov dx, 0x3f8; mov al, '>'; out dx, al
@@ -31,16 +31,10 @@ def guest(tmp_path, monkeypatch):
     process = ManagedProcess("qemu", argv, log_path=tmp_path / "qemu.log", env={**os.environ, **qemu.environment})
     process.start()
     try:
-        asyncio.run(until(lambda: (tmp_path / "output").read_bytes() == b">"))
+        asyncio.run(wait_until_async(lambda: (tmp_path / "output").read_bytes() == b">"))
         yield process
     finally:
         process.kill()
-
-
-async def until(condition):
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():
-            await asyncio.sleep(0.05)
 
 
 def test_input_survives_a_stall_of_qemu(guest, tmp_path):
@@ -52,8 +46,8 @@ def test_input_survives_a_stall_of_qemu(guest, tmp_path):
         await port.type(text)
         await asyncio.sleep(3 * serial_input._IDLE_S)
         guest.signal(signal.SIGCONT)
-        await until(lambda: (tmp_path / "output").read_bytes() == b">" + text)
-        await until(lambda: not port.in_use)
+        await wait_until_async(lambda: (tmp_path / "output").read_bytes() == b">" + text)
+        await wait_until_async(lambda: not port.in_use)
 
     asyncio.run(work())
 
@@ -65,6 +59,6 @@ def test_the_socket_is_closed_if_the_input_is_never_read(guest, monkeypatch):
         await port.type(b"unread")
         monkeypatch.setattr(serial_input, "_STALLED_S", 1.0)
         assert port.in_use
-        await until(lambda: not port.in_use)
+        await wait_until_async(lambda: not port.in_use)
 
     asyncio.run(work())

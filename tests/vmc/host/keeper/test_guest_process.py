@@ -14,6 +14,7 @@ from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, Guest
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.protocol import GuestState, Start
+from support.wait import DEADLINE_S
 
 # Listens to the power button from the start, and notices it when it is pressed for the third time.
 SLEEPY = """
@@ -36,7 +37,7 @@ for line in monitor.makefile("r"):
 
 
 def hear_until(guest: Guest, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + DEADLINE_S
     while not condition():
         assert time.monotonic() < deadline, guest.view()
         ready, _, _ = select.select([guest.monitor, guest.exit_fd], [], [], 1.0)

@@ -7,7 +7,7 @@ import pytest
 
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
-from support.wait import DEADLINE_S
+from support.wait import wait_until_async
 
 
 def test_an_answer_that_comes_just_as_the_agent_gives_up_is_ignored(tmp_path: Path) -> None:
@@ -30,9 +30,7 @@ def test_an_answer_that_comes_just_as_the_agent_gives_up_is_ignored(tmp_path: Pa
             with pytest.raises(asyncio.CancelledError):
                 await order
             to_agent[0].write(protocol.encode(protocol.View(incarnation="life", epoch=2, may_run=True)))
-            async with asyncio.timeout(DEADLINE_S):
-                while client.view.epoch == 1 and not client.gone.is_set():
-                    await asyncio.sleep(0.001)
+            await wait_until_async(lambda: client.view.epoch != 1 or client.gone.is_set())
             assert client.view.epoch == 2
             to_agent[0].close()
             await to_agent[0].wait_closed()

@@ -47,6 +47,8 @@ _KEYS: Final = "/plasmacloud/iam/v1/public/keys/"
 _PASSWORD: Final = "as good as any other"
 _PERIOD_S: Final = 0.2
 _LOGIN_PERIOD_S: Final = 1.0
+_UNTIMED_SLOWDOWN: Final = 3
+"""An untimed run stretches both periods by this factor. Each fault still lasts longer than either."""
 _LOGIN_S: Final = 15.0
 """The login timeout. Password hashing is deliberately slow, and much slower on a busy machine."""
 _ASK_S: Final = 5.0
@@ -61,7 +63,8 @@ class IamRig(BaseRig):
         self.site = site
         self._login = Login(site.servers(), NAME, site.password)
         self.workload: Administrators = Administrators(site.servers, self._login, recorder, plan)
-        self.callers = Callers(site.ports[SERVICE], _PERIOD_S, self._record_request)
+        self._slowdown = _UNTIMED_SLOWDOWN if plan.untimed else 1
+        self.callers = Callers(site.ports[SERVICE], _PERIOD_S * self._slowdown, self._record_request)
         self.known: list[Caller] = []
         """The callers that the service must admit."""
         self.administrator = Administrator(site.servers(), self._login, _ASK_S)
@@ -166,7 +169,7 @@ class IamRig(BaseRig):
         self.recorder.flush()
 
     async def _login_loop(self) -> None:
-        """Log in with a password once per second."""
+        """Log in with a password at regular intervals."""
         servers = self.site.servers()
         loop = asyncio.get_running_loop()
         while True:
@@ -178,7 +181,7 @@ class IamRig(BaseRig):
                 problem = str(failed)
             self.newest_login = LoginAttempt(self.trial, sent_ns, time.monotonic_ns(), problem)
             self.observe(LOGINS, self.newest_login)
-            await asyncio.sleep(max(0.0, begun + _LOGIN_PERIOD_S - loop.time()))
+            await asyncio.sleep(max(0.0, begun + _LOGIN_PERIOD_S * self._slowdown - loop.time()))
 
     # -- administration ----------------------------------------------------------------------------------------
 
