@@ -1,4 +1,4 @@
-"""What clients get of one real store."""
+"""The write and query APIs of one real FlareDB server."""
 
 import gzip
 import json
@@ -51,7 +51,7 @@ def post(flare, path, body, **headers):
 
 
 @pytest.mark.parametrize("second", [False, True])
-def test_what_prometheus_writes_grafana_reads(flare, second):
+def test_remote_writes_are_readable_through_the_query_api(flare, second):
     name = f"m{second:d}"
     samples = [
         ({"n": 'é"', "__name__": name, "empty": ""}, at, value)
@@ -102,7 +102,7 @@ def test_a_query_is_formatted_or_left_as_it_is(flare):
     assert flare.get("format_query", query='sum by ("a.b") (c)') == 'sum by ("a.b") (c)'
 
 
-def test_what_is_wrong_is_named_and_the_rest_is_written(flare):
+def test_invalid_samples_are_reported_and_valid_ones_are_written(flare):
     tenant = new_tenant(flare)
     flare.run("flaredb", "tenant", "set", tenant, "--max-series", "2")
     flare.get("labels", tenant=tenant)
@@ -137,7 +137,7 @@ def test_what_is_wrong_is_named_and_the_rest_is_written(flare):
     assert "more than" in flare.get("query", query="vector(1)[10y:1ms]", status=422)
 
 
-def test_lines_and_otlp(flare):
+def test_line_protocol_and_otlp_are_ingested(flare):
     lines = '# of a room\r\nair,n=a\\ b\\,c t=21.5,note="x, y\nz",open=T,count=3i 60\r\n\r\n'
     assert post(flare, "/api/v2/write?precision=s", gzip.compress(lines.encode()), Content_Encoding="gzip")[0] == 204
     assert flare.samples('{n="a b,c"}', "__name__") == {
@@ -326,7 +326,7 @@ def test_rules_record_and_alert(flare, tmp_path):
     wait_until(lambda: flare.get("query", query='up{job="plasma"} == 1')["result"], "the platform is scraped")
 
 
-def test_who_may_call(flare, tmp_path):
+def test_requests_need_a_valid_token(flare, tmp_path):
     (tmp_path / "token").write_text(token := secrets.token_hex(16))
     flare.run("flaredb", "drain", "n1", code=6)
     flare.run("kv", "put", "/plasmacloud/flaredb/v1/drained/n2", "")

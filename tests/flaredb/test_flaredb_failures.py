@@ -1,4 +1,4 @@
-"""Stores die, lose their disks and come new, regions split and merge, all under load: no sample is lost or doubled."""
+"""No sample is lost or duplicated while servers and disks fail and regions split and merge under load."""
 
 import contextlib
 import itertools
@@ -53,7 +53,7 @@ def holders(cluster):
     return {store["name"] for store in cluster.status()["stores"] if store["replicas"]}
 
 
-def test_regions_through_bad_days(tmp_path):
+def test_samples_survive_splits_merges_disk_loss_corruption_and_salvage(tmp_path):
     written = {}
     with FlareCluster(tmp_path, "--no-monitoring", "--rebuild-after", "2s", "--seal-every", "1s") as cluster:
         cluster.start("n1", "n2", "n3")

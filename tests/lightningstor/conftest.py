@@ -1,5 +1,6 @@
 """Three servers that all tests of a module share, and a bucket for each test."""
 
+import random
 import secrets
 
 import pytest
@@ -22,3 +23,8 @@ def s3(objects):
 def bucket(s3):
     s3.create_bucket(Bucket=(name := f"b-{secrets.token_hex(6)}"))
     return name
+
+
+@pytest.fixture(autouse=True)
+def _repeatable_contents(request):
+    random.seed(request.node.name)

@@ -80,7 +80,7 @@ async def refuse(_):
 @pytest.mark.parametrize(
     "cuts", [[], [STRIPE_BYTES], [1, STRIPE_BYTES - 1, STRIPE_BYTES + 1], range(3000), [2 * STRIPE_BYTES + 5]], ids=str
 )
-def test_a_blob_is_its_bytes_however_they_come(tmp_path, cuts):
+def test_a_blob_round_trips_however_its_body_is_chunked(tmp_path, cuts):
     async def main():
         async with machines(tmp_path, 3) as (blobs, _, _):
             spans = itertools.pairwise([0, *cuts, len(data)])
@@ -95,7 +95,7 @@ def test_a_blob_is_its_bytes_however_they_come(tmp_path, cuts):
     [(DiskCall.PUT_MANY, [DiskCall.PUT_MANY] * 6), (0, [DiskCall.PUT] * 300)],
     ids=["new", "old"],
 )
-def test_what_comes_together_goes_together_to_servers_that_know_how(tmp_path, last_call, calls):
+def test_concurrent_writes_are_batched_if_the_server_supports_it(tmp_path, last_call, calls):
     async def main():
         async with machines(tmp_path, 3, last_call) as (blobs, disks, made):
             bodies = [random.randbytes(number + 1) for number in range(100)]
@@ -108,7 +108,7 @@ def test_what_comes_together_goes_together_to_servers_that_know_how(tmp_path, la
 
 
 @pytest.mark.parametrize("fault", [refuse, lambda _: asyncio.Event().wait()], ids=["fails", "hangs"])
-def test_other_disks_take_the_place_of_one_and_a_single_copy_is_no_success(tmp_path, fault, monkeypatch):
+def test_a_write_avoids_failed_disks_and_needs_two_replicas(tmp_path, fault, monkeypatch):
     async def main():
         async with machines(tmp_path, 4) as (blobs, disks, _):
             disks[0].put = fault

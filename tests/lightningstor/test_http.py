@@ -1,4 +1,4 @@
-"""The gateway's HTTP, beside h11, and against clients who are slow, hasty or ambiguous."""
+"""The gateway's HTTP server, compared with h11 and facing slow clients and ambiguous requests."""
 
 import asyncio
 import contextlib
@@ -92,7 +92,7 @@ def hasty(monkeypatch):
     return lambda module, name: monkeypatch.setattr(module, name, 0.2)
 
 
-def test_a_head_that_is_taken_means_what_it_means_to_h11():
+def test_accepted_request_heads_parse_as_in_h11():
     rng, taken = random.Random(1), 0
     bits = [b"\r", b"\n", b"\r\n", b" ", b"\t", b":", b",", b"\0", b"\x0b", b"\xff", b"+", b"1", b"", "\u212a".encode()]
     bits += [b"\r\nContent-Length: 3", b"\r\nTransfer-Encoding: chunked", b"\r\nHost: b", b"\r\nA: c"]
@@ -123,13 +123,13 @@ def test_values_are_utf_8_or_latin_1_and_repeated_ones_a_list():
 
 
 @pytest.mark.parametrize("value", ["a\nb: c", "a\rb", "a\r\nb: c"])
-def test_no_header_of_an_answer_can_begin_another(value):
+def test_response_headers_cannot_inject_other_headers(value):
     with pytest.raises(ValueError, match="line break"):
         encode_head(200, {"a": value})
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 50, 1000])
-def test_requests_in_a_row_however_they_are_cut(size):
+def test_pipelined_requests_are_parsed_however_they_are_split(size):
     sent = b"\r\nPUT /a HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n\r\n\r\n"
     sent += (
         b"PUT /b HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: Chunked\r\n\r\n2;x=y\r\nab\r\n1\r\nc\r\n0\r\nT: u\r\n\r\n"
@@ -168,31 +168,31 @@ def test_a_body_larger_than_the_buffer():
     ],
     ids=lambda each: each[:40],
 )
-def test_behind_what_is_framed_doubtfully_nothing_is_a_request(rest, error):
+def test_no_request_is_read_after_ambiguous_framing(rest, error):
     answers, asked = talk(b"PUT /a HTTP/1.1\r\nHost: a\r\n" + rest, GET, end=True)
     assert answers == [(400, error)]
     assert "/last" not in asked
 
 
 @pytest.mark.parametrize("sent", [b"\x16\x03\x01\x02\x00", b"GET / HTTP/1.1\nHost: a\n\n"])
-def test_who_speaks_something_else_is_told_at_once(sent):
+def test_other_protocols_are_refused_immediately(sent):
     assert talk(sent)[0] == [(400, "HeadError")]
 
 
-def test_a_client_that_waits_is_asked_for_its_body_or_sent_away():
+def test_expect_100_continue_is_granted_or_refused():
     head = b"PUT %b HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
     assert talk(head % b"/a", b"ab", GET)[0] == [(100, ""), ok(b"ab"), ok()]
     assert talk(head % b"/ignore", b"ab" + GET) == ([ok()], ["/ignore"])
 
 
-def test_silence_ends_a_head_and_a_body(hasty):
+def test_idle_request_heads_and_bodies_time_out(hasty):
     hasty(body, "IDLE_S")
     assert talk(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")[0] == [(400, "TimeoutError")]
     hasty(server, "_IDLE_S")
     assert talk(b"PUT / HTTP/1.1\r\nHo") == ([], [])
 
 
-def test_who_does_not_read_is_sent_little_and_given_up(hasty):
+def test_a_client_that_does_not_read_is_throttled_and_disconnected(hasty):
     async def main():
         async with connected() as (site, _, writer):
             writer.write(b"GET /endless HTTP/1.1\r\nHost: a\r\n\r\n")

@@ -1,4 +1,4 @@
-"""A server remembers keys and buckets for a moment. Each change is made right behind a request, and elsewhere."""
+"""Cached keys and buckets never hide a change that was made through another server."""
 
 import json
 
@@ -45,7 +45,7 @@ ASKS = {
 
 
 @pytest.mark.parametrize("ask", ASKS.values(), ids=ASKS)
-def test_what_is_taken_away_or_given_holds_for_the_next_request(store, elsewhere, ann, bucket, ask):
+def test_permission_changes_apply_to_the_next_request(store, elsewhere, ann, bucket, ask):
     resources = [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"]
     denial = json.dumps({"Statement": [{**EVERYTHING, "Effect": "Deny", "Principal": "*", "Resource": resources}]})
     changes = [
@@ -69,7 +69,7 @@ def test_what_is_taken_away_or_given_holds_for_the_next_request(store, elsewhere
 
 
 @pytest.mark.parametrize("ask", ASKS.values(), ids=ASKS)
-def test_what_was_not_allowed_a_moment_ago_is_allowed_now(store, ann, bucket, ask):
+def test_a_denial_is_not_cached(store, ann, bucket, ask):
     for _ in range(3):
         set_key(store, bucket, statement={**EVERYTHING, "Action": "s3:GetBucketLocation"})
         ann.get_bucket_location(Bucket=bucket)
@@ -78,7 +78,7 @@ def test_what_was_not_allowed_a_moment_ago_is_allowed_now(store, ann, bucket, as
 
 
 @pytest.mark.parametrize("ask", ASKS.values(), ids=ASKS)
-def test_a_bucket_that_is_gone_or_another_one(s3, elsewhere, bucket, ask):
+def test_a_deleted_or_recreated_bucket_is_noticed(s3, elsewhere, bucket, ask):
     def remove():
         elsewhere.delete_object(Bucket=bucket, Key="a")
         elsewhere.delete_bucket(Bucket=bucket)

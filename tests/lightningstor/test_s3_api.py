@@ -1,4 +1,4 @@
-"""What boto3 gets of three real servers."""
+"""The S3 API of three real servers, with boto3 as the client."""
 
 import asyncio
 import hashlib
@@ -44,7 +44,7 @@ def outcome(call, **more):
 
 
 @pytest.mark.parametrize("size", [0, 1, 128 << 10, (128 << 10) + 1, 2 * MIB, 4 * MIB + 1])
-def test_what_one_server_takes_another_gives(objects, s3, bucket, size):
+def test_an_object_written_through_one_server_is_read_through_another(objects, s3, bucket, size):
     s3.put_object(Bucket=bucket, Key="k", Body=DATA[:size], Metadata={"a": "b  c"}, ContentEncoding="gzip")
     got = objects.client("n2").get_object(Bucket=bucket, Key="k")
     assert got["Body"].read() == DATA[:size]
@@ -66,7 +66,7 @@ def test_keys_are_not_paths(s3, bucket):
 @pytest.mark.parametrize(
     ("algorithm", "kind"), [("CRC32C", "FULL_OBJECT"), ("CRC64NVME", "FULL_OBJECT"), ("SHA256", "COMPOSITE")]
 )
-def test_an_upload_in_parts(objects, s3, bucket, algorithm, kind):
+def test_multipart_upload(objects, s3, bucket, algorithm, kind):
     at, field = {"Bucket": bucket, "Key": "k"}, f"Checksum{algorithm}"
     upload = at | {
         "UploadId": s3.create_multipart_upload(**at, ChecksumAlgorithm=algorithm, ChecksumType=kind)["UploadId"]
@@ -171,7 +171,7 @@ def test_object_lock_holds_against_root(s3):
         versioning(s3, "locked", "Suspended")
 
 
-def test_a_lifecycle_takes_what_is_due_and_nothing_else(objects, s3, bucket):
+def test_a_lifecycle_rule_deletes_only_expired_objects(objects, s3, bucket):
     async def after(days):
         async with Client([objects.endpoint], timeout=DEADLINE_S) as client:
             await expire(Catalog(client, "test"), now_ms() + days * 86_400_000)
@@ -191,7 +191,7 @@ def test_a_lifecycle_takes_what_is_due_and_nothing_else(objects, s3, bucket):
     assert [asyncio.run(after(days)) for days in (1, 3, 10)] == [[4, 0, 4], [4, 1, 2], [2, 0, 0]]
 
 
-def test_who_may_do_what(objects, s3, bucket, tmp_path):
+def test_permissions_are_enforced(objects, s3, bucket, tmp_path):
     policy = {"Effect": "Allow", "Action": ["s3:*Object"], "Resource": [f"arn:aws:s3:::{bucket}/${{aws:username}}/*"]}
     (tmp_path / "home.json").write_text(json.dumps({"Version": "2012-10-17", "Statement": [policy]}), "utf-16")
     ann, bob = objects.user("ann"), objects.user("bob", "--policy", tmp_path / "home.json")
@@ -256,7 +256,7 @@ def test_the_admin_of_a_project_creates_its_buckets_and_sees_no_others(objects, 
     assert outcome(ann.put_object, Bucket="blog-media", Key="k") == "ok"
 
 
-def test_what_is_missing_is_refused_and_not_ignored(s3, bucket):
+def test_unsupported_features_are_refused_and_not_ignored(s3, bucket):
     for more in ({"ServerSideEncryption": "AES256"}, {"ServerSideEncryption": "aws:kms"}, {"StorageClass": "GLACIER"}):
         assert outcome(s3.put_object, Bucket=bucket, Key="k", **more) == "NotImplemented"
     assert outcome(s3.delete_bucket_metrics_configuration, Bucket=bucket, Id="x") == "NotImplemented"

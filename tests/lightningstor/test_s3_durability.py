@@ -1,4 +1,4 @@
-"""Machines die, disks rot, come and go: every object stays what it was."""
+"""Objects stay intact while machines die, disks are corrupted, and servers join and leave."""
 
 import random
 import shutil
@@ -32,7 +32,7 @@ def begin(cluster, *names):
     return cluster.client()
 
 
-def test_three_machines_through_bad_days(tmp_path):
+def test_three_replicas_survive_crashes_disk_loss_and_corruption(tmp_path):
     with S3Cluster(tmp_path, "--heal-after", "1s", "--trash-for", "100ms") as cluster:
         s3 = begin(cluster, "n1", "n2", "n3")
         written = fill(s3, "a")
@@ -80,7 +80,7 @@ def test_three_machines_through_bad_days(tmp_path):
 
 
 @pytest.mark.extended
-def test_seven_machines_keep_shards_and_one_leaves(tmp_path):
+def test_erasure_coded_objects_survive_a_removal_and_two_crashes(tmp_path):
     names = [f"n{number}" for number in range(1, 8)]
     with S3Cluster(tmp_path, "--heal-after", "1s") as cluster:
         s3 = begin(cluster, *names)

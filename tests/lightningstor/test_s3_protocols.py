@@ -32,7 +32,7 @@ from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.mark.parametrize("shards", [[0, 0, 0], [0, 1, 2, 3, 4, 5]])
-def test_a_plan_removes_only_beside_a_complete_set_and_comes_to_rest(shards):
+def test_a_healing_plan_converges_and_removes_only_redundant_pieces(shards):
     rng, removed = random.Random(1), 0
     for _ in range(1500):
         disks = [
@@ -134,7 +134,7 @@ def test_a_chunk_beyond_the_announced_length_is_refused_before_its_bytes(objects
     assert keys(s3, bucket) == []
 
 
-def test_disks_answer_nobody_without_the_secret(objects):
+def test_disk_requests_need_the_cluster_secret(objects):
     with pytest.raises(BulkFailed, match="connection lost"):
         asyncio.run(
             BulkChannel(Address("127.0.0.1", objects.ports["n1"][1]), b"guess", None).call(3, b"", timeout_s=30)

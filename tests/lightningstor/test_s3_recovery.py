@@ -213,7 +213,7 @@ def test_records_that_vanish_are_not_taken_for_deletions(alone):
     assert heal(alone)["healing"]["last"]["orphans"] == 0
 
 
-def test_orphans_go_after_their_quarantine_and_many_only_on_the_operators_word(alone):
+def test_orphans_are_deleted_after_quarantine_and_mass_deletion_needs_approval(alone):
     def plant(count):
         rows = ",".join(f"(x'{random.randbytes(12).hex()}000000010000000000', 0, x'00')" for _ in range(count))
         alone.sql("n1", f"INSERT INTO pieces (name, checksum, data) VALUES {rows}")

@@ -1,4 +1,4 @@
-"""Machines that lose their power: everything on them ends at once, nothing is said any more, and it can be proven."""
+"""Sandbox machines: power cuts and freezes affect all their processes, and the sandbox proves it."""
 
 import asyncio
 import os
@@ -90,7 +90,7 @@ def test_a_host_has_a_name_processes_and_a_boot_id_of_its_own(tmp_path: Path) ->
     asyncio.run(life())
 
 
-def test_power_off_ends_everything_at_once_and_nothing_is_said(tmp_path: Path) -> None:
+def test_power_off_kills_everything_without_closing_connections(tmp_path: Path) -> None:
     async def life() -> None:
         async with machines(tmp_path) as (made, port):
             server = program(made, "b", tmp_path, sys.executable, "-c", ECHO)
@@ -138,7 +138,7 @@ def test_killing_the_first_process_by_hand_is_a_power_cut_too(tmp_path: Path) ->
     asyncio.run(life())
 
 
-def test_a_frozen_host_does_nothing_and_goes_on(tmp_path: Path) -> None:
+def test_a_frozen_host_stops_and_resumes(tmp_path: Path) -> None:
     count = "import time\nwhile True: print(1, flush=True); time.sleep(0.005)"
 
     async def life() -> None:
@@ -203,7 +203,7 @@ def test_orphans_are_reaped(tmp_path: Path) -> None:
     asyncio.run(life())
 
 
-def test_cuts_and_power_are_apart(tmp_path: Path) -> None:
+def test_partitions_and_power_cuts_are_independent(tmp_path: Path) -> None:
     async def life() -> None:
         async with machines(tmp_path) as (made, _):
             await made.cut(both("a", "b"))

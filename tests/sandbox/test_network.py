@@ -86,7 +86,7 @@ def test_counters_are_read_from_what_nft_prints() -> None:
     assert read_counters(listing) == {DirectedLink("n1", "db"): Stopped(5, 291)}
 
 
-def test_ways() -> None:
+def test_partitions_expand_to_directed_links() -> None:
     assert both("a", "b") == (DirectedLink("a", "b"), DirectedLink("b", "a"))
     assert set(isolate("a", ["a", "b", "c"])) == {
         DirectedLink("a", "b"),
@@ -108,7 +108,7 @@ def test_the_mechanism_is_chosen_by_trying(monkeypatch: pytest.MonkeyPatch) -> N
     assert choose(None) == (NAMESPACES, "")
 
 
-def test_a_proof_needs_something_stopped_on_every_way() -> None:
+def test_a_proof_needs_a_dropped_packet_on_every_link() -> None:
     class Counting(ProxyNetwork):
         silent = 0
 
@@ -201,7 +201,7 @@ def test_cut_both_ways_heal_and_cut_one_way(mechanism: str, tmp_path: Path) -> N
     asyncio.run(life_and_death())
 
 
-def test_a_line_delays_narrows_and_loses_and_nothing_overtakes() -> None:
+def test_an_impaired_link_delays_throttles_and_drops_without_reordering() -> None:
     slow = ImpairedLink(Impairment(delay_ms=20, jitter_ms=15), random.Random(1))
     arrivals = [slow.arrival_s(number / 1000, 100) for number in range(200)]
     assert arrivals == sorted(arrivals)
@@ -217,7 +217,7 @@ def test_a_line_delays_narrows_and_loses_and_nothing_overtakes() -> None:
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_impaired_ways_are_slow_and_can_be_cut_and_repaired(mechanism: str, tmp_path: Path) -> None:
+def test_impaired_links_are_slow_and_can_be_cut_and_repaired(mechanism: str, tmp_path: Path) -> None:
     network, port = made(mechanism, tmp_path)
     programs: list[ManagedProcess] = []
 

@@ -11,7 +11,7 @@ from support.lab import lab_timeout, require, run_lab, start_lab
 pytestmark = lab_timeout
 
 
-def test_a_good_system_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
+def test_chainfire_passes_the_leader_kill_scenario(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     run = run_lab(out, "leader-kill", "--trials", "2")
     result = run.result("leader-kill")

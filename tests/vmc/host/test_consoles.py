@@ -1,4 +1,4 @@
-"""Consoles: what was kept, then what comes, for several viewers, and in a terminal."""
+"""Serial consoles: history and live output for several viewers, in a terminal and in a pipe."""
 
 import os
 import pty
@@ -34,7 +34,7 @@ def read_until(viewer: ClientConnection, wanted: bytes) -> bytes:
     return seen
 
 
-def test_viewers_see_what_was_kept_and_what_comes(world: World) -> None:
+def test_viewers_get_the_history_and_live_output(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     world.wait_for_ticks(5)
@@ -55,7 +55,7 @@ def test_viewers_see_what_was_kept_and_what_comes(world: World) -> None:
         assert soon in b"".join(part for part in after if isinstance(part, bytes))
 
 
-def test_others_are_told_why_there_is_no_console(world: World) -> None:
+def test_an_unavailable_console_is_refused_with_the_reason(world: World) -> None:
     with pytest.raises(InvalidStatus) as refused:
         connect(f"ws://{world.host.console}/v1/vms/another/console", proxy=None)
     assert refused.value.response.status_code == 404
@@ -66,7 +66,7 @@ def test_others_are_told_why_there_is_no_console(world: World) -> None:
         connect(f"ws://{world.host.console}/v1/vms/x/console", origin="http://example.org", proxy=None)
 
 
-def test_in_a_terminal(world: World) -> None:
+def test_the_console_command_works_in_a_terminal(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     pid, terminal = pty.fork()
@@ -87,7 +87,7 @@ def test_in_a_terminal(world: World) -> None:
     assert os.waitstatus_to_exitcode(status) == 0
 
 
-def test_in_a_pipe(world: World) -> None:
+def test_the_console_command_works_in_a_pipe(world: World) -> None:
     import subprocess
 
     world.launch()

@@ -212,7 +212,6 @@ def test_a_guest_whose_tcp_port_closes_is_reset_also_after_a_migration(cloud: Cl
     cloud.shell("web", "killall httpd")
     cloud.until("web", "resets", 1)
     assert "80" in cloud.show("web")["last_reset"]
-    cloud.wait_for_boot("web", 2)
     cloud.until("web", "health", "starting")
     cloud.plasma("vm", "delete", "web", "--force")
 

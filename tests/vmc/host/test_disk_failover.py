@@ -1,4 +1,4 @@
-"""The server of a guest's disk is killed, or frozen: the guest, a real one, goes on from the second copy."""
+"""A real guest continues on the secondary replica when its primary is killed or frozen."""
 
 import os
 import signal
@@ -14,14 +14,14 @@ from support.store import Store
 from support.wait import wait_until
 
 
-def test_only_the_ways_to_servers_that_had_the_disk_are_broken_off() -> None:
+def test_only_connections_to_former_primaries_are_closed() -> None:
     old, new = ({"type": "block-node", "node-name": f"way-{name}"} for name in ("old", "new"))
     others = [{"type": "migration"}, {"type": "chardev", "id": "keeper"}, {"type": "block-node", "node-name": "copy"}]
     assert stale_connections([old, new, *others], "way-new") == [old]
     assert stale_connections([new, *others], "way-new") == []
 
 
-def test_a_guest_that_is_paused_while_its_server_is_silent_goes_on_from_the_second_copy(world: World) -> None:
+def test_a_guest_paused_during_a_storage_stall_resumes_on_the_secondary(world: World) -> None:
     """To pause it QEMU waits for what it has written, and answers nobody meanwhile."""
     world.launch()
     report = world.wait_until(RunState.RUNNING)
@@ -52,7 +52,7 @@ def test_a_guest_that_is_paused_while_its_server_is_silent_goes_on_from_the_seco
 
 
 @pytest.mark.slow
-def test_a_guest_goes_on_from_the_second_copy(store: Store, tmp_path: Path) -> None:
+def test_a_guest_keeps_running_when_its_primary_is_killed_or_frozen(store: Store, tmp_path: Path) -> None:
     def counter(pool: str) -> int:
         disks = list((tmp_path / pool / "disks").glob("clock-*.raw"))
         state = read_disk(disks[0]).state if disks else None

@@ -1,4 +1,4 @@
-"""What a guest finds in its machine besides its disk: the disk of cloud-init, and a network card."""
+"""A guest's cloud-init disk and NIC."""
 
 import asyncio
 import io
@@ -86,7 +86,7 @@ def test_a_host_that_cannot_write_the_disk_says_so(world: World) -> None:
         asyncio.run(prepare())
 
 
-def test_a_card_in_qemus_user_mode(world: World) -> None:
+def test_a_guest_gets_a_nic_on_the_user_network(world: World) -> None:
     world.launch(network="user")
     world.wait_until(RunState.RUNNING)
     said = world.ask_qemu("human-monitor-command", **{"command-line": "info network"})

@@ -1,4 +1,4 @@
-"""A guest on a network of VMs: another host hears it, whatever dies on its own one. The test is the other host."""
+"""A real guest on the built-in VM network. The test acts as a second host."""
 
 import asyncio
 import contextlib
@@ -110,7 +110,7 @@ def hears(world: World, other: OtherHost, why: str) -> int:
     return wait_until(look, why)
 
 
-def test_a_guest_speaks_with_another_host_whatever_dies(world: World, other: OtherHost) -> None:
+def test_guest_traffic_survives_crashes_of_the_hosts_processes(world: World, other: OtherHost) -> None:
     host = world.read(records.HOSTS + "h1", HostRecord)
     assert host is not None
     assert host.tunnels
@@ -148,7 +148,7 @@ def test_a_guest_speaks_with_another_host_whatever_dies(world: World, other: Oth
     wait_until(lambda: not switch_pid(world), "the switch ends with its host")
 
 
-def test_a_host_has_a_way_to_ports_of_its_guests(world: World) -> None:
+def test_a_host_forwards_connections_to_its_guests(world: World) -> None:
     """This guest speaks no TCP, and so is not found; how a connection is made, `test_gateway` shows."""
     if subprocess.run(["unshare", "--user", "--net", "true"], capture_output=True, check=False).returncode:
         pytest.skip("there are no network namespaces here")

@@ -1,4 +1,4 @@
-"""A host with a real guest: whatever dies beside it, the guest ticks on, or its successor may begin."""
+"""A host with a real guest, while its agent, keeper, store or storage server fails."""
 
 import functools
 import os
@@ -57,7 +57,7 @@ def test_a_killed_agent_finds_the_vm_again(world: World) -> None:
     assert world.wait_until(RunState.ENDED).pid == pid
 
 
-def test_a_paused_vm_stands_still_whatever_becomes_of_the_agent_and_can_be_stopped(world: World) -> None:
+def test_a_paused_vm_stays_paused_across_an_agent_crash_and_can_be_stopped(world: World) -> None:
     world.launch()
     pid = world.wait_until(RunState.RUNNING).pid
     world.set_phase(Phase.RUNNING)
@@ -79,7 +79,7 @@ def test_a_paused_vm_stands_still_whatever_becomes_of_the_agent_and_can_be_stopp
     assert (ended.pid, ended.clean) == (pid, True)
 
 
-def test_a_paused_vm_that_starts_anew_is_paused_as_soon_as_it_runs(world: World) -> None:
+def test_a_vm_that_should_be_paused_is_paused_right_after_its_start(world: World) -> None:
     world.launch(paused=True)
     report = world.wait_until(RunState.PAUSED)
     assert report.running_ns, "its host can tell that it has begun"
@@ -90,7 +90,7 @@ def test_a_paused_vm_that_starts_anew_is_paused_as_soon_as_it_runs(world: World)
 
 
 @SHORT_LEASE
-def test_a_killed_keeper_takes_its_guests_along_and_the_host_comes_back(world: World) -> None:
+def test_killing_the_keeper_kills_its_guests_and_the_host_can_restart(world: World) -> None:
     world.launch()
     pid = world.wait_until(RunState.RUNNING).pid
     before = world.incarnation()
@@ -106,7 +106,7 @@ def test_a_killed_keeper_takes_its_guests_along_and_the_host_comes_back(world: W
 
 @pytest.mark.parametrize("store", [(Etcd, 1), (ChainFire, 1)], indirect=True)
 @SHORT_LEASE
-def test_without_the_store_a_vm_is_paused_and_goes_on_where_it_was(world: World) -> None:
+def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> None:
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
@@ -129,7 +129,7 @@ def test_without_the_store_a_vm_is_paused_and_goes_on_where_it_was(world: World)
     "store", [(functools.partial(ChainFire, timers=PRODUCTION_TIMERS), 3)], ids=["chainfire"], indirect=True
 )
 @pytest.mark.parametrize("lease", ["5s"])
-def test_a_frozen_leader_of_the_store_pauses_nobody(world: World) -> None:
+def test_a_frozen_store_leader_pauses_no_guest(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     world.store.freeze(world.store.leader())
@@ -138,7 +138,7 @@ def test_a_frozen_leader_of_the_store_pauses_nobody(world: World) -> None:
 
 
 @SHORT_LEASE
-def test_a_host_that_thaws_after_its_lease_cannot_write_and_ends_its_copy(world: World) -> None:
+def test_a_host_that_thaws_after_its_lease_expired_cannot_write_and_kills_its_guest(world: World) -> None:
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     frozen = [world.host.process.pid, world.agent_pid(), report.pid]
@@ -243,7 +243,7 @@ def test_the_agent_pauses_the_guests_of_a_keeper_that_hangs(world: World) -> Non
     assert world.wait_until(RunState.RUNNING).pid == report.pid
 
 
-def test_a_keeper_whose_loop_stands_still_gives_the_lease_up(store: Store) -> None:
+def test_a_keeper_whose_loop_hangs_stops_renewing_its_lease(store: Store) -> None:
     holder = LeaseHolder("h1", "life", "", StoreConfig(endpoints=tuple(store.endpoints)), 2)
     holder.start()
     with SyncClient(store.endpoints) as client:
@@ -255,7 +255,7 @@ def test_a_keeper_whose_loop_stands_still_gives_the_lease_up(store: Store) -> No
     wait_until(lambda: holder.gone, "the thread has ended")
 
 
-def test_a_host_that_takes_a_lease_is_not_dead_whatever_was_said(store: Store) -> None:
+def test_acquiring_a_lease_clears_a_confirmed_death(store: Store) -> None:
     with SyncClient(store.endpoints) as client:
         said = ConfirmedDeath(operator="ann", reason="no power")
         client.put(DEATHS + "h1", encode_record(said))

@@ -91,7 +91,7 @@ def departures(store: Store, path: Path) -> OutgoingMigrations:
     )
 
 
-def test_a_copy_is_broken_off_once_however_often_the_agent_looks(tmp_path: Path) -> None:
+def test_a_migration_is_cancelled_only_once(tmp_path: Path) -> None:
     async def main() -> None:
         monitor, store = Monitor(), Store()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
@@ -114,7 +114,7 @@ def test_a_copy_is_broken_off_once_however_often_the_agent_looks(tmp_path: Path)
     asyncio.run(main())
 
 
-def test_a_guest_whose_disk_fails_is_not_copied_any_further(tmp_path: Path) -> None:
+def test_a_disk_failure_aborts_the_migration(tmp_path: Path) -> None:
     async def main() -> None:
         monitor, store = Monitor(guest="io-error"), Store()
         monitor.may_cancel.set()
@@ -126,7 +126,7 @@ def test_a_guest_whose_disk_fails_is_not_copied_any_further(tmp_path: Path) -> N
     asyncio.run(main())
 
 
-def test_no_copy_begins_between_different_hardware_versions(tmp_path: Path) -> None:
+def test_no_migration_begins_between_different_hardware_versions(tmp_path: Path) -> None:
     async def main() -> None:
         monitor, store = Monitor(), Store()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:

@@ -1,9 +1,7 @@
 """The KVM path on a machine without KVM: two hosts run inside an emulated machine whose AMD processor can nest guests.
 
-The test takes several minutes, so it runs only if PLASMA_TEST_KERNEL names a directory with Debian's generic kernel::
-
-    apt-get download linux-image-6.1.0-NN-amd64 && dpkg -x linux-image-*.deb kernel
-    PLASMA_TEST_KERNEL=$PWD/kernel ./dev test tests/vmc/host/test_nested_kvm.py
+The test takes several minutes, and belongs to `./dev release-check`. It downloads Debian's generic kernel, unless
+PLASMA_TEST_KERNEL names a directory with the unpacked package.
 
 It says nothing about speed, or about Intel processors.
 """
@@ -21,13 +19,13 @@ import plasmacloud
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
 from plasmacloud.guests.linux.initrd import _libraries, cpio_archive, find_file, load_order
+from plasmacloud.guests.linux.packages import Packages
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
 from plasmacloud.vmc.model import records
 from support.cli import PLASMA, Cli
 from support.store import Store
 from support.wait import DEADLINE_S, wait_until
 
-KERNEL = os.environ.get("PLASMA_TEST_KERNEL", "")
 SLOW_S = 600.0
 
 INIT = """#!/busybox sh
@@ -55,7 +53,19 @@ sleep 3600
 """
 
 
-def emulated_machine(directory: Path, endpoint: str, pool_port: int) -> ManagedProcess:
+@pytest.fixture
+def kernel(tmp_path: Path) -> Path:
+    if unpacked := os.environ.get("PLASMA_TEST_KERNEL"):
+        return Path(unpacked)
+    if not shutil.which("apt-get"):
+        pytest.skip("downloading the kernel needs apt-get; set PLASMA_TEST_KERNEL instead")
+    packages = Packages(tmp_path / "apt", print)
+    packages.download(["linux-image-amd64"])
+    packages.unpack(["linux-image-amd64"], tmp_path / "kernel")
+    return tmp_path / "kernel"
+
+
+def emulated_machine(kernel: Path, directory: Path, endpoint: str, pool_port: int) -> ManagedProcess:
     """Return the machine. It sees this machine's programs, and reaches only the store and the pool."""
     qemu, busybox = qemu_or_skip(), Path(shutil.which("busybox") or pytest.skip("busybox is missing"))
     exported = [sys.prefix, str(Path(plasmacloud.__file__).parent.parent), "/usr"]
@@ -64,7 +74,7 @@ def emulated_machine(directory: Path, endpoint: str, pool_port: int) -> ManagedP
     mounts += "\nmount --bind /usr/lib /lib; mount --bind /usr/lib64 /lib64"
     ports = f"{endpoint.rpartition(':')[2]} {pool_port}"
     init = INIT.format(mounts=mounts, ports=ports, python=sys.executable, endpoint=endpoint)
-    modules = load_order(Path(KERNEL), ["virtio_pci", "virtio_net", "9pnet_virtio", "9p", "kvm_amd"])
+    modules = load_order(kernel, ["virtio_pci", "virtio_net", "9pnet_virtio", "9p", "kvm_amd"])
     files = {"init": init.encode(), "busybox": busybox.read_bytes(), **_libraries(Path("/"), busybox)}
     files |= {f"modules/{number:02}.ko": module for number, module in enumerate(modules.values())}
     (directory / "initrd").write_bytes(cpio_archive(files, {}, ["proc", "sys", "dev", "tmp", "shared", "applets"]))
@@ -72,7 +82,7 @@ def emulated_machine(directory: Path, endpoint: str, pool_port: int) -> ManagedP
     argv += ["-accel", "tcg", "-cpu", "max", "-nic", "user,model=virtio-net-pci", "-initrd", str(directory / "initrd")]
     argv += [
         "-kernel",
-        str(find_file(Path(KERNEL), ["boot"], "vmlinuz*")),
+        str(find_file(kernel, ["boot"], "vmlinuz*")),
         "-append",
         "console=ttyS0 quiet mitigations=off",
     ]
@@ -84,8 +94,7 @@ def emulated_machine(directory: Path, endpoint: str, pool_port: int) -> ManagedP
 
 @pytest.mark.release("nested-kvm")
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not KERNEL, reason="PLASMA_TEST_KERNEL does not name an unpacked Debian kernel")
-def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path: Path) -> None:
+def test_a_guest_boots_migrates_and_fails_over_under_kvm(kernel: Path, store: Store, tmp_path: Path) -> None:
     command = [*PLASMA, "--endpoints", store.endpoints[0]]
 
     plasma = Cli("--endpoints", store.address, "--timeout", "60s").ok
@@ -105,7 +114,7 @@ def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path:
     serve = [*command, "pool", "serve", "--data-dir", str(tmp_path / "pool"), "--listen", f"127.0.0.1:{port}"]
     shared = tmp_path / "machine"
     shared.mkdir()
-    machine = emulated_machine(shared, store.endpoints[0], port)
+    machine = emulated_machine(kernel, shared, store.endpoints[0], port)
     with (
         running(ManagedProcess("pool", serve, log_path=tmp_path / "pool.log"), machine),
         SyncClient(store.endpoints, timeout=DEADLINE_S) as client,

@@ -1,8 +1,7 @@
-"""The screen of a VM: for VNC viewers, as a picture, and only where its user wants one."""
+"""A VM's optional screen, through VNC and as a screenshot."""
 
 import re
 import socket
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,9 +9,8 @@ from host_rig import World
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.model.records import RunState
-from support.cli import PLASMA
+from support.cli import Cli, start_process
 from support.wait import DEADLINE_S, wait_until
 
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -23,16 +21,15 @@ def world(shared_world: World) -> World:
     return shared_world
 
 
-def plasma(world: World, *words: str) -> list[str]:
-    return [*PLASMA, "--endpoints", world.store.address, "vm", *words]
+def plasma(world: World) -> Cli:
+    return Cli("--endpoints", world.store.address, "--timeout", "60s", "vm", "screen", world.vm)
 
 
-def test_viewers_and_pictures(world: World, tmp_path: Path) -> None:
+def test_vnc_viewers_connect_and_screenshots_are_saved(world: World, tmp_path: Path) -> None:
     world.launch(screen=True)
     world.wait_until(RunState.RUNNING)
 
-    viewing = ManagedProcess("screen", plasma(world, "screen", world.vm), log_path=tmp_path / "screen.log")
-    viewing.start()
+    viewing = start_process(*plasma(world).args, log_path=tmp_path / "screen.log")
     try:
         told = wait_until(lambda: re.search(r"at 127\.0\.0\.1:(\d+);", viewing.log_path.read_text()), "it names a port")
         for _ in range(2):
@@ -47,10 +44,7 @@ def test_viewers_and_pictures(world: World, tmp_path: Path) -> None:
         viewing.kill()
 
     file = tmp_path / "clock.png"
-    taken = subprocess.run(
-        plasma(world, "screen", world.vm, "--screenshot", str(file)), capture_output=True, check=True
-    )
-    assert taken.stdout == b""
+    assert plasma(world).ok("--screenshot", file) == ""
     assert file.read_bytes().startswith(PNG)
     assert not list((world.host.data_dir / "vms").glob("*.png"))
 
@@ -62,6 +56,6 @@ def test_a_vm_without_a_screen_has_no_video_card(world: World) -> None:
     with pytest.raises(InvalidStatus) as refused:
         connect(f"ws://{world.host.console}/v1/vms/{world.vm}/screen", proxy=None)
     assert refused.value.response.status_code == 404
-    told = subprocess.run(plasma(world, "screen", world.vm), capture_output=True, check=False, timeout=DEADLINE_S)
-    assert b"clock has no screen" in told.stderr
-    assert b"plasma vm set clock --screen" in told.stderr
+    error = plasma(world).fails()
+    assert "clock has no screen" in error
+    assert "plasma vm set clock --screen" in error

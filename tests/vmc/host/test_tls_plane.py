@@ -42,7 +42,7 @@ def environment(pki: Path, name: str, store: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
+def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki: Path) -> None:
     qemu = qemu_or_skip()
     ports, chainfire = free_ports(5), ChainFire(tmp_path, flags=["--tls", pki])
     store = chainfire.address

@@ -41,7 +41,7 @@ def told(frame: bytes) -> tuple[int, bytes, bytes]:
     return options[2], frame[46:50], frame[58:62]
 
 
-def test_the_address_follows_from_the_card() -> None:
+def test_the_ip_address_is_derived_from_the_mac_address() -> None:
     assert str(address_of(CARD)) == "10.170.187.204"
     assert address_of(b"\x02\x00\x00\xaa\xbb\xcc") is None
     assert address_of(bytes.fromhex("525400000000")) is None
@@ -74,19 +74,19 @@ def test_a_guest_gets_its_address_and_no_other() -> None:
         asked(DISCOVER).replace(CARD, b"\x52\x54\x00\x00\x00\x01", 1),  # for somebody else
     ],
 )
-def test_others_are_not_answered(frame: bytes) -> None:
+def test_unknown_clients_get_no_answer(frame: bytes) -> None:
     assert answer(frame) is None
 
 
 @given(st.binary(max_size=400), st.integers(0, 300))
-def test_no_frame_breaks_it(noise: bytes, at: int) -> None:
+def test_malformed_frames_do_not_crash_the_server(noise: bytes, at: int) -> None:
     frame = asked(DISCOVER)
     for each in (noise, frame[:at] + noise, frame[:at] + noise + frame[at + len(noise) :]):
         answer(each)
         is_from_server(each)
 
 
-def test_a_client_that_is_not_ours_understands_it(kernel_guest: Callable[..., tuple[str, ...]], tmp_path: Path) -> None:
+def test_busybox_udhcpc_gets_a_lease(kernel_guest: Callable[..., tuple[str, ...]], tmp_path: Path) -> None:
     if not shutil.which("busybox"):
         pytest.skip("busybox is missing")
     told = tmp_path / "told"

@@ -125,7 +125,7 @@ def test_hosts_reach_each_other_as_long_as_their_agents_say_so(guest: MakeGuest)
     asyncio.run(test())
 
 
-def test_a_switch_that_was_started_anew_finds_the_guests(guest: MakeGuest) -> None:
+def test_a_restarted_switch_reconnects_to_its_guests(guest: MakeGuest) -> None:
     async def test() -> None:
         one, two = guest(1), guest(2)
         spec = SwitchSpec(guests=(one.cable, two.cable))
@@ -179,7 +179,7 @@ def test_a_switch_that_speaks_tls_only_takes_hosts_with_certificates(
     asyncio.run(test())
 
 
-def test_a_guest_that_reads_late_finds_what_there_was_room_for(guest: MakeGuest) -> None:
+def test_a_slow_guest_receives_the_frames_that_fit_its_queue(guest: MakeGuest) -> None:
     async def test() -> None:
         one, two = guest(1), guest(2)
         switch = Switch("h1")

@@ -1,4 +1,4 @@
-"""An operator's word that a host is dead: what it shortens, and what it cannot do."""
+"""`plasma host confirm-dead` speeds up a failover, but never affects a live host."""
 
 import json
 
@@ -20,7 +20,7 @@ def confirm(cluster: Cluster, host: str) -> None:
     cluster.put(records.DEATHS + host, ConfirmedDeath(operator="ann", reason="no power"))
 
 
-def test_its_vms_do_not_wait_until_it_is_clear_what_has_happened() -> None:
+def test_a_confirmed_death_skips_the_failover_delay() -> None:
     cluster = Cluster()
     for name in ("a", "b", "c"):
         cluster.launch(name)
@@ -37,7 +37,7 @@ def test_its_vms_do_not_wait_until_it_is_clear_what_has_happened() -> None:
     assert (move.proof, move.confirmed) == ("export", "ann: no power"), "the disk was closed to the old host, as always"
 
 
-def test_a_word_about_a_host_that_is_alive_changes_nothing() -> None:
+def test_a_confirmation_for_a_live_host_changes_nothing() -> None:
     cluster = Cluster()
     cluster.launch("a")
     cluster.settle()
@@ -80,7 +80,7 @@ def test_a_host_with_a_long_lease_that_has_just_renewed_it_may_be_alive(plane: R
 
 
 @pytest.mark.parametrize("lease_s", [5])
-def test_on_the_command_line(plane: RunningPlane, plasma: Plasma) -> None:
+def test_the_command_refuses_a_live_host_and_fails_over_a_dead_one(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1")
     refused = plasma("host", "confirm-dead", "h1", "--reason", "no power")
     assert refused.exit_code == ExitCode.NOT_EXECUTED

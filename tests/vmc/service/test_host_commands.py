@@ -22,7 +22,7 @@ def hosts(plasma: Plasma) -> dict[str, tuple[str, list[str]]]:
     return {host["name"]: (host["state"], host["vms"]) for host in found}
 
 
-def test_a_host_is_emptied_and_taken_back(plane: RunningPlane, plasma: Plasma) -> None:
+def test_a_host_is_drained_and_undrained(plane: RunningPlane, plasma: Plasma) -> None:
     for name, memory in (("a", "300MiB"), ("b", "300MiB"), ("c", "300MiB"), ("d", "100MiB")):
         assert plasma("vm", "launch", "ticker", name, "--memory", memory).exit_code == ExitCode.OK
     assert hosts(plasma)["h1"] == ("ready", ["a", "d"])
@@ -113,7 +113,7 @@ def test_vms_that_fit_nowhere_else_stay_and_the_exit_code_says_so(plane: Running
     assert (again["state"], again["staying"]) == ("draining", {"a": why})
 
 
-def test_may_any_one_of_the_hosts_die(plane: RunningPlane, plasma: Plasma) -> None:
+def test_what_if_checks_the_loss_of_each_host(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "a", "--memory", "600MiB")
     yes = plasma("host", "what-if")
     assert (yes.exit_code, yes.stdout.splitlines()[-1]) == (ExitCode.OK, "any one of the hosts may die: yes")
@@ -136,7 +136,7 @@ def test_may_any_one_of_the_hosts_die(plane: RunningPlane, plasma: Plasma) -> No
     )
 
 
-def test_a_lost_host_whose_vms_have_no_room_is_part_of_the_answer(plane: RunningPlane, plasma: Plasma) -> None:
+def test_what_if_reports_a_lost_host_whose_vms_do_not_fit(plane: RunningPlane, plasma: Plasma) -> None:
     for name in ("a", "b", "c"):
         plasma("vm", "launch", "ticker", name, "--memory", "900MiB")
     plane.do(lambda plane: plane.power_off("h3"))
@@ -166,7 +166,7 @@ def while_draining(output: Path, act: Callable[[subprocess.Popen[bytes]], object
             draining.kill()
 
 
-def test_a_drain_goes_on_when_its_command_does_not(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+def test_a_drain_continues_after_its_command_ends(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     plasma("vm", "launch", "ticker", "a")
     plane.plane.obstinate.add("a")
     late = plasma("host", "drain", "h1", "--wait", "300ms")
@@ -184,7 +184,7 @@ def test_a_drain_goes_on_when_its_command_does_not(plane: RunningPlane, plasma: 
     plane.do(lambda plane: plane.until(lambda now: (owner := now.vms["a"].owner) is not None and owner.host == "h2"))
 
 
-def test_only_a_host_that_is_gone_and_empty_is_forgotten(plane: RunningPlane, plasma: Plasma) -> None:
+def test_only_a_lost_and_empty_host_can_be_removed(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "a")
     assert "h1 still has VMs: a" in plasma("host", "remove", "h1").stderr
     assert plasma("host", "drain", "h1").exit_code == ExitCode.OK

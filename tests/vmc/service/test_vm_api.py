@@ -21,7 +21,7 @@ PROBES = ("/livez", "/readyz")
 LARGE = {"image": "ticker", "cloud_init": {"user_data": "#" * 70_000}}
 
 
-def test_from_put_to_delete(plane: RunningPlane, api: Api) -> None:
+def test_a_vm_is_created_updated_and_deleted(plane: RunningPlane, api: Api) -> None:
     wanted = {"image": "ticker", "memory_mib": 128, "priority": 5}
     made = api.curl("PUT", "/v1/vms/web1?wait=30s", wanted)
     assert (made.status, made.body["status"]["state"], made.body["status"]["host"]) == (200, "running", "h1")
@@ -42,7 +42,7 @@ def test_from_put_to_delete(plane: RunningPlane, api: Api) -> None:
     assert api.curl("GET", "/v1/vms") == Response(200, [])
 
 
-def test_orders(plane: RunningPlane, api: Api) -> None:
+def test_power_actions_change_the_state_and_are_idempotent(plane: RunningPlane, api: Api) -> None:
     api.curl("PUT", "/v1/vms/web1?wait=30s", {"image": "ticker"})
     for order, state in (
         ("pause", "paused"),
@@ -63,7 +63,7 @@ def test_orders(plane: RunningPlane, api: Api) -> None:
     assert api.curl("GET", "/v1/vms/web1").body["status"]["state"] == "stopped"
 
 
-def test_waiting_for_what_others_have_ordered(plane: RunningPlane, api: Api) -> None:
+def test_a_get_can_wait_for_a_pending_request(plane: RunningPlane, api: Api) -> None:
     ordered = api.curl("PUT", "/v1/vms/web1", {"image": "ticker"})
     assert ordered.status == 202
     assert api.curl("GET", "/v1/vms/web1?wait=30s").body["status"]["state"] == "running"
@@ -72,7 +72,7 @@ def test_waiting_for_what_others_have_ordered(plane: RunningPlane, api: Api) -> 
     assert api.curl("GET", "/v1/vms/web2?wait=30s").status == 404
 
 
-def test_what_happens_is_told_as_it_does(plane: RunningPlane, vm_store: Store, tmp_path: Path) -> None:
+def test_events_are_streamed(plane: RunningPlane, vm_store: Store, tmp_path: Path) -> None:
     api = Api(vm_store, tmp_path)
     api.start()
     argv = ["curl", "--silent", "--no-buffer", "--max-time", "60", api.url + "/v1/events"]
@@ -119,7 +119,7 @@ def test_one_scrape_tells_of_all_hosts_and_vms(plane: RunningPlane, api: Api) ->
     assert scrape()["any_host_may_die"] == 0
 
 
-def test_without_the_store(tmp_path: Path) -> None:
+def test_requests_fail_clearly_without_the_store(tmp_path: Path) -> None:
     store = Etcd(tmp_path)
     api = Api(store, tmp_path, "--timeout", "500ms")
     try:
@@ -138,7 +138,7 @@ def test_without_the_store(tmp_path: Path) -> None:
         store.stop()
 
 
-def test_what_is_not_so_yet_is_202_and_says_why(plane: RunningPlane, api: Api) -> None:
+def test_a_pending_request_returns_202_with_the_reason(plane: RunningPlane, api: Api) -> None:
     big = {"image": "ticker", "memory_mib": 5000}
     for wait in ("", "?wait=300ms"):
         said = api.curl("PUT", f"/v1/vms/big{wait}", big)
@@ -147,7 +147,7 @@ def test_what_is_not_so_yet_is_202_and_says_why(plane: RunningPlane, api: Api) -
     assert said.body["status"]["reason"] == "no host has capacity for 1 CPU and 5000 MiB"
 
 
-def test_who_waits_when_the_server_ends_is_answered_first(plane: RunningPlane, vm_store: Store, tmp_path: Path) -> None:
+def test_waiting_requests_are_answered_before_shutdown(plane: RunningPlane, vm_store: Store, tmp_path: Path) -> None:
     api = Api(vm_store, tmp_path)
     api.start()
     try:
@@ -206,7 +206,7 @@ def guarded(vm_store: Store, tmp_path: Path) -> Iterator[Api]:
         api.process.stop()
 
 
-def test_who_may_change_something_and_read_cloud_init(plane: RunningPlane, guarded: Api, tmp_path: Path) -> None:
+def test_changes_and_cloud_init_need_a_token_or_certificate(plane: RunningPlane, guarded: Api, tmp_path: Path) -> None:
     pki = tmp_path / "pki"
     trusting = ("--cacert", f"{pki}/ca.crt")
     token = (*trusting, "-H", f"Authorization: Bearer {(pki / 'token').read_text().strip()}")
@@ -237,7 +237,7 @@ def test_who_may_change_something_and_read_cloud_init(plane: RunningPlane, guard
         (("--token-file", "/dev/null"), "does not hold a token"),
     ],
 )
-def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[str, ...], said: str) -> None:
+def test_unsafe_server_flags_are_refused(plasma: Plasma, flags: tuple[str, ...], said: str) -> None:
     refused = plasma("vm", "serve", *flags)
     assert (refused.exit_code, said in refused.stderr) == (ExitCode.CONFIG, True)
 
@@ -272,7 +272,7 @@ def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[s
         ("POST", "/v1/hosts/h1/confirm-dead", {"reason": "x"}, 400, "invalid-request", "operator is missing"),
     ],
 )
-def test_problems(
+def test_errors_are_problem_documents(
     plane: RunningPlane, api: Api, method: str, path: str, body: object, status: int, kind: str, detail: str
 ) -> None:
     api.curl("PUT", "/v1/vms/web1", {"image": "ticker", "running": False})
@@ -282,7 +282,7 @@ def test_problems(
     assert (said.body["outcome"], said.body["request_id"]) == ("not-executed", "mine-1")
 
 
-def test_web_pages_of_elsewhere_are_refused(plane: RunningPlane, api: Api) -> None:
+def test_cross_origin_requests_are_refused(plane: RunningPlane, api: Api) -> None:
     own = api.url.partition("://")[2]
     for method, path in (("GET", "/v1/vms"), ("POST", "/v1/vms/web1/stop")):
         for header in ("Origin: http://example.org", "Host: example.org"):
@@ -291,7 +291,7 @@ def test_web_pages_of_elsewhere_are_refused(plane: RunningPlane, api: Api) -> No
     assert api.curl("GET", "/v1/vms", None, "-H", f"Origin: http://{own}").status == 200
 
 
-def test_the_description_names_every_call(plane: RunningPlane, api: Api) -> None:
+def test_the_openapi_document_lists_every_route(plane: RunningPlane, api: Api) -> None:
     described = api.curl("GET", "/schema/openapi.json").body["paths"]
     names = [call["operationId"] for calls in described.values() for call in calls.values()]
     assert len(set(names)) == len(names), "programs that are made of the description call them so"

@@ -77,7 +77,7 @@ def test_a_vm_that_cannot_move_while_it_runs_stays_and_says_why(plane: RunningPl
     assert "only a running VM can migrate" in plasma("vm", "migrate", "web1").stderr
 
 
-def test_who_is_not_protected_is_named_as_soon_as_it_is_so(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+def test_unprotected_vms_are_reported_immediately(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     for name in ("a", "b"):
         assert "must not die" not in plasma("vm", "launch", "ticker", name, "--memory", "600MiB").stderr
     assert vm(plasma, "a")["protected"] is True
@@ -103,7 +103,7 @@ def test_who_is_not_protected_is_named_as_soon_as_it_is_so(plane: RunningPlane, 
     assert {row[0]: row[header.index("PROTECTED")] for row in rows} == {"a": "no", "b": "no", "c": "no"}
 
 
-def test_hosts_with_what_vms_take_of_them(plane: RunningPlane, plasma: Plasma) -> None:
+def test_host_list_shows_state_and_resource_usage(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1", "--cpus", "2")
     plane.do(lambda plane: plane.power_off("h3"))
     plane.do(lambda plane: plane.until(lambda now: now.hosts["h3"].lease is None))
@@ -119,7 +119,7 @@ def test_hosts_with_what_vms_take_of_them(plane: RunningPlane, plasma: Plasma) -
     ]  # fmt: skip
 
 
-def test_one_host_with_what_it_can_do_and_where_its_vms_would_go(plane: RunningPlane, plasma: Plasma) -> None:
+def test_host_show_lists_capabilities_and_failover_targets(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1", "--cpus", "2")
     shown = json.loads(plasma("host", "show", "h1", "-o", "json").stdout)
     assert (shown["state"], shown["accelerator"], shown["vms"]) == ("ready", "tcg", ["web1"])
@@ -159,9 +159,7 @@ def test_a_vm_that_fits_nowhere_says_what_each_host_lacks_and_runs_when_there_is
     assert plasma("vm", "delete", "big").exit_code == ExitCode.OK
 
 
-def test_who_interrupts_a_command_hears_that_the_order_stands(
-    plane: RunningPlane, plasma: Plasma, tmp_path: Path
-) -> None:
+def test_ctrl_c_reports_that_the_request_continues(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     output = tmp_path / "output"
     argv = [*PLASMA, "vm", "launch", "ticker", "big", "--memory", "5GiB"]
     with output.open("wb") as file, launch(argv, stderr=file, start_new_session=True) as launching:
@@ -241,7 +239,7 @@ def test_what_cannot_be_done_is_explained(
     assert (result.exit_code, result.stdout) == (code, "")
 
 
-def test_words_of_others_do_not_reach_the_terminal_as_they_are(plane: RunningPlane, plasma: Plasma) -> None:
+def test_control_characters_from_the_store_do_not_reach_the_terminal(plane: RunningPlane, plasma: Plasma) -> None:
     evil = "\x1b]0;owned\x07\x9b2J"
     spec = records.VmSpec(name=f"x{evil}", uuid="u", image=evil, running=False)
     plane.do(lambda plane: plane.client.put(records.VMS + spec.name, records.encode_record(spec)))

@@ -1,4 +1,4 @@
-"""Orders about VMs when answers are lost and others change the same VM. What users see of them: `test_vm_commands`."""
+"""VM requests with lost responses and concurrent changes. `test_vm_commands` covers the command line."""
 
 from collections.abc import Iterator
 from typing import cast
@@ -25,7 +25,7 @@ def empty(vm_store: Store) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("lost_answers", [0, 1])
-def test_each_order_succeeds_although_an_answer_is_lost(vm_store: Store, lost_answers: int) -> None:
+def test_each_request_succeeds_although_a_response_is_lost(vm_store: Store, lost_answers: int) -> None:
     async def work(client: Client) -> None:
         def unlucky() -> Client:
             return cast(Client, UnreliableClient(client, lost_answers=lost_answers))
@@ -41,7 +41,7 @@ def test_each_order_succeeds_although_an_answer_is_lost(vm_store: Store, lost_an
     with_client(vm_store, work)
 
 
-def test_an_order_whose_outcome_stays_unknown_says_so(vm_store: Store) -> None:
+def test_an_unknown_outcome_is_reported(vm_store: Store) -> None:
     async def work(client: Client) -> None:
         with pytest.raises(OutcomeUnknown):
             await vms.launch(cast(Client, UnreliableClient(client, lost_answers=9)), "ticker", "web")
@@ -49,7 +49,7 @@ def test_an_order_whose_outcome_stays_unknown_says_so(vm_store: Store) -> None:
     with_client(vm_store, work)
 
 
-def test_nobody_is_told_that_an_order_was_not_executed_because_the_second_attempt_was_not(vm_store: Store) -> None:
+def test_a_refused_retry_does_not_hide_an_unknown_outcome(vm_store: Store) -> None:
     async def work(client: Client) -> None:
         def unlucky() -> Client:
             return cast(Client, UnreliableClient(client, lost_answers=1, then_away=True))
@@ -62,7 +62,7 @@ def test_nobody_is_told_that_an_order_was_not_executed_because_the_second_attemp
     with_client(vm_store, work)
 
 
-def test_two_who_change_a_vm_at_once_do_not_lose_each_others_words(vm_store: Store) -> None:
+def test_concurrent_updates_are_both_kept(vm_store: Store) -> None:
     async def work(client: Client) -> None:
         spec = await vms.launch(client, "ticker", "web")
         unlucky = UnreliableClient(client)
@@ -127,7 +127,7 @@ def test_a_name_is_free_again_when_all_records_of_the_old_vm_are_gone(vm_store: 
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a-", "A", "a b", "a/b", "a.b", "ü", "a" * 41, "a\n"])
-def test_names_that_no_file_or_machine_should_have_are_refused(name: str) -> None:
+def test_unsafe_names_are_refused(name: str) -> None:
     with pytest.raises(vms.BadName):
         vms.check_name(name)
 

@@ -38,6 +38,7 @@ class Pool:
 
     def __init__(self, client: Client, directory: Path) -> None:
         self.client = client
+        self.cli = Cli("--endpoints", client.endpoints[0], "--timeout", "60s")
         self.directory = directory
         self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.process = self.server()
@@ -197,8 +198,3 @@ async def guest(pool, vm="web", generation=1):
     export = await pool.export(vm, lambda export: export.generation == generation and export.name)
     async with NbdClient(export.address, export.name) as root, NbdClient(export.address, f"{export.name}.data") as data:
         yield root, data
-
-
-def plasma(pool: Pool, *arguments: str) -> str:
-    """Run a command that must succeed against the pool's store, and return its output."""
-    return Cli("--endpoints", pool.client.endpoints[0], "--timeout", "60s").ok(*arguments)

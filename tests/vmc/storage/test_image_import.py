@@ -25,23 +25,16 @@ from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, deco
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.images.provisioning import write_image
 from plasmacloud.vmc.storage.images.server import receiving_images
-from support.cli import PLASMA
+from support.cli import PLASMA, run_process
 from support.wait import DEADLINE_S, wait_until_async
 
 DISK = ticker.IMAGE.ljust(5 << 20, b"\7")
 
 
 async def plasma(pool: Pool, *arguments: str | Path, data: bytes | None = None) -> subprocess.CompletedProcess[str]:
-    """A command line, while the pool serves."""
-    argv = [*PLASMA, "image", *map(str, arguments)]
-    env = {**os.environ, "PLASMA_ENDPOINTS": pool.client.endpoints[0]}
-    process = await asyncio.create_subprocess_exec(
-        *argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
-    async with asyncio.timeout(DEADLINE_S):
-        out, said = await process.communicate(data)
-    assert process.returncode is not None
-    return subprocess.CompletedProcess(argv, process.returncode, out.decode(), said.decode())
+    """Run `plasma image` with ``data`` on a real pipe, without blocking the event loop."""
+    done = await asyncio.to_thread(run_process, *pool.cli.args, "image", *arguments, input=data or b"", text=False)
+    return subprocess.CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())
 
 
 def with_pool(store: str, directory: Path, work: Callable[[Pool], Awaitable[None]]) -> None:
@@ -66,7 +59,7 @@ def images(directory: Path) -> dict[str, int]:
     return {path.name: path.stat().st_size for path in (directory / "pool" / "images").iterdir()}
 
 
-def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
+def test_an_image_is_imported_used_and_deleted(store, tmp_path):
     source = tmp_path / "debian.img"
     source.write_bytes(DISK)
 
@@ -104,7 +97,7 @@ def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
     with_pool(store, tmp_path, work)
 
 
-def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
+def test_invalid_images_are_refused_and_leave_no_files(store, tmp_path):
     async def work(pool: Pool) -> None:
         for data, options, said in [
             (b"<html>not found</html>", (), "this image has no boot sector\nhint: use an image of a whole disk"),

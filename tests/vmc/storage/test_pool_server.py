@@ -17,7 +17,7 @@ from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until_async
 
 
-def test_from_the_first_start_to_the_deletion(store, tmp_path):
+def test_a_disk_is_created_fenced_and_deleted(store, tmp_path):
     async def main() -> None:
         async with serving(store, tmp_path) as pool:
             await pool.spec("web", disk_bytes=1 << 20)
@@ -49,7 +49,7 @@ def test_from_the_first_start_to_the_deletion(store, tmp_path):
     asyncio.run(main())
 
 
-def test_a_store_that_was_restored_from_an_old_snapshot_hears_of_the_highest_generation(store, tmp_path):
+def test_a_restored_store_learns_the_highest_generation(store, tmp_path):
     async def main() -> None:
         async with serving(store, tmp_path) as pool:
             await pool.spec("web")
@@ -118,7 +118,7 @@ def open_files(pid: int) -> set[str]:
     return {os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()}
 
 
-def test_what_is_missing_is_said_and_tried_again(store, tmp_path):
+def test_a_provisioning_failure_is_reported_and_retried(store, tmp_path):
     async def main() -> None:
         async with serving(store, tmp_path) as pool:
             await pool.spec("web", image="debian")
@@ -172,7 +172,7 @@ def test_one_server_of_a_pool_advertises_it(store, tmp_path):
         (("--name", "../x"), "is not a valid pool name"),
     ],
 )
-def test_flags_that_cannot_be_meant_are_refused(tmp_path, flags, said):
+def test_invalid_flags_are_refused(tmp_path, flags, said):
     argv = [*PLASMA, "pool", "serve", "--data-dir", str(tmp_path / "pool"), *flags]
     server = ManagedProcess("pool", argv, log_path=tmp_path / "log")
     server.start()

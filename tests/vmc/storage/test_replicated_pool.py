@@ -1,4 +1,4 @@
-"""Two servers of one pool: what a host has been told is written is there when one of them dies."""
+"""Two storage servers of one pool: acknowledged writes survive the death of either."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from nbd_client import Failed, Gone, Guest, NbdClient
-from pool_rig import Pool, Wire, plasma, two_servers
+from pool_rig import Pool, Wire, two_servers
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
@@ -18,22 +18,22 @@ from plasmacloud.vmc.model.replica_status import read_replica_status
 from support.wait import DEADLINE_S, wait_until_async
 
 
-def test_it_is_said_whether_there_is_a_second_copy(store, tmp_path):
+def test_vm_show_and_pool_list_report_the_replica_state(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):
             names = first.server_name(), second.server_name()
-            shown = await asyncio.to_thread(plasma, first, "vm", "show", "web")
+            shown = await asyncio.to_thread(first.cli.ok, "vm", "show", "web")
             assert f"in sync on {names[0]} and {names[1]}" in shown
-            assert "1, 1 in sync" in await asyncio.to_thread(plasma, first, "pool", "list")
+            assert "1, 1 in sync" in await asyncio.to_thread(first.cli.ok, "pool", "list")
             second.process.stop()
             await first.copies("web", lambda copies: not copies.in_sync)
-            alone = await asyncio.to_thread(plasma, first, "vm", "show", "web")
+            alone = await asyncio.to_thread(first.cli.ok, "vm", "show", "web")
             assert f"one copy, on {names[0]}: the pool has no other server online" in alone
 
     asyncio.run(main())
 
 
-def test_a_server_that_is_killed_is_replaced_by_its_replica(store, tmp_path):
+def test_the_secondary_takes_over_when_the_primary_is_killed(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):
             async with NbdClient(first.address, "web-01234567.g1") as guest:
@@ -50,7 +50,7 @@ def test_a_server_that_is_killed_is_replaced_by_its_replica(store, tmp_path):
     asyncio.run(main())
 
 
-def test_a_replica_that_dies_holds_the_guest_up_for_a_moment(store, tmp_path):
+def test_writes_continue_after_the_secondary_dies(store, tmp_path):
     async def main() -> None:
         async with (
             two_servers(store, tmp_path) as (first, second),
@@ -67,7 +67,7 @@ def test_a_replica_that_dies_holds_the_guest_up_for_a_moment(store, tmp_path):
     asyncio.run(main())
 
 
-def test_the_one_that_was_killed_gets_a_copy_and_takes_over_again(store, tmp_path):
+def test_a_killed_primary_resyncs_and_can_take_over_again(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):
             first.process.kill()
@@ -148,7 +148,7 @@ def test_a_replica_that_hangs_is_left_behind(store, tmp_path):
     asyncio.run(main())
 
 
-def test_what_was_under_way_between_them_cannot_come_into_a_later_copy(store, tmp_path):
+def test_delayed_replication_traffic_cannot_corrupt_a_later_resync(store, tmp_path):
     async def main() -> None:
         async with (
             Wire() as wire,
@@ -169,7 +169,7 @@ def test_what_was_under_way_between_them_cannot_come_into_a_later_copy(store, tm
     asyncio.run(main())
 
 
-def test_a_copy_that_was_complete_gets_only_what_has_changed(store, tmp_path):
+def test_a_returning_secondary_resyncs_only_the_changes(store, tmp_path):
     async def main() -> None:
         async with (
             two_servers(store, tmp_path) as (first, second),
@@ -196,7 +196,7 @@ def test_a_copy_that_was_complete_gets_only_what_has_changed(store, tmp_path):
 
 
 @pytest.mark.extended
-def test_a_replica_that_dies_while_it_catches_up_does_so_the_next_time(store, tmp_path):
+def test_a_secondary_killed_during_a_resync_catches_up_after_its_restart(store, tmp_path):
     """Whatever moment that is: the guest goes on, and in the end the disks are the same."""
 
     async def main() -> None:
@@ -236,7 +236,7 @@ def same(one: Path, other: Path) -> bool:
     return filecmp.cmp(one, other, shallow=False)
 
 
-def test_a_disk_is_deleted_on_both_also_when_one_comes_later(store, tmp_path):
+def test_a_deletion_reaches_a_secondary_that_was_down(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):
             second.process.kill()
@@ -273,7 +273,7 @@ def test_a_vm_can_be_deleted_when_the_server_of_its_disk_is_gone(store, tmp_path
     asyncio.run(main())
 
 
-def test_after_the_store_was_set_back_the_newest_copy_is_served(store, tmp_path):
+def test_the_newest_replica_is_served_after_a_store_restore(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):
             before = [(await first.client.get(key, prefix=True)).kvs[0] for key in (COPIES, EXPORTS)]
@@ -317,7 +317,7 @@ def test_a_disk_leaves_drained_hosts_under_a_guest_that_does_not_pause(store, tm
     asyncio.run(main())
 
 
-def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp_path):
+def test_a_secondary_leaves_drained_hosts_and_every_write_completes(store, tmp_path):
     async def write_on(first: Pool, sector: int) -> None:
         async with Guest(first.address, "web-01234567.g1") as guest:
             for number in range(1_000_000):

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from nbd_client import Guest, NbdClient
-from pool_rig import plasma, serving, two_servers
+from pool_rig import serving, two_servers
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
@@ -110,8 +110,7 @@ def test_an_interrupted_resync_leaves_the_old_replica_whole_and_an_operator_can_
 
             report = await wait_until_async(progress, explain=first.log)
             assert (report.to, report.total_bytes // MIB, report.left_s > 0) == (second.server_name(), 30, True)
-            with pytest.raises(subprocess.CalledProcessError):
-                await asyncio.to_thread(plasma, first, "pool", "promote", "web", "--accept-data-loss")
+            await asyncio.to_thread(first.cli.fails, "pool", "promote", "web", "--accept-data-loss")
             first.process.kill()
             assert second.disk("web").read_bytes() == old
 
@@ -119,9 +118,8 @@ def test_an_interrupted_resync_leaves_the_old_replica_whole_and_an_operator_can_
                 return first.server_name() not in (await read_replica_status(first.client)).servers
 
             await wait_until_async(is_gone, explain=first.log)
-            with pytest.raises(subprocess.CalledProcessError):
-                await asyncio.to_thread(plasma, first, "pool", "promote", "web")
-            await asyncio.to_thread(plasma, first, "pool", "promote", "web", "--accept-data-loss")
+            await asyncio.to_thread(first.cli.fails, "pool", "promote", "web")
+            await asyncio.to_thread(first.cli.ok, "pool", "promote", "web", "--accept-data-loss")
             await first.export("web", lambda export: export.writes_lost and export.generation == 2)
             await first.owner("web", 3)
             assert (await first.proof("web", 3)).address == second.address
@@ -183,6 +181,7 @@ def release_0_2(tmp_path_factory):
 
 
 @pytest.mark.extended
+@pytest.mark.real_starts
 def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_its_rollback(
     store, tmp_path, release_0_2
 ):

@@ -25,7 +25,7 @@ from support.wait import DEADLINE_S, wait_until_async
         ("nfs4 rw,soft,local_lock=none", "soft"),
     ],
 )
-def test_only_locks_that_fence_will_do(mount, words):
+def test_a_shared_directory_needs_locks_that_fence(mount, words):
     mounts = f"x /mnt/a\\040b autofs rw 0 0\nx /mnt/a\\040b {mount} 0 0\nx / ext4 rw 0 0\nx /mnt/a cifs rw 0 0\n"
     problem = mount_problem(Path("/mnt/a b/pool"), mounts)
     assert words in problem if words else not problem
@@ -64,7 +64,7 @@ def test_the_second_server_waits_for_a_frozen_one_and_replaces_a_dead_one(store,
     asyncio.run(main())
 
 
-def test_a_guest_does_not_go_on_with_a_disk_that_has_lost_what_was_in_memory(store, tmp_path):
+def test_a_guest_does_not_resume_on_a_disk_that_lost_cached_writes(store, tmp_path):
     async def main():
         async with serving(store, tmp_path) as pool:
             await pool.spec("web")

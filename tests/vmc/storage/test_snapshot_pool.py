@@ -28,7 +28,7 @@ from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots import copies, operations, rollback
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
-from support.cli import PLASMA, invoke
+from support.cli import PLASMA
 from support.wait import wait_until_async
 
 SIZE = VOLUME_BYTES
@@ -46,7 +46,7 @@ async def set_owner(pool, vm, generation, *, running):
 
 
 async def plasma(pool, *arguments):
-    return await asyncio.to_thread(invoke, "--endpoints", pool.client.endpoints[0], "--timeout", "60s", *arguments)
+    return await asyncio.to_thread(pool.cli, *arguments)
 
 
 def saved(pool):

@@ -1,4 +1,4 @@
-"""Clients of contended keys: what an answer means, where the next attempt goes, and a pooler that shares sessions."""
+"""The clients of contended keys: how they classify responses and choose a server."""
 
 import asyncio
 import json
@@ -58,18 +58,18 @@ async def tried(handler: Handler) -> object:
         (500, {}, Outcome.INFO, ""),
     ],
 )
-def test_what_an_answer_to_a_write_means(status: int, document: object, outcome: Outcome, kind: str) -> None:
+def test_write_responses_are_classified(status: int, document: object, outcome: Outcome, kind: str) -> None:
     done = asyncio.run(tried(says(status, document)))
     assert (done.outcome, done.kind) == (outcome, kind)  # type: ignore[attr-defined]
 
 
-def test_a_write_to_nobody_was_certainly_not_executed() -> None:
+def test_a_refused_connection_means_that_the_write_was_not_executed() -> None:
     (port,) = free_ports(1)
     done = asyncio.run(put(ServerApi(HOST, port), "k", "v", timeout=DEADLINE_S))
     assert (done.outcome, done.answered) == (Outcome.FAIL, False)
 
 
-def test_what_an_answer_to_a_read_means() -> None:
+def test_read_responses_are_classified() -> None:
     async def life() -> None:
         for handler, seen in (
             (says(200, {"key": "k", "value": "v", "epoch": "1.7", "version": 3}), KeyState("v", 3)),
@@ -137,7 +137,7 @@ def taken(ops: list[RegisterOp], outcome: Outcome) -> bool:
 
 
 @pytest.mark.parametrize("reachable", [True, False])
-def test_clients_find_who_takes_writes_and_leave_alone_who_is_down(tmp_path: Path, reachable: bool) -> None:
+def test_clients_find_the_leader_and_avoid_dead_servers(tmp_path: Path, reachable: bool) -> None:
     """The stub stores other values than were sent, which is what the checker must notice."""
     recorder = Counting(tmp_path / "x")
     store = Store()

@@ -1,4 +1,4 @@
-"""The rig's own parts: a connection that knows what a failure proves, writers that find the leader, plans of suites."""
+"""The election rig's HTTP connection, writers and plans."""
 
 import asyncio
 from pathlib import Path
@@ -40,7 +40,7 @@ def test_requests_share_one_connection() -> None:
     asyncio.run(life())
 
 
-def test_nobody_there_means_not_executed() -> None:
+def test_a_refused_connection_means_not_executed() -> None:
     async def life() -> None:
         error = await failed(HttpLink(HOST, free_ports(1)[0]).request("PUT", "/x", {}, timeout=5))
         assert (error.known, error.answered) == (AttemptOutcome.NOT_EXECUTED, False)
@@ -48,7 +48,7 @@ def test_nobody_there_means_not_executed() -> None:
     asyncio.run(life())
 
 
-def test_a_connection_that_dies_after_the_request_proves_nothing() -> None:
+def test_a_connection_lost_after_the_request_has_an_unknown_outcome() -> None:
     async def hang_up(method: str, path: str) -> None:
         return None
 
@@ -61,7 +61,7 @@ def test_a_connection_that_dies_after_the_request_proves_nothing() -> None:
     asyncio.run(life())
 
 
-def test_no_answer_in_time_proves_nothing() -> None:
+def test_a_timeout_has_an_unknown_outcome() -> None:
     async def late(method: str, path: str) -> tuple[int, bytes]:
         await asyncio.sleep(30)
         return 200, b""

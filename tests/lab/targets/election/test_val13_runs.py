@@ -1,4 +1,4 @@
-"""VAL13 on real processes, on other ports than its own: the evidence that the catalogue asks for, and nothing left."""
+"""VAL13 on real processes and free ports: the required evidence, and cleanup after an interrupt."""
 
 import json
 import os
@@ -153,7 +153,7 @@ def test_an_interrupt_leaves_no_server_and_no_database(tmp_path: Path, signum: s
     assert own["verdict"] != "PASS"
 
 
-def test_a_port_that_is_taken_is_named_with_its_holder_and_the_way_out(tmp_path: Path) -> None:
+def test_a_port_conflict_names_the_process_and_suggests_port_base(tmp_path: Path) -> None:
     port = two_ports()
     with socket.create_server(("127.0.0.1", port + 1)):
         run = run_lab(tmp_path / "evidence", *VAL13, "--port-base", str(port), status=6)

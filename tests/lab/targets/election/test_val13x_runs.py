@@ -38,7 +38,7 @@ def cmdline(pid: int) -> bytes:
 
 
 @pytest.mark.parametrize("network", [NAMESPACES, PROXIES])
-def test_leaders_frozen_cut_off_and_overtaken(network: str, tmp_path: Path) -> None:
+def test_frozen_partitioned_and_stale_leaders_lose_no_writes(network: str, tmp_path: Path) -> None:
     if network == NAMESPACES and namespaces_problem() is not None:
         pytest.skip(f"no network namespaces here: {namespaces_problem()}")
     scenarios = (names.SIGSTOP, names.PARTITION, names.STALE)
@@ -92,7 +92,7 @@ def test_an_interrupt_leaves_no_process_and_no_namespace(tmp_path: Path) -> None
     assert own["verdict"] != "PASS"
 
 
-def test_a_network_and_a_scenario_that_do_not_exist_are_refused(tmp_path: Path) -> None:
+def test_an_unknown_scenario_is_refused(tmp_path: Path) -> None:
     run = run_lab(tmp_path / "evidence", "val13x", "--only", "leader-kill", status=6)
     assert "val13x has no scenario leader-kill" in run.output
     assert "sigstop_leader" in run.output

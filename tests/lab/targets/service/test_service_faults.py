@@ -1,4 +1,4 @@
-"""Bad networks and disks under services that a file describes: a good one passes, a broken one is caught."""
+"""Network and disk faults on services from target files: correct ones pass, and broken ones fail."""
 
 from pathlib import Path
 
@@ -60,7 +60,7 @@ def test_a_service_that_acknowledges_before_it_syncs_loses_it_with_the_power(tmp
     assert (result["verdict"], result["lost"] > 0) == ("FAIL", True)
 
 
-def test_sites_far_apart_go_on_without_one_of_them(tmp_path: Path) -> None:
+def test_a_wan_cluster_survives_the_loss_of_one_site(tmp_path: Path) -> None:
     if problem := namespaces_problem():
         pytest.skip(problem)
     result = run_faults("chainfire", tmp_path / "out", "wan")["wan"]

@@ -1,4 +1,4 @@
-"""What a target's file says, and what is wrong with it: line by line, before anything is started."""
+"""Target files are parsed and validated before anything starts, with line numbers in the errors."""
 
 import asyncio
 import os
@@ -103,7 +103,7 @@ def test_a_mistake_has_its_line_and_says_what_would_be_right(right: str, wrong: 
     assert any(each.startswith(said) for each in found), found
 
 
-def test_all_mistakes_are_told_at_once(tmp_path: Path) -> None:
+def test_all_mistakes_are_reported_together(tmp_path: Path) -> None:
     text = GOOD.replace("name = ", "nmae = ").replace("PUT /items/{key}", "PUT").replace("body", "boddy")
     (tmp_path / "target.toml").write_text(text)
     ran = CliRunner().invoke(lab, ["check", str(tmp_path / "target.toml")])
@@ -118,7 +118,7 @@ def test_a_script_beside_the_file_is_not_found_from_a_nodes_folder(tmp_path: Pat
 
 
 @pytest.mark.parametrize("way", TRANSPORT_SECTIONS)
-def test_what_init_writes_is_right(way: str, tmp_path: Path) -> None:
+def test_init_writes_a_valid_file(way: str, tmp_path: Path) -> None:
     file = tmp_path / "target.toml"
     ran = CliRunner().invoke(lab, ["init", str(file), "--way", way, "--nodes", "3", "--start", "cat {port}"])
     assert ran.exit_code == 0, ran.output
@@ -143,7 +143,7 @@ def test_a_run_takes_what_the_file_makes_possible_and_says_what_the_rest_needs(t
     file = tmp_path / "replicated.toml"
     file.write_text((EXAMPLES / "replicated.toml").read_text())
     request = RunRequest((), (str(file),), FULL, None, 1, 3, None, None, None, {"leader-kill.rto_max_ms": 700.0})
-    plans, remarks = make_plans(request)
+    plans, coverage = make_plans(request)
     assert [plan.scenario for plan in plans] == [
         "write-replicate-commit",
         "leader-kill",
@@ -170,7 +170,7 @@ def test_a_run_takes_what_the_file_makes_possible_and_says_what_the_rest_needs(t
     limits = {plan.scenario: plan.thresholds.get("rto_max_ms") for plan in plans}
     assert (limits["leader-kill"], limits["power-loss"]) == (700, 3000)
     assert (plans[0].rate_per_s, plans[0].clients, plans[0].op_timeout_ms) == (100, 100, 1000)
-    assert "not run on replicated: leader-term: needs hands_over = true in [leader]" in remarks
+    assert "not run on replicated: leader-term: needs hands_over = true in [leader]" in coverage.remarks
     file.unlink()  # the plan has all that is needed
     again = described_target(plans[0])
     assert again is not None
@@ -260,7 +260,7 @@ def known(write: Write, reply: Reply) -> AttemptOutcome | None:
     return None
 
 
-def test_only_what_promises_it_was_not_executed() -> None:
+def test_only_definite_refusals_count_as_not_executed() -> None:
     write = Write(http="PUT /", refused=(409,))
     assert known(write, Reply(201, "")) is None
     assert known(write, Reply(409, "")) is AttemptOutcome.NOT_EXECUTED
@@ -278,7 +278,7 @@ def test_a_value_is_the_answer_or_a_part_of_it() -> None:
         value_in(Read(http="GET /"), Reply(500, "oops"))
 
 
-def test_a_class_of_the_users_may_wait_and_refuse(tmp_path: Path) -> None:
+def test_a_client_class_may_block_or_refuse(tmp_path: Path) -> None:
     (tmp_path / "client.py").write_text("""\
 import time
 class Client:
@@ -357,7 +357,7 @@ def test_init_asks_on_a_terminal(tmp_path: Path) -> None:
     assert 'redis = "GET {key}"' in text
 
 
-def test_a_family_is_who_descends_and_who_is_left_of_the_session() -> None:
+def test_a_process_tree_includes_descendants_and_the_rest_of_the_session() -> None:
     """By PID: parent and session."""
     everybody = {10: (1, 10), 11: (10, 10), 12: (11, 12), 13: (1, 10), 20: (1, 20), 21: (20, 20)}
     assert family(10, everybody) == [10, 11, 12, 13]
@@ -365,7 +365,7 @@ def test_a_family_is_who_descends_and_who_is_left_of_the_session() -> None:
     assert family(10, everybody) == [13]
 
 
-def test_a_pid_that_somebody_else_has_got_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reused_pid_is_not_signalled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = ServiceProcess("n1", ["true"], log_path=tmp_path / "log", env={}, folder=tmp_path, started=set())
     node.start()
     node.wait(DEADLINE_S)
@@ -374,7 +374,7 @@ def test_a_pid_that_somebody_else_has_got_is_left_alone(tmp_path: Path, monkeypa
     node.kill()
 
 
-def test_a_log_keeps_its_beginning_and_the_server_writes_on(tmp_path: Path) -> None:
+def test_log_truncation_keeps_the_beginning_while_the_server_writes(tmp_path: Path) -> None:
     log = tmp_path / "n1.log"
     with log.open("ab", buffering=0) as server:
         server.write(b"begins\n" + b"x" * 100)

@@ -1,4 +1,4 @@
-"""Services that a file describes, as real processes: good ones pass, the broken one is caught, nothing is left over."""
+"""Lab runs on services from target files: correct ones pass, broken ones fail, and no process is left behind."""
 
 import os
 import shutil
@@ -274,7 +274,7 @@ def test_check_names_the_section_that_is_wrong_and_the_answer(
     assert processes_in(tmp_path) == []
 
 
-def test_a_port_that_is_taken_is_named_with_who_has_it(tmp_path: Path) -> None:
+def test_a_port_conflict_names_the_process(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as holder:
         port = holder.getsockname()[1]
         run = run_lab(tmp_path / "evidence", "--target", describe(tmp_path, "notes.main()", f"port = {port}"), status=6)
@@ -298,7 +298,7 @@ notes.main()
 
 
 @pytest.mark.extended
-def test_noise_deaf_ears_children_and_litter_do_no_harm(tmp_path: Path) -> None:
+def test_log_floods_ignored_sigterm_children_and_stray_files_are_contained(tmp_path: Path) -> None:
     file, out = describe(tmp_path, UNPLEASANT), tmp_path / "evidence"
     before = {*tmp_path.iterdir(), tmp_path / "__pycache__"}
     run_lab(out, "--target", file, "power-loss", "--trials", "1", "--rate", RATE)
@@ -342,7 +342,7 @@ notes.main()
 
 
 @pytest.mark.extended
-def test_what_a_service_prints_stays_text_everywhere(tmp_path: Path) -> None:
+def test_service_output_is_escaped_in_every_report(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     run = run_lab(out, "--target", describe(tmp_path, DIES_WITH_A_WORD), "write-replicate-commit", status=1)
     assert "exited with status 3: ]]> <script>" in run.text

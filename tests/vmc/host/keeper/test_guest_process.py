@@ -49,7 +49,7 @@ def hear_until(guest: Guest, condition: Callable[[], bool]) -> None:
             guest.ended()
 
 
-def test_all_that_changes_is_kept_for_the_next_program() -> None:
+def test_all_mutable_state_survives_a_keeper_handover() -> None:
     order = Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=())
     guest = Guest(order, cast(DataDir, Mock()), cast(LineSocket, Mock()), cast(ManagedProcess, Mock()))
     by_themselves = {"monitor", "process", "exit_fd", "state", "mentioned"}
@@ -58,7 +58,7 @@ def test_all_that_changes_is_kept_for_the_next_program() -> None:
     assert vars(guest).keys() - by_themselves - from_the_order - for_grants == set(FACTS)
 
 
-def test_a_guest_that_forgot_its_power_button_is_reminded(tmp_path: Path) -> None:
+def test_an_ignored_power_button_is_pressed_again(tmp_path: Path) -> None:
     order = Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=(sys.executable, "-c", SLEEPY))
     lock = os.open(tmp_path, os.O_RDONLY)
     guest = Guest.start(order, DataDir(tmp_path), lock)

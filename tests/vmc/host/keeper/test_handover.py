@@ -1,4 +1,4 @@
-"""Another version of the keeper takes over, in the same process, under a guest that runs. It is killed at each step."""
+"""A new keeper version takes over the process while a guest runs, with a failure at each step."""
 
 import os
 import signal
@@ -67,7 +67,7 @@ def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None
 
 
 @pytest.mark.parametrize("lease", ["8s"])
-def test_a_program_that_does_not_get_ready_has_its_guests_paused_in_time(world: World) -> None:
+def test_guests_are_paused_before_the_lease_expires_if_the_new_keeper_hangs(world: World) -> None:
     """The lease is long enough for a busy machine to observe the pause before the lease expires."""
     pid = begin(world)
     keeper = wait_for_the_next_program(world)
@@ -80,7 +80,7 @@ def test_a_program_that_does_not_get_ready_has_its_guests_paused_in_time(world: 
 
 
 @SHORT_LEASE
-def test_a_keeper_that_is_killed_meanwhile_takes_its_guests_along_and_comes_back(world: World) -> None:
+def test_killing_the_keeper_during_a_handover_kills_its_guests_and_it_can_restart(world: World) -> None:
     pid = begin(world)
     os.kill(wait_for_the_next_program(world), signal.SIGKILL)
     wait_until(lambda: not Path(f"/proc/{pid}").exists(), "QEMU is gone")
@@ -104,7 +104,7 @@ def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
     assert world.wait_until(RunState.RUNNING).pid == pid
 
 
-def test_a_guest_stands_still_when_it_has_stopped_and_not_gone_on() -> None:
+def test_a_guest_counts_as_paused_if_its_last_event_is_stop() -> None:
     stop, resume = b'{"event": "STOP"}\r\n', b'{"event": "RESUME"}\r\n'
     assert has_stopped(stop)
     assert has_stopped(resume + stop)

@@ -1,4 +1,4 @@
-"""The keeper does what it is told, as far as that makes sense, and survives whoever tells it nonsense."""
+"""The keeper validates requests, reports QEMU's failures, and supervises the agent."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ def talk(world: World, work: Callable[[KeeperClient], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
-def test_orders_that_make_no_sense_are_refused(world: World) -> None:
+def test_invalid_requests_are_refused(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     here = world.generation
@@ -57,7 +57,7 @@ def test_orders_that_make_no_sense_are_refused(world: World) -> None:
     talk(world, work)
 
 
-def test_nonsense_and_floods_end_the_connection_and_nothing_else(world: World) -> None:
+def test_malformed_input_and_floods_close_only_their_connection(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     for nonsense in (b"hello\n", b'{"order":"end"}\n', b"x", b'{"order":"look","id":1}\n'):
@@ -82,7 +82,7 @@ def test_a_full_disk_halts_the_guest_until_there_is_space(world: World) -> None:
     assert find_flaws(read_disk(world.pool.disk)) == ()
 
 
-def test_a_copy_whose_way_to_the_disk_was_closed_never_writes_again(world: World) -> None:
+def test_a_fenced_guest_never_writes_again(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
@@ -111,7 +111,7 @@ def test_a_disk_that_cannot_be_reached_is_reported_with_what_qemu_said(world: Wo
     assert "clock" in ended.status
 
 
-def test_restarts_wait_longer_each_time_and_forget_after_a_good_run() -> None:
+def test_restart_backoff_grows_and_resets_after_a_stable_run() -> None:
     restarts = Restarts()
     assert [restarts.after(0.0) for _ in range(9)] == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 10.0, 10.0]
     assert restarts.after(60.0) == 0.1
