@@ -6,6 +6,7 @@ from urllib.parse import urlencode
 import cramjam
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
+from plasmacloud.flaredb.storage.native import load_kernels
 from served_cluster import ServedCluster, http
 
 MESSAGES = {
@@ -55,6 +56,7 @@ def wire(samples, second=False):
 
 class FlareCluster(ServedCluster):
     def __init__(self, directory, *flags):
+        load_kernels()  # A first compilation must not count against the deadline for a server's start.
         super().__init__("flaredb", directory, *flags)
 
     def write(self, samples, name="n1", tenant="default", second=False):
