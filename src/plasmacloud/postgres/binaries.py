@@ -1,6 +1,6 @@
 """Discovery of PostgreSQL's executables.
 
-The search order is: Debian-style packages, the PATH, the conda-forge build that `./dev` installs next to the virtual
+The search order is: Debian-style packages, the PATH, the builds that `./dev` puts next to the virtual
 environment, and the third-party wheel of the ``postgres`` extra. A directory given by the user takes precedence, and is
 never silently replaced by another.
 """
@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.programs import search_path
 from plasmacloud.postgres.errors import PostgresUnavailable
 
 OLDEST_MAJOR = 14
@@ -74,7 +75,7 @@ def _places() -> Iterator[tuple[Path, str]]:
     numbered = [entry for entry in DEBIAN.glob("*") if entry.name.isdigit() and (entry / "bin" / "postgres").exists()]
     for entry in sorted(numbered, key=lambda entry: int(entry.name), reverse=True):
         yield entry / "bin", "Debian package"
-    found = shutil.which("postgres")
+    found = shutil.which("postgres", path=search_path())
     if found is not None:
         yield Path(found).resolve().parent, "PATH"
     brought = Path(sys.prefix).parent / BROUGHT / "bin"

@@ -2,7 +2,9 @@
 
 import os
 
+from plasmacloud.base.programs import search_path
+
 
 def environment() -> dict[str, str]:
-    """Return this process's environment with the C locale, and with the sbin directories that ordinary users lack."""
-    return {**os.environ, "PATH": f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/sbin:/sbin", "LC_ALL": "C"}
+    """Return this process's environment with the C locale, and with a PATH that includes these tools."""
+    return {**os.environ, "PATH": search_path(), "LC_ALL": "C"}

@@ -16,6 +16,7 @@ import subprocess
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.programs import search_path
 from plasmacloud.common.network_model.interfaces import interfaces, shield_host
 from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE
 
@@ -119,7 +120,7 @@ def add_vlan_tap(tap: str, bridge: str, vlan: int) -> None:
 
 
 def _iproute(program: str, *arguments: str) -> str:
-    path = shutil.which(program) or shutil.which(program, path="/usr/sbin:/sbin")
+    path = shutil.which(program, path=search_path())
     if path is None:
         raise ConfigError(f"VLANs need the program {program}; install the package iproute2")
     try:

@@ -1,0 +1,1 @@
+"""Fetches the programs that `./dev` needs and this machine lacks, with or without root."""
