@@ -78,10 +78,14 @@ def visible_pool(pool: PoolRecord, actor: Actor, project: str | None = None) -> 
 
 def visible_replicas(status: ReplicaStatus, actor: Actor) -> ReplicaStatus:
     """Return the replication status of the disks that the actor may see."""
+
+    def sees_disk(disk: str) -> bool:
+        return sees_vm(actor, status.copies[disk].vm if disk in status.copies else vm_of_disk({}, disk))
+
     return ReplicaStatus(
-        {name: _visible_server(server, actor, None) for name, server in status.servers.items()},
+        {name: _visible_server(server, sees_disk, actor, None) for name, server in status.servers.items()},
         {disk: copies for disk, copies in status.copies.items() if sees_vm(actor, copies.vm)},
-        {pool: _visible_rebalance(rebalance, actor) for pool, rebalance in status.rebalances.items()},
+        {pool: _visible_rebalance(rebalance, sees_disk) for pool, rebalance in status.rebalances.items()},
     )
 
 
@@ -97,18 +101,23 @@ def visible_view(view: View, actor: Actor, project: str | None = None) -> View:
     """
     if actor.unrestricted and not project:
         return view
-    reduced = ((key, kv, _visible_value(key, kv.value, actor, project)) for key, kv in view.items())
+    reduced = ((key, kv, _visible_value(view, key, kv.value, actor, project)) for key, kv in view.items())
     return {key: _with_value(kv, value) for key, kv, value in reduced if value is not None}
 
 
-def vm_of_disk(disk: str) -> str:
-    """Return the name of the VM to which a disk belongs. See `records.disk_name`."""
+def vm_of_disk(view: View, disk: str) -> str:
+    """Return the present name of a disk's VM. The disk's own name contains the name that the VM began with."""
+    if (copies := view.get(records.COPIES + disk)) is not None:
+        return msgspec.json.decode(copies.value, type=Copies).vm
     return disk.rpartition("-")[0]
 
 
-def _visible_value(key: str, value: bytes, actor: Actor, project: str | None) -> bytes | None:
+def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: str | None) -> bytes | None:
     def if_vm(name: str) -> bytes | None:
         return value if in_project(name, project) and sees_vm(actor, name) else None
+
+    def sees_disk(disk: str) -> bool:
+        return sees_vm(actor, vm_of_disk(view, disk))
 
     def rewritten(kind: Any, reduce: Callable[[Any], Any]) -> bytes:
         return msgspec.json.encode(reduce(msgspec.json.decode(value, type=kind)))
@@ -127,13 +136,13 @@ def _visible_value(key: str, value: bytes, actor: Actor, project: str | None) ->
         if key.startswith(records.COPIES):
             return if_vm(msgspec.json.decode(value, type=Copies).vm)
         if key.startswith(SNAPSHOTS):
-            return if_vm(vm_of_disk(msgspec.json.decode(value, type=Snapshot).disk))
+            return if_vm(vm_of_disk(view, msgspec.json.decode(value, type=Snapshot).disk))
         if key.startswith(records.POOLS):
             return rewritten(PoolRecord, lambda pool: visible_pool(pool, actor, project))
         if key.startswith(records.SERVERS):
-            return rewritten(DiskServer, lambda server: _visible_server(server, actor, project))
+            return rewritten(DiskServer, lambda server: _visible_server(server, sees_disk, actor, project))
         if key.startswith(REBALANCES):
-            return rewritten(Rebalance, lambda rebalance: _visible_rebalance(rebalance, actor))
+            return rewritten(Rebalance, lambda rebalance: _visible_rebalance(rebalance, sees_disk))
     except msgspec.MsgspecError:
         pass
     return value if sees_cluster(actor) else None
@@ -147,14 +156,16 @@ def _image_filter(actor: Actor, project: str | None) -> Callable[[str], bool]:
     return lambda name: (in_project(name, project) or project_of(name) == DEFAULT_PROJECT) and sees_image(actor, name)
 
 
-def _visible_server(server: DiskServer, actor: Actor, project: str | None) -> DiskServer:
+def _visible_server(
+    server: DiskServer, sees_disk: Callable[[str], bool], actor: Actor, project: str | None
+) -> DiskServer:
     return msgspec.structs.replace(
         server,
         images=tuple(filter(_image_filter(actor, project), server.images)),
-        resyncs={disk: it for disk, it in server.resyncs.items() if sees_vm(actor, vm_of_disk(disk))},
+        resyncs={disk: it for disk, it in server.resyncs.items() if sees_disk(disk)},
     )
 
 
-def _visible_rebalance(rebalance: Rebalance, actor: Actor) -> Rebalance:
-    moves = {disk: move for disk, move in rebalance.moves.items() if sees_vm(actor, vm_of_disk(disk))}
+def _visible_rebalance(rebalance: Rebalance, sees_disk: Callable[[str], bool]) -> Rebalance:
+    moves = {disk: move for disk, move in rebalance.moves.items() if sees_disk(disk)}
     return msgspec.structs.replace(rebalance, moves=moves)

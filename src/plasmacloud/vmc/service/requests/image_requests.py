@@ -12,6 +12,7 @@ from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_file, list_everywhere, until_known
 from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.storage.images.formats import image_of_file
 from plasmacloud.vmc.storage.images.ova import Appliance
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, ImportImage
 
@@ -105,7 +106,7 @@ async def _vms_that_need(client: "Client", name: str, pool: str) -> list[str]:
         if vm.spec
         and vm.spec.pool == pool
         and not vm.highest_generation
-        and name in (vm.spec.image, *(volume.image for volume in vm.spec.volumes))
+        and image_of_file(name) in map(image_of_file, (vm.spec.image, *(volume.image for volume in vm.spec.volumes)))
     ]
 
 

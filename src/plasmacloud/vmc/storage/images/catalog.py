@@ -23,7 +23,7 @@ from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.images.allowance import ImageAllowance, read_allowance
 from plasmacloud.vmc.storage.images.catalog_steps import Action, LocalImage, next_action
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint, open_volumes
-from plasmacloud.vmc.storage.images.formats import ENDINGS
+from plasmacloud.vmc.storage.images.formats import ENDINGS, image_of_file
 from plasmacloud.vmc.storage.images.peers import Peers
 from plasmacloud.vmc.storage.images.protocol import IMAGE_NAME, READ_BYTES, ImageRefused, ReadImage
 from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, files_of, list_images
@@ -92,7 +92,10 @@ class ImageCatalog:
     async def delete(self, name: str) -> None:
         """Delete an image from the pool. Offline servers follow when they return."""
         async with self._lock:
-            if not files_of(self.directory, name):
+            if files := files_of(self.directory, name):
+                if len(files_of(self.directory, listed := image_of_file(files[0].name))) == 1:
+                    name = listed  # The user may have named the image's only file, which the catalog would restore.
+            else:
                 entry = _decode((await self._client.get(self._prefix + name)).first)
                 if entry is None or not entry.version:
                     raise ImageRefused(f"there is no image {name!r}", hint="see `plasma image list`")

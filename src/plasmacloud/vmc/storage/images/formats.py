@@ -94,3 +94,8 @@ def _number(data: bytes, start: int, end: int) -> int:
 
 def _needs_others(path: Path) -> ImageError:
     return ImageError(f"the image {path.name} needs other files; merge them with qemu-img convert -O qcow2 OLD NEW")
+
+
+def image_of_file(file_name: str) -> str:
+    """Return the name under which an image file is listed. Users may refer to the image by either name."""
+    return next((file_name.removesuffix(ending) for ending in ENDINGS if file_name.endswith(ending)), file_name)

@@ -27,7 +27,15 @@ from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.directory import write_durably
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
-from plasmacloud.vmc.storage.images.formats import ENDINGS, SECTOR_BYTES, VOLUME_ENDING, Image, ImageError, recognise
+from plasmacloud.vmc.storage.images.formats import (
+    ENDINGS,
+    SECTOR_BYTES,
+    VOLUME_ENDING,
+    Image,
+    ImageError,
+    image_of_file,
+    recognise,
+)
 from plasmacloud.vmc.storage.images.linux_image import obtain_linux_image
 from plasmacloud.vmc.storage.images.volume_io import CopyProgress, clone_file
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
@@ -55,7 +63,7 @@ def list_images(directory: Path) -> tuple[str, ...]:
         files = sorted(path for path in directory.iterdir() if path.is_file() and not path.name.startswith("."))
     except OSError:
         files = []
-    return tuple(dict.fromkeys([*BUILT_IN, linux.IMAGE, BLANK, *(_short(path.name) for path in files)]))
+    return tuple(dict.fromkeys([*BUILT_IN, linux.IMAGE, BLANK, *(image_of_file(path.name) for path in files)]))
 
 
 def is_built_in(directory: Path, name: str) -> bool:
@@ -94,10 +102,6 @@ def find_image(directory: Path, name: str) -> Image:
 def files_of(directory: Path, name: str) -> list[Path]:
     """Return the files that have this name, with or without a suffix. The first one is the image."""
     return [path for ending in ("", *ENDINGS) if (path := directory / (name + ending)).is_file()]
-
-
-def _short(name: str) -> str:
-    return next((name.removesuffix(ending) for ending in ENDINGS if name.endswith(ending)), name)
 
 
 async def make_disk(
