@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """At a release: store what its users store, and pack it for `open_data.py`, which later versions have to pass.
 
-    python tests/released/make_data.py         # writes data/VERSION/…; this takes a few minutes
+    .venv/bin/python tests/released/make_data.py         # writes data/VERSION/…; this takes a few minutes
 
 Everything is made as a user would: with `./dev plasma`, over HTTP, with etcdctl and pg_dump. A cluster keeps its
 addresses for ever, so every release takes new ones.
@@ -27,7 +27,9 @@ from archives import pack
 from components import COMPONENTS
 from components.common import Cloud, forget_settings, last_logs
 from core.keys import b64, describe, listing
-from user_machine import Machine, Postgres, Wrong, ask, free_port, request, wait_for
+from user_machine import PLASMA, Machine, Postgres, Wrong, ask, free_port, request, wait_for
+
+from plasmacloud import __version__
 
 HERE = Path(__file__).resolve().parent
 FOREVER = 36500  # days
@@ -212,9 +214,7 @@ def tls_member(machine, folder, target):
 def up_folder(machine, folder, target, port):
     """What `plasma up --tls` leaves. Its nodes' certificates it renews by itself."""
     data = folder / "plasma-data"
-    up = machine.start(
-        "up", ["./dev", "plasma", "up", "--data-dir", str(data), "--port-base", str(port), "--tls", "-o", "json"]
-    )
+    up = machine.start("up", [*PLASMA, "up", "--data-dir", str(data), "--port-base", str(port), "--tls", "-o", "json"])
     wait_for("the cluster is ready", lambda: "The cluster is ready" in up.log.read_text(), up)
     tls = ssl.create_default_context(cafile=data / "pki/ca.crt")
     tls.load_cert_chain(data / "pki/client.crt", data / "pki/client.key")
@@ -237,7 +237,7 @@ def election(machine, folder, target):
             f"http://{http}",
             ["--id", name, "--listen", http, "--backend", postgres.url(), "--election", election],
         )
-        servers[name] = machine.start(name, ["./dev", "plasma", "election", "serve", *words])
+        servers[name] = machine.start(name, [*PLASMA, "election", "serve", *words])
         wait_for(f"{name} answers", lambda: request(f"{urls[name]}/readyz")[0] == 200, servers[name])
 
     def leader(*names):
@@ -388,7 +388,7 @@ def component(name, target):
 
 
 def main():
-    version = subprocess.check_output(["./dev", "plasma", "version"], text=True).split()[1]
+    version = __version__
     target = HERE / "data" / version
     if target.exists():
         raise SystemExit(f"{target} exists; the data of a release is never made again")

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Collect all that a user can hold on to, and say what is gone or changed since each file in surfaces/ was written.
 
-    python tests/released/surface.py            # compare; exit status 0: nothing is gone
-    python tests/released/surface.py --write    # a release: what there is now becomes one more promise
+    .venv/bin/python tests/released/surface.py            # compare; exit status 0: nothing is gone
+    .venv/bin/python tests/released/surface.py --write    # a release: what there is now becomes one more promise
 
 Commands with their options, environment variables and JSON output; exit codes; HTTP and gRPC of a running member and of
 a running election server; metrics; the lab's names and evidence files; the Python API that the documentation shows.
@@ -23,7 +23,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from components import common, surface
-from user_machine import OPEN_S, Machine, Postgres, Wrong, free_port, request, wait_for
+from user_machine import OPEN_S, PLASMA, Machine, Postgres, Wrong, free_port, request, wait_for
+
+from plasmacloud import __version__
 
 HERE = Path(__file__).resolve().parent
 GATEWAY = re.compile(r"\"(/v3/[a-z/-]+)\"")
@@ -363,8 +365,7 @@ def collect(machine, known):
     server = machine.start(
         "server",
         [
-            "./dev",
-            "plasma",
+            *PLASMA,
             "election",
             "serve",
             "--id",
@@ -389,7 +390,7 @@ def collect(machine, known):
             re.findall(r"^  (\w+)  ", subprocess.check_output(["./dev", "help"], text=True), re.M), True
         )
     }
-    python = [machine.checkout / ".venv/bin/python", "-B", __file__, "--introspect", client]
+    python = [sys.executable, __file__, "--introspect", client]
     found.update(json.loads(subprocess.run(python, stdout=subprocess.PIPE, check=True, timeout=4 * OPEN_S).stdout))
 
     def told(*words):
@@ -535,7 +536,7 @@ def steady(one, other):
 
 
 def main(write):
-    version = subprocess.check_output(["./dev", "plasma", "version"], text=True).split()[1]  # sets .venv up, if need be
+    version = __version__
     promises = {file.stem: json.loads(file.read_text()) for file in sorted(HERE.glob("surfaces/*.json"))}
     known = {"JSON gateway": {path: True for promise in promises.values() for path in promise["JSON gateway"]}}
     if write and version in promises:

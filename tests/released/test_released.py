@@ -1,47 +1,103 @@
 """What released versions promise: stored data opens whole, programs run, and nothing that they call is gone."""
 
+import contextlib
+import importlib
+import json
+import os
+import shutil
+import socket
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
+import surface
+from archives import DATA, unpack
+from components import COMPONENTS
+from components.common import Cloud, forget_settings, last_logs
+from core import KINDS
+from user_machine import Machine
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.postgres import find_binaries
+from plasmacloud.vmc.host.firmware.ovmf import DESCRIPTOR_DIRECTORIES
 from plasmacloud.vmc.qemu_programs import find_qemu
+from support.wait import DEADLINE_S, wait_until
 
-HERE = Path(__file__).resolve().parent
-ARCHIVES = sorted(str(file.parent.relative_to(HERE / "data")) for file in HERE.glob("data/*/*/expected.json"))
-LIMIT_S = 400
-NEEDS = {
-    find_qemu: ("vms", "backups", "machine", "program_0_2.py", "surface.py"),
-    find_binaries: ("election-backup", "election-tables", "program.py", "surface.py"),
-}
+CHECKOUT = Path(__file__).resolve().parents[2]
+ARCHIVES = sorted(str(file.parent.relative_to(DATA)) for file in DATA.glob("*/*/expected.json"))
+LIMIT_S = 5 * DEADLINE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(LIMIT_S + 20)]
 
 
-def holds(program: str, *arguments: str) -> None:
+def find_firmware():
+    if not shutil.which("swtpm") or not any(directory.is_dir() for directory in DESCRIPTOR_DIRECTORIES):
+        raise ConfigError("the packages ovmf and swtpm are not installed")
+
+
+NEEDS = {
+    find_qemu: ("vms", "backups", "machine", "volumes", "firmware", "chains", "program_0_2.py", "surface"),
+    find_binaries: ("election-backup", "election-tables", "program.py", "surface"),
+    find_firmware: ("firmware",),
+}
+
+
+def require_programs(check):
     for find, checks in NEEDS.items():
-        if Path([program, *arguments][-1]).name in checks:
+        if check in checks:
             try:
                 find()
             except PlasmaError as missing:
                 pytest.skip(str(missing))
-    command = [sys.executable, HERE / program, *arguments]
-    done = subprocess.run(command, cwd=HERE.parents[1], capture_output=True, text=True, timeout=LIMIT_S)
-    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+
+
+@pytest.fixture(autouse=True)
+def private_environment(monkeypatch):
+    monkeypatch.chdir(CHECKOUT)
+    with mock.patch.dict(os.environ):
+        yield
 
 
 @pytest.mark.parametrize("archive", ARCHIVES)
-def test_stored_data_opens_whole(archive: str) -> None:
-    holds("open_data.py", archive)
+def test_stored_data_opens_whole(archive):
+    release, name = archive.split("/")
+    require_programs(name)
+    expected = json.loads((DATA / archive / "expected.json").read_text())
+    with contextlib.ExitStack() as stack:
+        top = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="released-")))
+        forget_settings(top / "home")
+        if name in COMPONENTS:
+            machine, check = Cloud(top, CHECKOUT, release), importlib.import_module(f"components.{name}").check
+        else:
+            machine, check = Machine(top / "content", CHECKOUT), KINDS[expected["kind"]]
+            # A cluster's addresses are part of its identity, so these archives are opened one at a time.
+            lock = stack.enter_context(socket.socket())
+            wait_until(
+                lambda: lock.bind(("127.91.0.1", 14399)) or True,
+                "the addresses are free",
+                tolerate=OSError,
+                timeout=LIMIT_S,
+            )
+        try:
+            unpack(DATA / archive, top / "content", expected["files"])
+            print(check(machine, expected))
+        finally:
+            print(last_logs(machine.folder))
+            while machine.started:
+                machine.stop(machine.started[-1], clean=False)
 
 
 @pytest.mark.parametrize("program", ["program.py", "program_0_2.py"])
-def test_a_program_written_for_a_release_still_runs(program: str) -> None:
-    holds(program)
+def test_a_program_written_for_a_release_still_runs(program):
+    require_programs(program)
+    command = [sys.executable, Path(__file__).with_name(program), "run"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
+    assert result.returncode == 0, result.stdout[-4000:] + result.stderr[-4000:]
 
 
-def test_nothing_is_gone_from_the_surface_of_any_release() -> None:
-    holds("surface.py")
+def test_nothing_is_gone_from_the_surface_of_any_release():
+    require_programs("surface")
+    assert surface.main(write=False) == 0

@@ -1,3 +1,16 @@
-"""The components that exist since 0.2.0. Each module has `make`, which stores data, and `check`, which opens it."""
+"""The components that came after 0.1.0. Each module has `make`, which stores data, and `check`, which opens it."""
 
-COMPONENTS = ("store", "vms", "objects", "metrics", "identity", "backups", "machine", "evidence")
+COMPONENTS = (
+    "store",
+    "vms",
+    "objects",
+    "metrics",
+    "identity",
+    "backups",
+    "machine",
+    "evidence",
+    "volumes",
+    "firmware",
+    "chains",
+    "catalog",
+)

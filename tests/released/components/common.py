@@ -3,13 +3,14 @@
 import hashlib
 import json
 import os
-import shutil
 import subprocess
 import urllib.error
 import urllib.request
 from pathlib import Path
 
-from user_machine import OPEN_S, Machine, Wrong, free_port, wait_for
+from user_machine import OPEN_S, PLASMA, Machine, Wrong, free_port, run_process, wait_for
+
+from plasmacloud.vmc.qemu_programs import find_qemu
 
 CENTURY_DAYS = 36500
 WITHIN = f"{OPEN_S:.0f}s"
@@ -20,10 +21,10 @@ def forget_settings(home):
     for name in [
         name for name in os.environ if name.startswith(("PLASMA_", "AWS_", "MINIO_", "XDG_CONFIG", "XDG_STATE"))
     ]:
-        if name not in ("PLASMA_COMPILED", "PLASMA_PORT_RANGE", "PLASMA_QEMU"):
+        if name not in ("PLASMA_COMPILED", "PLASMA_PORT_RANGE", "PLASMA_QEMU", "PLASMA_ACCELERATOR"):
             del os.environ[name]
     os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))
-    os.environ.update(HOME=str(home), PLASMA_SERVER_CONFIG=str(home / "no-server.toml"), PLASMA_TIMEOUT="30s")
+    os.environ.update(HOME=str(home), PLASMA_SERVER_CONFIG=str(home / "no-server.toml"), PLASMA_TIMEOUT=WITHIN)
     home.mkdir(exist_ok=True)
 
 
@@ -99,20 +100,18 @@ def address():
 class Cloud(Machine):
     """Servers on free ports of loopback. What a user keeps is in ``data``, logs are beside it."""
 
-    def __init__(self, folder, checkout):
+    def __init__(self, folder, checkout, release=None):
         super().__init__(folder, checkout)
+        self.release = release  # The version that stored the data; None stands for this one.
         self.data = folder / "content"
         self.data.mkdir(exist_ok=True)
-        self.endpoint = self.commands = None
+        self.endpoint = None
 
     def attempt(self, *words, env=None):
         """[exit status, output, errors] of a `plasma` command."""
-        if self.commands is None:
-            python = [self.checkout / ".venv/bin/python", "-I", Path(__file__).with_name("inside.py")]
-            self.commands = subprocess.Popen(python, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        env = {**os.environ, **({"PLASMA_ENDPOINTS": self.endpoint} if self.endpoint else {}), **(env or {})}
-        print(json.dumps([[*map(str, words)], env, int(2 * OPEN_S)]), file=self.commands.stdin, flush=True)
-        return json.loads(self.commands.stdout.readline())
+        env = {**({"PLASMA_ENDPOINTS": self.endpoint} if self.endpoint else {}), **(env or {})}
+        result = run_process(*words, env=env, input="", timeout=2 * OPEN_S)
+        return result.returncode, result.stdout, result.stderr
 
     def run(self, *words, codes=(0,), env=None):
         """What it prints. Its exit status must be one of ``codes``."""
@@ -133,7 +132,7 @@ class Cloud(Machine):
         return path
 
     def service(self, label, *words, env=None):
-        command = ["./dev", "plasma", *map(str, words), "--endpoints", self.endpoint]
+        command = [*PLASMA, *map(str, words), "--endpoints", self.endpoint]
         return self.start(label, command, env={**os.environ, **(env or {})})
 
     def ready(self, process, url, page="/readyz"):
@@ -164,7 +163,6 @@ class Cloud(Machine):
             self.stop(self.started[-1])
 
     def qemu_img(self, *words):
-        found = shutil.which("qemu-img") or next(self.checkout.glob(".qemu/**/qemu-img"), None)
-        if found is None:
-            raise Wrong("there is no qemu-img")
-        subprocess.run([found, *map(str, words)], check=True, capture_output=True)
+        qemu = find_qemu()
+        command = [qemu.img, *map(str, words)]
+        subprocess.run(command, env=qemu.full_environment(), check=True, capture_output=True, timeout=OPEN_S)

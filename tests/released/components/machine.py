@@ -3,17 +3,19 @@
 The address is part of certificate and store, so it stays. Paths in the file are put where the archive is unpacked.
 """
 
+import contextlib
 import os
 import shutil
 import socket
 import ssl
 
 from core.keys import b64
-from user_machine import OPEN_S, ask, wait_for
+from user_machine import OPEN_S, PLASMA, Wrong, ask, wait_for
 
 from .common import CENTURY_DAYS, WITHIN, call, http, pick, same
 
 ADDRESS, PLACE = "127.92.0.1", "/PLACE"
+PASSWORD = "amber kettle walks north"
 OWN_LINES = '\n[backup]\nevery = "24h"\nkeep = 3\n'
 
 
@@ -31,8 +33,30 @@ def client(cloud, name):
     return tls
 
 
+def is_closed(cloud):
+    """Since 0.3.0 the store admits only machines, and a person's certificate needs an older account of that name."""
+    return cloud.release != "0.2.0"
+
+
+def check_closed(cloud):
+    anonymous = ssl.create_default_context(cafile=cloud.data / "etc/pki/ca.crt")
+    same(401, http("GET", f"https://{ADDRESS}:7380/v1/vms", tls=anonymous)[0], ("the API without credentials",))
+    call(
+        "POST",
+        f"https://{ADDRESS}:7370/v1/token",
+        {"grant_type": "password", "username": "ann", "password": PASSWORD},
+        tls=anonymous,
+    )
+    with contextlib.suppress(OSError):
+        if (
+            http("POST", f"https://{ADDRESS}:2379/v3/kv/range", {"key": b64("greeting")}, tls=client(cloud, "ann"))[0]
+            == 200
+        ):
+            raise Wrong("the store admits a person's certificate")
+
+
 def serve(cloud):
-    server = cloud.start("server", ["./dev", "plasma", "server"])
+    server = cloud.start("server", [*PLASMA, "server"])
     wait_for(
         "the machine is ready",
         lambda: http("GET", f"https://{ADDRESS}:7350/readyz", tls=client(cloud, "ann"))[0] == 200,
@@ -50,9 +74,10 @@ def stop(cloud, server):
 
 def look(cloud):
     tls = client(cloud, "ann")
+    at_store = client(cloud, "n1") if is_closed(cloud) else tls
     members = cloud.json("cluster", "members")
     return {
-        "key": ask(f"https://{ADDRESS}:2379/v3/kv/range", {"key": b64("greeting")}, tls)["kvs"],
+        "key": ask(f"https://{ADDRESS}:2379/v3/kv/range", {"key": b64("greeting")}, at_store)["kvs"],
         "vms": [pick(vm, "name", "uuid", "spec") for vm in call("GET", f"https://{ADDRESS}:7380/v1/vms", tls=tls)],
         "machines": [pick(each, "name", "address") for each in members],
     }
@@ -70,7 +95,6 @@ def make(cloud):
     config, pki = cloud.data / "etc/server.toml", cloud.data / "etc/pki"
     os.environ["PLASMA_SERVER_CONFIG"] = str(config)
     cloud.run("pki", "init", pki, "--days", CENTURY_DAYS)
-    cloud.run("pki", "issue", "ann", "--dir", pki, "--client", "--days", CENTURY_DAYS - 2)
     with take_turns():
         words = [
             "--name",
@@ -82,8 +106,10 @@ def make(cloud):
             "--roles",
             "store,pool,host,api,identity,console",
         ]
-        server = cloud.start("init", ["./dev", "plasma", "cluster", "init", *words])
+        words += ["--admin", "ann", "--admin-password-file", str(cloud.file("password", PASSWORD))]
+        server = cloud.start("init", [*PLASMA, "cluster", "init", *words])
         wait_for("the cloud runs", lambda: "The cloud runs" in server.log.read_text(), server, 3 * OPEN_S)
+        cloud.run("pki", "issue", "ann", "--dir", pki, "--client", "--days", CENTURY_DAYS - 2)
         cloud.run("kv", "put", "greeting", "hello")
         cloud.run("vm", "launch", "ticker", "t1", "--stopped")
         stop(cloud, server)
@@ -128,8 +154,11 @@ def check(cloud, expected):
         server = serve(cloud)
         try:
             same(expected["seen"], look(cloud))
-            cloud.run("pki", "issue", "later", "--dir", pki, "--client")
-            call("GET", f"https://{ADDRESS}:7380/v1/hosts/n1", tls=client(cloud, "later"))
+            if is_closed(cloud):
+                check_closed(cloud)
+            name, *flags = ("ann", "--renew") if is_closed(cloud) else ("later",)
+            cloud.run("pki", "issue", name, "--dir", pki, "--client", *flags)
+            call("GET", f"https://{ADDRESS}:7380/v1/hosts/n1", tls=client(cloud, name))
             cloud.run("cluster", "token")
             cloud.run("vm", "start", "t1", "--within", WITHIN)
         finally:

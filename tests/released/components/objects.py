@@ -7,7 +7,7 @@ import zlib
 from core.keys import b64
 from user_machine import wait_for
 
-from .common import address, http, lines, pick, same, sha
+from .common import CENTURY_DAYS, address, http, lines, pick, same, sha
 from .s3_client import S3
 
 SERVERS = 6
@@ -41,6 +41,8 @@ def start(cloud):
     servers = {}
     for number in range(1, SERVERS + 1):
         at, flags = address(), ["--name", f"n{number}", "--data-dir", cloud.data / f"disk-{number}"]
+        if cloud.release != "0.2.0":  # Since 0.3.0, the stored open upload would be aborted after seven days.
+            flags += ["--abort-uploads-after", f"{CENTURY_DAYS}d"]
         servers[f"http://{at}"] = cloud.service(
             f"s3-{number}", "s3", "serve", *flags, "--listen", at, "--listen-peer", address()
         )
@@ -53,9 +55,9 @@ def start(cloud):
     return servers
 
 
-def objects_of(s3):
+def objects_of(s3, buckets=BUCKETS):
     found = []
-    for bucket in BUCKETS:
+    for bucket in buckets:
         listed = s3.xml("GET", f"/{bucket}", {"versions": ""})
         found.append({"bucket": bucket, "deleted": listed.get("DeleteMarker", [])})
         for version in listed["Version"]:

@@ -16,6 +16,7 @@ PYTHON = {  # as MODULES of ../surface.py
     "plasmacloud.control.reconciler": ["Decision", "Write", "Reconciler"],
     "plasmacloud.identity.verifier": ["open_verifier"],
     "plasmacloud.guests.ticker": ["find_flaws"],
+    "plasmacloud.guests.linux": ["parse_console", "inspect_disk"],
 }
 VMS = '[vm.web1]\nimage = "ticker"\nrunning = false\nnetwork = "office"\nafter = ["clock"]\n'
 TARGET = 'name = "a"\nstart = "sleep 1"\n'
@@ -54,6 +55,10 @@ COMMANDS = """
     chainfire role add jobs | chainfire role grant jobs read /jobs/ --prefix | chainfire role show jobs
     chainfire user add ann --no-password | chainfire user grant ann jobs | chainfire user show ann
     chainfire user list | chainfire role list | chainfire auth status | vm show nothing
+    vm disk add clock 1MiB --name=data | vm disk list clock | vm nic add clock back | vm nic list clock
+    vm snapshot create clock first | vm snapshot list clock | vm clone clock twin --stopped
+    quota set shop --vms=3 --memory=1GiB | quota show shop | quota show | pool rebalance --dry-run
+    backup status | cluster failover show | s3 webhook list | iam totp status
 """
 PROMETHEUS = (
     "query?query=up query_range?query=up&start=0&end=1&step=1 series?match[]=up labels label/job/values rules alerts"

@@ -117,6 +117,12 @@ def wait_for_copies(cloud, count):
     wait_for(f"{count} disks have two copies", in_sync)
 
 
+def remove_logs(cloud):
+    for log in cloud.data.rglob("*.log"):
+        if "console" not in log.name:
+            log.unlink()
+
+
 def look(cloud, api):
     return {
         "vms": [
@@ -159,9 +165,7 @@ def make(cloud):
         one, other = (describe_disk(file.read_bytes()) for file in cloud.data.glob(f"pool-*/disks/{name}-*.raw"))
         same(one, other, (name, "the other copy"))
         disks[name] = one
-    for log in cloud.data.rglob("*.log"):
-        if "console" not in log.name:
-            log.unlink()
+    remove_logs(cloud)
     return {"seen": seen, "disks": disks, "image": sha(image[1 << 20 :])}
 
 

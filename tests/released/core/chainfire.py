@@ -5,6 +5,7 @@ import json
 import ssl
 
 from user_machine import (
+    PLASMA,
     Wrong,
     ask,
     free_port,
@@ -107,9 +108,7 @@ def open_up(machine, expected):
     folder = machine.folder / "plasma-data"
     for key in folder.rglob("*.key"):
         key.chmod(0o600)
-    up = machine.start(
-        "up", ["./dev", "plasma", "up", "--data-dir", str(folder), "--ready-timeout", "60s", "-o", "json"]
-    )
+    up = machine.start("up", [*PLASMA, "up", "--data-dir", str(folder), "--ready-timeout", "60s", "-o", "json"])
     wait_for("the cluster is ready", lambda: "The cluster is ready" in up.log.read_text(), up)
     text = up.log.read_text()
     facts = json.JSONDecoder().raw_decode(text[text.index("{\n") :])[0]

@@ -6,6 +6,7 @@ import urllib.parse
 import urllib.request
 
 from user_machine import (
+    PLASMA,
     Postgres,
     Wrong,
     free_port,
@@ -34,8 +35,7 @@ def open_tables(machine, expected):
     server = machine.start(
         "server",
         [
-            "./dev",
-            "plasma",
+            *PLASMA,
             "election",
             "serve",
             "--id",
