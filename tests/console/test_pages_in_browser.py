@@ -1,16 +1,16 @@
 """The pages as eyes and hands find them: nothing wider than a telephone, enough contrast, all within reach of keys."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from headless_chromium import Chromium, chromium, find_chromium
 from shown_pages import page_file
 from stories import Story, store
 
+from support.browser import chromium, needs_chromium, new_page
+
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium here (Debian: chromium)"),
+    needs_chromium,
 ]
 
 LOW_CONTRAST = """(() => {
@@ -38,9 +38,15 @@ LOW_CONTRAST = """(() => {
 
 
 @pytest.fixture(scope="module")
-def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chromium]:
-    with chromium(tmp_path_factory.mktemp("profile")) as started:
+def browser():
+    with chromium() as started:
         yield started
+
+
+@pytest.fixture
+def tab(browser):
+    with new_page(browser) as opened:
+        yield opened
 
 
 def calm() -> Story:
@@ -65,7 +71,7 @@ def dying() -> Story:
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 @pytest.mark.parametrize("width", [1440, 390])
 @pytest.mark.parametrize("make", [calm, dying])
-def test_every_page_can_be_read(browser: Chromium, tmp_path: Path, make: type[Story], width: int, dark: bool) -> None:
+def test_every_page_can_be_read(tab, tmp_path: Path, make: type[Story], width: int, dark: bool) -> None:
     story = make()
     incidents = [f"/incidents/{incident.id}" for incident in story.look().incidents]
     for path in (
@@ -83,25 +89,20 @@ def test_every_page_can_be_read(browser: Chromium, tmp_path: Path, make: type[St
         "/activity",
         *incidents,
     ):
-        browser.look(width=width, height=900, dark=dark)
-        browser.open(page_file(tmp_path, story, path))
-        assert browser.evaluate("document.documentElement.scrollWidth") <= width, path
-        assert browser.evaluate(LOW_CONTRAST) == [], path
-        assert browser.evaluate("document.querySelectorAll('h1:not(#silence h1)').length") == 1, path
+        tab.set_viewport_size({"width": width, "height": 900})
+        tab.emulate_media(color_scheme="dark" if dark else "light")
+        tab.goto(page_file(tmp_path, story, path).as_uri())
+        assert tab.evaluate("document.documentElement.scrollWidth") <= width, path
+        assert tab.evaluate(LOW_CONTRAST) == [], path
+        assert tab.evaluate("document.querySelectorAll('h1:not(#silence h1)').length") == 1, path
 
 
-def press(browser: Chromium, key: str, text: str = "") -> None:
-    browser.call("Input.dispatchKeyEvent", type="keyDown", key=key, text=text or None)
-    browser.call("Input.dispatchKeyEvent", type="keyUp", key=key)
-
-
-def test_a_button_types_its_command_and_a_slash_goes_to_the_bar(browser: Chromium, tmp_path: Path) -> None:
-    browser.look(width=1440, height=900)
-    browser.open(page_file(tmp_path, calm(), "/vms/db1"))
-    press(browser, "/", "/")
-    assert browser.evaluate("document.activeElement.id") == "command"
-    assert browser.evaluate("document.activeElement.value") == ""
-    browser.open(page_file(tmp_path, dying()))
-    typed = browser.evaluate("document.querySelector('.do').textContent")
-    browser.evaluate("document.querySelector('.do').click()")
-    assert "plasma " + browser.evaluate("document.activeElement.value") == typed
+def test_a_button_types_its_command_and_a_slash_goes_to_the_bar(tab, tmp_path: Path) -> None:
+    tab.goto(page_file(tmp_path, calm(), "/vms/db1").as_uri())
+    tab.keyboard.press("/")
+    assert tab.evaluate("document.activeElement.id") == "command"
+    assert tab.evaluate("document.activeElement.value") == ""
+    tab.goto(page_file(tmp_path, dying()).as_uri())
+    typed = tab.evaluate("document.querySelector('.do').textContent")
+    tab.evaluate("document.querySelector('.do').click()")
+    assert "plasma " + tab.evaluate("document.activeElement.value") == typed

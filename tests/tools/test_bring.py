@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tools.bring.__main__ import main
 
 from plasmacloud.base import programs as search
 
@@ -30,9 +31,6 @@ def write_program(path, script):
 @pytest.fixture
 def bring(tmp_path, monkeypatch):
     """Return the tool's main function, in an empty checkout on a machine without the programs."""
-    monkeypatch.syspath_prepend(Path(__file__).parents[2])
-    from tools.bring.__main__ import main
-
     write_program(tmp_path / "bin/apt-get", APT_WITHOUT_LISTS)
     write_program(tmp_path / "bin/dpkg-deb", f'cp -r "{tmp_path}/packages/$(basename "$2" .deb)/." "$3"')
     write_program(tmp_path / "packages/nftables/usr/sbin/nft", 'IFS=:; find $LD_LIBRARY_PATH -name "$1" -printf %f')

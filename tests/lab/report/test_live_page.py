@@ -15,6 +15,7 @@ from plasmacloud.lab.report.live_page import make_server
 from plasmacloud.lab.report.partial import page_so_far, up_to_last_trial
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
+from support.wait import DEADLINE_S
 
 
 def test_what_is_not_over_is_not_judged(tmp_path: Path) -> None:
@@ -33,7 +34,7 @@ def test_a_browser_sees_the_run_grow(tmp_path: Path) -> None:
     url = f"http://127.0.0.1:{server.server_port}/"
 
     def page() -> tuple[str, str | None]:
-        with urllib.request.urlopen(url, timeout=30) as answer:
+        with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
             return answer.read().decode(), answer.headers["Refresh"]
 
     try:
@@ -46,7 +47,7 @@ def test_a_browser_sees_the_run_grow(tmp_path: Path) -> None:
         assert "In progress: etcd/leader-kill, 2 of 2 trials. Remaining: etcd/pause." in text
         assert again == "10"
         with pytest.raises(urllib.error.HTTPError, match="404"):
-            urllib.request.urlopen(f"{url}run.json", timeout=30)
+            urllib.request.urlopen(f"{url}run.json", timeout=DEADLINE_S)
     finally:
         server.shutdown()
         server.server_close()

@@ -4,7 +4,6 @@ import re
 import struct
 import subprocess
 import sys
-from collections.abc import Iterator
 from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
@@ -12,7 +11,6 @@ from pathlib import Path
 import msgspec
 import pytest
 from click.testing import CliRunner
-from headless_chromium import Chromium, chromium, find_chromium
 from lab_handmade import MS, good_record, write_record
 
 from plasmacloud import __version__
@@ -25,6 +23,7 @@ from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.events import Note, Stopped
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.history import Op, Outcome
+from support.browser import chromium, needs_chromium, new_page, observe
 
 ONE = "chainfire/leader-kill"
 OTHER = "etcd/leader-kill"
@@ -331,8 +330,6 @@ def test_the_command_writes_the_page_and_the_figure_elsewhere_only(tmp_path: Pat
 
 # -- in a browser ------------------------------------------------------------------------------------------------------
 
-needs_chromium = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium here (Debian: chromium)")
-
 
 @pytest.fixture(scope="module")
 def shown(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -353,9 +350,15 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chromium]:
-    with chromium(tmp_path_factory.mktemp("profile")) as started:
+def browser():
+    with chromium() as started:
         yield started
+
+
+@pytest.fixture
+def tab(browser):
+    with new_page(browser, width=1200) as opened:
+        yield opened
 
 
 def size_of(png: bytes) -> tuple[int, int]:
@@ -367,15 +370,15 @@ def size_of(png: bytes) -> tuple[int, int]:
 
 @needs_chromium
 @pytest.mark.slow
-def test_the_browser_finds_nothing_to_complain_about_and_asks_for_nothing_else(browser: Chromium, shown: Path) -> None:
-    browser.look(width=1200, height=900)
-    browser.open(shown)
-    assert browser.requests() == [shown.as_uri()]
-    assert browser.complaints() == []
-    assert browser.evaluate("document.title").startswith("FAIL: PlasmaCloud HA validation")
-    assert browser.evaluate("document.querySelectorAll('.broad svg.chart').length") == 14
-    assert browser.evaluate("document.scripts.length") == 1
-    assert browser.evaluate("document.querySelectorAll('img, iframe, link, object, embed').length") == 0
+def test_the_browser_finds_nothing_to_complain_about_and_asks_for_nothing_else(tab, shown: Path) -> None:
+    urls, errors = observe(tab)
+    tab.goto(shown.as_uri())
+    assert urls == [shown.as_uri()]
+    assert errors == []
+    assert tab.evaluate("document.title").startswith("FAIL: PlasmaCloud HA validation")
+    assert tab.evaluate("document.querySelectorAll('.broad svg.chart').length") == 14
+    assert tab.evaluate("document.scripts.length") == 1
+    assert tab.evaluate("document.querySelectorAll('img, iframe, link, object, embed').length") == 0
 
 
 @needs_chromium
@@ -383,26 +386,25 @@ def test_the_browser_finds_nothing_to_complain_about_and_asks_for_nothing_else(b
 @pytest.mark.parametrize(
     ("width", "dark", "media"), [(1200, False, ""), (1200, True, ""), (360, False, ""), (794, False, "print")]
 )
-def test_nothing_is_wider_than_the_window(
-    browser: Chromium, shown: Path, tmp_path: Path, width: int, dark: bool, media: str
-) -> None:
-    browser.look(width=width, height=900, dark=dark, media=media)
-    browser.open(shown)
-    assert browser.evaluate("document.documentElement.scrollWidth") <= width
-    background = browser.evaluate("getComputedStyle(document.body).backgroundColor")
-    ink = browser.evaluate("getComputedStyle(document.body).color")
+def test_nothing_is_wider_than_the_window(tab, shown: Path, tmp_path: Path, width: int, dark: bool, media: str) -> None:
+    tab.set_viewport_size({"width": width, "height": 900})
+    tab.emulate_media(media=media or "screen", color_scheme="dark" if dark else "light")
+    tab.goto(shown.as_uri())
+    assert tab.evaluate("document.documentElement.scrollWidth") <= width
+    background = tab.evaluate("getComputedStyle(document.body).backgroundColor")
+    ink = tab.evaluate("getComputedStyle(document.body).color")
     assert (sum(map(int, re.findall(r"\d+", background)[:3])) < sum(map(int, re.findall(r"\d+", ink)[:3]))) is dark
-    assert size_of(browser.screenshot(tmp_path / "window.png")) == (width, 900)
+    assert size_of(tab.screenshot(path=tmp_path / "window.png")) == (width, 900)
 
 
 @needs_chromium
 @pytest.mark.slow
 @pytest.mark.parametrize("width", [1200, 420])
-def test_charts_can_be_read(browser: Chromium, shown: Path, width: int) -> None:
+def test_charts_can_be_read(tab, shown: Path, width: int) -> None:
     """No text lies on another or is smaller than ten pixels, and on a telephone nothing has to be pushed aside."""
-    browser.look(width=width, height=900)
-    browser.open(shown)
-    overlaps = browser.evaluate(
+    tab.set_viewport_size({"width": width, "height": 900})
+    tab.goto(shown.as_uri())
+    overlaps = tab.evaluate(
         """(() => {
           for (const part of document.querySelectorAll("details")) part.open = true;
           const found = [];
@@ -418,38 +420,35 @@ def test_charts_can_be_read(browser: Chromium, shown: Path, width: int) -> None:
         })()"""
     )
     assert overlaps == []
-    smallest = browser.evaluate(
+    smallest = tab.evaluate(
         """Math.min(...[...document.querySelectorAll("svg.chart text, svg.strips text")]
           .filter((t) => t.getClientRects().length)
           .map((t) => parseFloat(getComputedStyle(t).fontSize) * t.getScreenCTM().a))"""
     )
     assert smallest >= 10
     cut = """[...document.querySelectorAll("svg")].filter((s) => s.getBoundingClientRect().right > innerWidth).length"""
-    assert browser.evaluate(cut) == 0
+    assert tab.evaluate(cut) == 0
 
 
 @needs_chromium
 @pytest.mark.slow
 @pytest.mark.parametrize("scripts", [True, False])
-def test_a_link_opens_the_trial_and_the_moment_with_and_without_javascript(
-    browser: Chromium, shown: Path, scripts: bool
-) -> None:
+def test_a_link_opens_the_trial_and_the_moment_with_and_without_javascript(browser, shown: Path, scripts: bool) -> None:
     page = shown.read_text()
     for pattern in (r'id="(t-chainfire-leader-kill-3)"', r'id="(m-chainfire-leader-kill-3-\d+)"'):
         target = re.search(pattern, page)
         assert target is not None
-        browser.look(width=1200, height=900, scripts=scripts)
-        browser.open(shown, f"#{target[1]}")
-        closed = browser.evaluate(f"!!document.getElementById('{target[1]}').closest('details:not([open])')")
+        with new_page(browser, java_script_enabled=scripts) as tab:
+            tab.goto(f"{shown.as_uri()}#{target[1]}")
+            closed = tab.evaluate(f"!!document.getElementById('{target[1]}').closest('details:not([open])')")
         assert closed is False
 
 
 @needs_chromium
 @pytest.mark.slow
-def test_pointing_at_a_dot_says_what_it_is(browser: Chromium, shown: Path) -> None:
-    browser.look(width=1200, height=900)
-    browser.open(shown, "#s-chainfire-leader-kill")
-    box = browser.evaluate(
+def test_pointing_at_a_dot_says_what_it_is(tab, shown: Path) -> None:
+    tab.goto(f"{shown.as_uri()}#s-chainfire-leader-kill")
+    box = tab.evaluate(
         """(() => {
           const svg = document.querySelector("section svg.chart"), path = svg.querySelector("path.o");
           svg.scrollIntoView();
@@ -459,29 +458,27 @@ def test_pointing_at_a_dot_says_what_it_is(browser: Chromium, shown: Path) -> No
         })()"""
     )
     for _ in range(2):  # the first one only enters
-        browser.call("Input.dispatchMouseEvent", type="mouseMoved", x=box[0] + 1, y=box[1])
-    said = browser.evaluate("document.querySelector('section svg.chart .xt').textContent")
+        tab.mouse.move(box[0] + 1, box[1])
+    said = tab.evaluate("document.querySelector('section svg.chart .xt').textContent")
     assert re.fullmatch(r"[\d.]+ m?s: acknowledged after 0\.5 ms", said), said
 
 
 @needs_chromium
 @pytest.mark.slow
-def test_every_link_and_section_can_be_reached_and_has_a_name(browser: Chromium, shown: Path) -> None:
-    browser.look(width=1200, height=900)
-    browser.open(shown)
-    nameless = browser.evaluate(
+def test_every_link_and_section_can_be_reached_and_has_a_name(tab, shown: Path) -> None:
+    tab.goto(shown.as_uri())
+    nameless = tab.evaluate(
         """[...document.querySelectorAll("a[href]:not([tabindex='-1']), summary, [role=region], svg[role=img]")]
           .filter((e) => !(e.textContent.trim() || e.getAttribute("aria-label"))).length"""
     )
     assert nameless == 0
-    levels = browser.evaluate("[...document.querySelectorAll('h1,h2,h3,h4')].map((h) => +h.tagName[1])")
+    levels = tab.evaluate("[...document.querySelectorAll('h1,h2,h3,h4')].map((h) => +h.tagName[1])")
     assert levels.count(1) == 1
     assert all(after - before <= 1 for before, after in pairwise(levels))
 
 
 @needs_chromium
 @pytest.mark.slow
-def test_the_page_prints(browser: Chromium, shown: Path, tmp_path: Path) -> None:
-    browser.look(width=1200, height=900)
-    browser.open(shown)
-    assert browser.pdf(tmp_path / "page.pdf").startswith(b"%PDF-")
+def test_the_page_prints(tab, shown: Path, tmp_path: Path) -> None:
+    tab.goto(shown.as_uri())
+    assert tab.pdf(path=tmp_path / "page.pdf").startswith(b"%PDF-")
