@@ -49,6 +49,11 @@ def test_one_without_pip_or_too_old_is_passed_over(tmp_path: Path) -> None:
     assert find_python(str(tmp_path / "bin")).stdout == f"{last}\n"
 
 
+def test_an_interpreter_without_pip_is_used_if_there_is_no_other(tmp_path: Path) -> None:
+    only = interpreter(tmp_path / "bin", "python3", "without-pip")
+    assert find_python(str(tmp_path / "bin")).stdout == f"{only}\n"
+
+
 def test_a_named_interpreter_is_taken_whatever_it_is(tmp_path: Path) -> None:
     interpreter(tmp_path / "bin", "python3.11", "optimised")
     named = interpreter(tmp_path / "mine", "python", "plain")
@@ -58,7 +63,6 @@ def test_a_named_interpreter_is_taken_whatever_it_is(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("kind", "python", "message"),
     [
-        ("without-pip", "", "apt-get install python3-venv"),
         ("", "", "no Python 3.11 or newer found"),
         ("optimised", "/nonexistent/python", "PYTHON=/nonexistent/python is no Python 3.11 or newer"),
     ],
