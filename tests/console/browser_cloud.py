@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from headless_chromium import find_chromium
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect
 
 from plasmacloud.cluster.roles import CONSOLE_PORT, IDENTITY_PORT, METRICS_PORT, OBJECTS_PORT
 from plasmacloud.sandbox.cloud.plan import roles
 from served_cluster import http
+from support.browser import chromium, find_chromium
 from support.cloud import Cloud
 from support.wait import DEADLINE_S
 
@@ -83,7 +83,7 @@ class BrowserCloud(Cloud):
 @contextlib.contextmanager
 def browser_cloud(directory: Path) -> Iterator[BrowserCloud]:
     """Start everything, or skip the test on a machine that cannot run it."""
-    if (chromium := find_chromium()) is None:
+    if find_chromium() is None:
         pytest.skip("there is no Chromium here (Debian: chromium)")
     with BrowserCloud(directory) as cloud:
         cloud.start()
@@ -92,11 +92,6 @@ def browser_cloud(directory: Path) -> Iterator[BrowserCloud]:
         for url in (f"http://{cloud.address}:{port}/readyz" for port in (OBJECTS_PORT, METRICS_PORT)):
             cloud.wait_until(lambda url=url: http(url)[0] == 200, url)
         cloud.plasma("login", ADMIN, "--server", identity, "--password-file", "-", stdin=PASSWORD)
-        flags = [
-            "--no-proxy-server",
-            f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {cloud.address}",
-            "--disable-gpu",  # An emulated GPU costs more CPU time than drawing without one.
-        ]
         expect.set_options(timeout=WAIT_MS)
-        with sync_playwright() as driver, driver.chromium.launch(executable_path=chromium, args=flags) as cloud.browser:
+        with chromium() as cloud.browser:
             yield cloud

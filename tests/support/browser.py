@@ -12,7 +12,7 @@ import pytest
 from support.wait import DEADLINE_S, wait_until
 
 _PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-_LOOPBACK_ONLY = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+_LOOPBACK_ONLY = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*"]
 _FLAGS = [*_LOOPBACK_ONLY, "--disable-gpu"]  # An emulated GPU costs more CPU time than drawing without one.
 
 
@@ -26,7 +26,7 @@ needs_chromium = pytest.mark.skipif(find_chromium() is None, reason="Chromium is
 
 @contextmanager
 def chromium():
-    """Yield a Playwright `Browser` that can reach only files and 127.0.0.1."""
+    """Yield a Playwright `Browser` that can reach only files and loopback addresses."""
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as driver, driver.chromium.launch(executable_path=find_chromium(), args=_FLAGS) as browser:

@@ -3,12 +3,13 @@
 import asyncio
 import json
 import os
+from contextlib import ExitStack
 
 import pytest
-from headless_chromium import chromium, find_chromium
 
 from plasmacloud.common.s3_protocol.accounts import S3Path, find_account
 from plasmacloud.common.s3_protocol.client import S3Client
+from support.browser import chromium, needs_chromium, new_page, wait_in_page
 from support.cloud import cloud_timeout, require_namespaces, require_qemu
 from support.up import Up
 from support.wait import wait_until
@@ -20,7 +21,7 @@ PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c60 f3aa e
 
 
 @cloud_timeout
-@pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium here (Debian: chromium)")
+@needs_chromium
 def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, monkeypatch):
     require_qemu()
     require_namespaces()
@@ -31,9 +32,9 @@ def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, mo
             await s3.ask("PUT", S3Path("images", "painter"), PAINTER.ljust(1 << 20, b"\0"))
 
     def shows(expression):
-        wait_until(lambda: browser.evaluate(expression), expression)
+        wait_in_page(tab, expression)
 
-    with Up(tmp_path, "--vms", "--s3", "--flaredb") as up, chromium(tmp_path / "profile") as browser:
+    with Up(tmp_path, "--vms", "--s3", "--flaredb") as up, ExitStack() as stack:
         facts = up.ready()
         for name, value in json.loads(up.plasma.ok("s3", "user", "add", "ann", "-o", "json")).items():
             monkeypatch.setenv(f"AWS_{name.upper()}", value)
@@ -41,28 +42,27 @@ def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, mo
         asyncio.run(upload())
         up.plasma.ok("image", "import", "s3://images/painter", "--as", "painter")
         up.plasma.ok("vm", "launch", "painter", "p", "--screen")
-        browser.look(width=1440, height=900)
-        browser.open(facts["page"] + "/vms/p")
+        tab = stack.enter_context(new_page(stack.enter_context(chromium())))
+        tab.goto(facts["page"] + "/vms/p")
         screen = "document.querySelector('.screen canvas')"
         shows(f"{screen}?.width === 640 && {screen}.height === 400")
-        browser.evaluate(f"{screen}.focus()")
+        tab.evaluate(f"{screen}.focus()")
         for key, colour in (("A", "0,0,1"), ("B", "0,1,0")):
-            for event in ("keyDown", "keyUp"):
-                browser.call("Input.dispatchKeyEvent", type=event, key=key.lower(), code=f"Key{key}")
+            tab.keyboard.press(f"Key{key}")
             shows(f"{screen}.getContext('2d').getImageData(9, 9, 1, 1).data.slice(0, 3).map(Math.sign) == '{colour}'")
-        browser.screenshot(tmp_path / "screen.png")
-        browser.open(facts["page"] + "/objects")
+        tab.screenshot(path=tmp_path / "screen.png")
+        tab.goto(facts["page"] + "/objects")
         up.plasma.ok("vm", "stop", "p", "--force")
         key_form = "document.querySelector('[data-part=key]')"
         shows(f"{key_form}?.hidden === false")  # Without IAM, the console asks for an access key.
         for field, variable in (("access_key", "AWS_ACCESS_KEY_ID"), ("secret_key", "AWS_SECRET_ACCESS_KEY")):
-            browser.evaluate(f"{key_form}.elements.{field}.value = {json.dumps(os.environ[variable])}")
-        browser.evaluate(f"{key_form}.requestSubmit()")
+            tab.evaluate(f"{key_form}.elements.{field}.value = {json.dumps(os.environ[variable])}")
+        tab.evaluate(f"{key_form}.requestSubmit()")
         shows("document.querySelector('.buckets tbody a')?.textContent === 'images'")
         for page in ("objects", "series"):
-            browser.open(f"{facts['page']}/{page}")
+            tab.goto(f"{facts['page']}/{page}")
             shows("document.querySelector('#verdict h1').textContent.endsWith('any one machine may die')")
-            browser.screenshot(tmp_path / f"{page}.png")
+            tab.screenshot(path=tmp_path / f"{page}.png")
         wait_until(
             lambda: len(up.plasma.json("flaredb", "query", "count by (instance) (plasma_role_ready)")["result"]) == 5,
             "FlareDB scrapes the five machines",
