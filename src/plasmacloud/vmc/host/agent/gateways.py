@@ -4,8 +4,11 @@ A gateway starts on demand and exits when this host has no guest left on its net
 """
 
 import asyncio
+import contextlib
 import errno
+import functools
 import os
+import subprocess
 import sys
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
@@ -128,12 +131,22 @@ class Gateways:
         config = msgspec.json.encode(GatewayConfig(_path(network), os.getpid(), guest)).decode()
         process = ManagedProcess(
             f"the gateway to {network}",
-            [*_ALONE, sys.executable, "-m", "plasmacloud", "host", "gateway", config],
+            [*_isolation(), sys.executable, "-m", "plasmacloud", "host", "gateway", config],
             log_path=self._data_dir.path / "gateway.log",
             cwd=self._data_dir.path,
         )
         process.start()
         return process
+
+
+@functools.cache
+def _isolation() -> tuple[str, ...]:
+    """Return the command that gives a gateway its own network. Root can do without a user namespace, as in a chroot."""
+    if os.geteuid() == 0:
+        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+            if subprocess.run([*_ALONE, "true"], capture_output=True, timeout=_PROBE_S, check=False).returncode:
+                return ("unshare", "--net", "--")
+    return _ALONE
 
 
 def _path(network: str) -> str:
