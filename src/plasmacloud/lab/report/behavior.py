@@ -237,11 +237,11 @@ def _times(result: Result) -> str:
 def _main(result: Result) -> list[str]:
     """Return the scenario's main distribution, which is the first that is not an outage phase or write latency.
 
-    For a Linux guest, the time until its VM runs again is returned as well.
+    For a Linux guest, the times until its VM runs and its client is served again are returned as well.
     """
     names = [name for name in in_order(result.distributions) if result.distributions[name]]
     main = [name for name in names if name not in (*PARTS, "write_ms")][:1]
-    return [name for name in names if name in (*main, "running_ms")]
+    return [name for name in names if name in (*main, "running_ms", "client_ms")]
 
 
 def _seconds(value_ms: float) -> str:

@@ -1,19 +1,13 @@
-"""The scenarios with the Linux guest, on real processes and with real power cuts."""
-
-import json
-import os
-import subprocess
-import sys
+"""Power cuts and a migration under the reference VM, on real clusters."""
 
 import pytest
 
-from plasmacloud.lab.registry.suites import SUITES
-from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll, guest_problem
+from plasmacloud.lab.targets.vmc.linux.scenarios import guest_problem
 from plasmacloud.sandbox.disks.syncs import syncs_problem
+from support.lab import lab_timeout, require, run_lab
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.slow, lab_timeout]
 
-LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 NO_FLUSH_ON_THE_SECONDARY = """
 import sys
 if "pool" in sys.orig_argv:
@@ -33,44 +27,37 @@ if "pool" in sys.orig_argv:
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _needs_machines():
-    if problem := VmPowerCut().missing() or syncs_problem() or guest_problem():
+def _prerequisites():
+    require("vm-power-cut")
+    if problem := syncs_problem() or guest_problem():
         pytest.skip(problem)
 
 
-def run(name, out, env=None):
-    """Run one trial. The time limits are lifted, because other tests share the machine."""
-    limits = [word for limit in SUITES[name].thresholds for word in ("--threshold", f"{name}.{limit}=120000")]
-    command = [*LAB, "run", name, "--trials", "1", "--out", str(out), *limits]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=450, env=env)
-    assert (out / "report.json").exists(), ran.stdout + ran.stderr
-    (result,) = json.loads((out / "report.json").read_text())["results"]
-    return ran, result, " ".join(ran.stdout.replace("│", "").split())
-
-
 @pytest.mark.parametrize(
-    ("suite", "first_words"),
+    ("scenario", "fault"),
     [
-        (VmPowerCut, "power cut under a VM and its primary replica"),
-        pytest.param(VmPowerCutAll, "all machines lost power and one stayed off", marks=pytest.mark.extended),
-        pytest.param(VmMigrationUnderLoad, "live migration", marks=pytest.mark.extended),
+        ("vm-power-cut", "power cut under a VM and its primary replica"),
+        pytest.param("vm-power-cut-all", "all machines lost power and one stayed off", marks=pytest.mark.extended),
+        pytest.param("vm-migration-under-load", "live migration", marks=pytest.mark.extended),
     ],
+    ids=["power-cut", "power-cut-all", "migration"],
 )
-def test_a_linux_guest_keeps_every_transaction(tmp_path, suite, first_words):
-    ran, result, printed = run(suite.name, tmp_path / "evidence")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert {check["verdict"] for check in result["checks"]} == {"PASS"}
-    assert f"{first_words}: the Linux VM ran again after" in printed
-    assert "acknowledged transactions lost; database and file system intact" in printed
-    again = subprocess.run([*LAB, "report", str(tmp_path / "evidence")], capture_output=True, text=True, timeout=60)
-    assert "re-evaluating it gives the same report" in again.stdout, again.stdout
+def test_the_reference_vm_keeps_its_data_and_serves_its_client_again(tmp_path, scenario, fault):
+    run = run_lab(tmp_path / "evidence", scenario, "--trials", 1)
+    assert set(run.verdicts().values()) == {"PASS"}
+    assert {"rpo", "blocks", "cold-data", "snapshot", "resync", "client"} <= run.verdicts().keys()
+    assert f"{fault}: the Linux VM ran again after" in run.text
+    assert "its network client was served again after" in run.text
+    assert "acknowledged transactions lost; database and file system intact" in run.text
+    assert run.processes() == []
+    run.reevaluate()
 
 
 @pytest.mark.extended
 def test_the_lab_notices_a_flush_that_does_not_reach_the_secondary(tmp_path):
     """The storage servers are broken on purpose. If this passed, the scenario would prove nothing about flushes."""
     (tmp_path / "sitecustomize.py").write_text(NO_FLUSH_ON_THE_SECONDARY)
-    ran, result, printed = run(VmPowerCutAll.name, tmp_path / "evidence", {**os.environ, "PYTHONPATH": str(tmp_path)})
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert result["lost"] > 0
-    assert "ACKNOWLEDGED TRANSACTIONS LOST" in printed
+    run = run_lab(tmp_path / "evidence", "vm-power-cut-all", "--trials", 1, status=1, env={"PYTHONPATH": str(tmp_path)})
+    assert run.result()["lost"] > 0
+    assert run.verdicts()["blocks"] == "FAIL"
+    assert "ACKNOWLEDGED TRANSACTIONS LOST" in run.text

@@ -1,19 +1,15 @@
-"""Disks that fail, hang, fill up or are trimmed under a Linux guest, on real processes."""
-
-import json
-import subprocess
-import sys
+"""Disks that fail, hang, fill up or are trimmed under the reference VM, on real clusters."""
 
 import pytest
 
-from plasmacloud.lab.registry.suites import SUITES
 from plasmacloud.lab.targets.vmc.linux.scenarios import guest_problem
+from support.lab import lab_timeout, require, run_lab
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, lab_timeout]
 
 
 @pytest.mark.parametrize(
-    ("name", "own_check"),
+    ("scenario", "own_check"),
     [
         ("vm-disk-error", "dropped"),
         ("vm-disk-hang", "server-survived"),
@@ -21,14 +17,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(480)]
         ("vm-disk-trim", "trimmed"),
     ],
 )
-def test_the_guest_keeps_running_with_every_transaction(tmp_path, name, own_check):
-    """One trial, which hits the primary. The time limit is lifted, because other tests share the machine."""
-    if problem := SUITES[name].missing() or guest_problem():
+def test_the_guest_keeps_running_with_all_its_data(tmp_path, scenario, own_check):
+    """The only trial hits the primary replica."""
+    require(scenario)
+    if problem := guest_problem():
         pytest.skip(problem)
-    out = tmp_path / "evidence"
-    words = ["lab", "run", name, "--trials", "1", "--out", str(out), "--threshold", f"{name}.gap_max_ms=120000"]
-    ran = subprocess.run([sys.executable, "-m", "plasmacloud", *words], capture_output=True, text=True, timeout=450)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    (result,) = json.loads((out / "report.json").read_text())["results"]
-    passed = {check["name"] for check in result["checks"] if check["verdict"] == "PASS"}
-    assert {own_check, "rpo", "no-restart", "may-die", "fault-landed"} <= passed
+    verdicts = run_lab(tmp_path / "evidence", scenario, "--trials", 1).verdicts()
+    passed = {name for name, verdict in verdicts.items() if verdict == "PASS"}
+    assert {own_check, "rpo", "blocks", "snapshot", "client", "no-restart", "may-die", "fault-landed"} <= passed

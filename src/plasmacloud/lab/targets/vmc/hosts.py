@@ -35,6 +35,8 @@ from plasmacloud.sandbox.tools import environment
 _WAIT_S: Final = 120.0
 _POLL_S: Final = 0.05
 _SMALL_DISK: Final = "2g"
+_FILLED_DISK: Final = "256m"
+"""A snapshot needs 1 GiB of free space. A small disk shrinks to this size before it is filled, to save memory."""
 _FILLER: Final = "filler"
 _AGENT: Final = " host agent"
 _GUEST: Final = re.compile(r"guest=([^, ]+)")
@@ -199,7 +201,10 @@ class Hosts:
 
     def _mount_small_disk(self, host: str) -> None:
         self.pool_directory(host).mkdir()
-        mount = ["mount", "-t", "tmpfs", "-o", f"size={_SMALL_DISK}", "tmpfs", str(self.pool_directory(host))]
+        self._mount_tmpfs(host, f"size={_SMALL_DISK}")
+
+    def _mount_tmpfs(self, host: str, options: str) -> None:
+        mount = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(self.pool_directory(host))]
         subprocess.run([*self.machines.inside(host), *mount], check=True, timeout=_WAIT_S, env=environment())
 
     def disk_file(self, host: str, vm: str) -> Path:
@@ -219,6 +224,7 @@ class Hosts:
     def fill_disk(self, host: str) -> int:
         """Use up the space of a machine's small disk, and return how many bytes are still free."""
         assert self.layout.small_disks
+        self._mount_tmpfs(host, f"remount,size={_FILLED_DISK}")
         with (
             contextlib.suppress(OSError),
             (self.visible_pool_directory(host) / _FILLER).open("ab", buffering=0) as file,
@@ -230,6 +236,7 @@ class Hosts:
     def free_disk(self, host: str) -> None:
         """Undo `fill_disk`."""
         (self.visible_pool_directory(host) / _FILLER).unlink()
+        self._mount_tmpfs(host, f"remount,size={_SMALL_DISK}")
 
     # -- guests and commands -----------------------------------------------------------------------------------
 

@@ -1,7 +1,9 @@
 """The checks for a Linux guest after a fault, as pure functions of the evidence."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
+from plasmacloud.base.units import format_size
 from plasmacloud.guests.linux import Commit
 from plasmacloud.lab.engine.checks import Case, bad_if
 from plasmacloud.lab.targets.vmc.failovers import Evidence, boot_of
@@ -9,9 +11,42 @@ from plasmacloud.lab.targets.vmc.linux.observations import Inspection, Observati
 from plasmacloud.verify.checks import Check, Verdict, shorten
 
 
+class Block(NamedTuple):
+    """An acknowledged block that one replica had to hold. ``write`` is its VM, boot ordinal and transaction."""
+
+    replica: Inspection
+    write: tuple[str, int, int]
+    size_bytes: int
+    intact: bool
+
+    @property
+    def finding(self) -> str:
+        _, ordinal, number = self.write
+        return (
+            f"{self.replica} lacks the {format_size(self.size_bytes)} block of transaction {number} of boot {ordinal}"
+        )
+
+
+def acknowledged_blocks(evidence: Evidence, seen: Observations) -> Iterator[Block]:
+    """Yield, for each inspected data volume, the acknowledged blocks that cannot have been overwritten."""
+    numbers = {(boot.vm, boot.ordinal): boot.reported.number for boot in seen.boots}
+    for replica in seen.inspections:
+        last_commit = max((each.last for each in replica.report.transactions), default=0)
+        for contents in replica.volume.rings if replica.volume else ():
+            intact = set(contents.intact)
+            for op in evidence.ticks.get(replica.vm, ()):
+                if op.return_ns <= replica.at_ns and contents.ring.must_hold(op.revision, last_commit):
+                    ordinal = boot_of(op)
+                    stored = Commit(op.revision, numbers.get((replica.vm, ordinal), ordinal))
+                    yield Block(
+                        replica, (replica.vm, ordinal, op.revision), contents.ring.block_bytes, stored in intact
+                    )
+
+
 def lost_transactions(evidence: Evidence, seen: Observations) -> list[str]:
-    """Describe each acknowledged transaction that a later boot did not find, or that a replica lacked."""
+    """Describe each acknowledged transaction that a later boot did not find, or that a replica lacked in part."""
     lost = []
+    lost_blocks = {block.write: block.replica for block in acknowledged_blocks(evidence, seen) if not block.intact}
     for vm, commits in evidence.ticks.items():
         boots = [boot for boot in seen.boots if boot.vm == vm]
         numbers = {boot.ordinal: boot.reported.number for boot in boots}
@@ -29,6 +64,8 @@ def lost_transactions(evidence: Evidence, seen: Observations) -> list[str]:
                 for each in inspections
                 if op.return_ns <= each.at_ns and not each.report.contains(stored)
             ]
+            if replica := lost_blocks.get((vm, ordinal, op.revision)):
+                witnesses.append(f"{replica} lacks a block of")
             lost += [f"{witness} transaction {op.revision} of boot {ordinal}" for witness in witnesses[:1]]
     return lost
 
@@ -48,7 +85,7 @@ def check_transactions(case: Case, evidence: Evidence, seen: Observations) -> Ch
     """Check that every acknowledged transaction is on every in-sync replica, with the boot that wrote it."""
     lost = lost_transactions(evidence, seen)
     measured = f"{len(lost)} of {count_checked(evidence, seen)} acknowledged transactions lost"
-    return _check(case, seen.inspections, "rpo", lost, measured, "0 lost")
+    return check_inspected(case, seen.inspections, "rpo", lost, measured, "0 lost")
 
 
 def check_database(case: Case, inspections: Sequence[Inspection]) -> Check:
@@ -60,12 +97,12 @@ def check_database(case: Case, inspections: Sequence[Inspection]) -> Check:
             return report.integrity
         return f"{report.wrong_payloads} rows have a wrong payload" if report.wrong_payloads else ""
 
-    return _check_each(case, inspections, "integrity-check", problem)
+    return check_each_replica(case, inspections, "integrity-check", problem)
 
 
 def check_file_system(case: Case, inspections: Sequence[Inspection]) -> Check:
     """Check that a forced ``e2fsck`` finds nothing to repair after the journal is replayed."""
-    return _check_each(
+    return check_each_replica(
         case,
         inspections,
         "e2fsck",
@@ -95,15 +132,16 @@ def check_one_guest(evidence: Evidence) -> Check:
     )
 
 
-def _check_each(
+def check_each_replica(
     case: Case, inspections: Sequence[Inspection], name: str, problem: Callable[[Inspection], str]
 ) -> Check:
+    """Build a check from a function that describes what is wrong with a replica, or returns an empty string."""
     problems = [f"{each}: {' '.join(text.split())[:300]}" for each in inspections if (text := problem(each))]
     measured = f"{len(inspections) - len(problems)} of {len(inspections)} replicas clean"
-    return _check(case, inspections, name, problems, measured, "all clean")
+    return check_inspected(case, inspections, name, problems, measured, "all clean")
 
 
-def _check(
+def check_inspected(
     case: Case, inspections: Sequence[Inspection], name: str, problems: Sequence[str], measured: str, threshold: str
 ) -> Check:
     """Build a check that passes only if there are no problems and a replica was inspected after every fault."""

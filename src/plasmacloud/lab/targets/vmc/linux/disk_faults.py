@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.deployment import POOL
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, cut_power, restore_power
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_tick
+from plasmacloud.lab.targets.vmc.layout import POOL
 from plasmacloud.lab.targets.vmc.linux.expectations import ANSWERS, Answer, ask_what_if, expect
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
@@ -67,6 +67,7 @@ class BrokenDisk(StorageFault):
     def __init__(self, *actions: SyncAction) -> None:
         self._actions = actions
         self._broken: list[str] = []
+        self._server_pids: dict[str, int | None] = {}
         self._filled = ""  # the VM that has written a file to meet a full disk
 
     def choose(self, rig: VmRig, vm: str) -> tuple[SyncAction, Sequence[int]]:
@@ -76,6 +77,7 @@ class BrokenDisk(StorageFault):
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         action, positions = self.choose(rig, vms[0])
         self._broken = [rig.replicas(vms[0])[position] for position in positions]
+        self._server_pids = {machine: rig.hosts.role_pid(machine, POOL) for machine in self._broken}
         at_ns = self.begin(rig, *self._broken)
         for machine in self._broken:
             await rig.hosts.disk_fault(machine, action, delay_ms=_SLOW_MS)
@@ -98,13 +100,16 @@ class BrokenDisk(StorageFault):
             await asyncio.sleep(_SLOW_S)
             await self._repair(rig)
         elif action is not SyncAction.FAIL:  # After one failed sync, the replica may be back before the lab looks.
-            gone = await rig.store.until(lambda: not {*self._broken} & {*rig.replicas(vms[0])}, timeout=_HIT_S)
+            gone = await rig.store.until(
+                lambda: not {*self._broken} & {*rig.replicas(vms[0])}, timeout=rig.deadline_s(_HIT_S)
+            )
             expect(rig, "dropped", gone, f"after {action.value} on {self._broken}, in sync: {rig.replicas(vms[0])}")
         return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         for machine in filter(rig.machines.running, self._broken):
-            running = rig.hosts.programs[machine, POOL].running
+            pid = rig.hosts.role_pid(machine, POOL)
+            running = pid is not None and pid == self._server_pids[machine]  # The supervisor would restart it.
             expect(rig, "server-survived", running, f"the server on {machine} {'runs' if running else 'exited'}")
         await self._repair(rig)
         await all_healthy(rig)
@@ -138,7 +143,7 @@ class FullDisk(StorageFault):
         free = await asyncio.to_thread(rig.hosts.fill_disk, self._full)
         rig.record(FaultProof, fault=self.name, landed=free == 0, evidence=f"{self._full} has {free} bytes free")
         await rig.hosts.type(rig.host_of(vms[0]), vms[0], "fill")
-        gone = await rig.store.until(lambda: self._full not in rig.replicas(vms[0]), timeout=_HIT_S)
+        gone = await rig.store.until(lambda: self._full not in rig.replicas(vms[0]), timeout=rig.deadline_s(_HIT_S))
         expect(rig, "dropped", gone, f"after {self._full} filled up, in sync: {rig.replicas(vms[0])}")
         row = ""
 
@@ -147,7 +152,7 @@ class FullDisk(StorageFault):
             nonlocal row
             deleted = not any(rig.hosts.pool_files(self._full))
             await asyncio.to_thread(rig.hosts.fill_disk, self._full)
-            listed = await rig.plasma("pool", "list", "--endpoints", ",".join(rig.hosts.endpoints))
+            listed = await rig.plasma("pool", "list")
             row = next((line for line in listed.splitlines() if f" {self._full} " in line), "")
             return deleted and "full" in row
 

@@ -39,7 +39,7 @@ def expect(rig: VmRig, name: str, held: bool, seen: str) -> None:
 
 async def ask_what_if(rig: VmRig) -> tuple[str, ...]:
     """Return the running machines that may die according to `plasma host what-if`."""
-    transcript = await rig.plasma("host", "what-if", "-o", "json", "--endpoints", ",".join(rig.hosts.endpoints))
+    transcript = await rig.plasma("host", "what-if", "-o", "json")
     printed = transcript.partition("\n")[2].rpartition("\nexit status")[0]
     try:
         hosts = msgspec.json.decode(printed)["hosts"]

@@ -18,8 +18,7 @@ class PrimaryPowerCut(PowerCut):
         primary = rig.replicas(vm)[0]
         if rig.host_of(vm) != primary:
             rig.doing(f"migrating {vm} to its primary replica")
-            store = ",".join(rig.hosts.endpoints)
-            rig.note(await rig.plasma("vm", "migrate", vm, "--to", primary, "--endpoints", store))
+            rig.note(await rig.plasma("vm", "migrate", vm, "--to", primary))
             await rig.until(lambda: rig.host_of(vm) == primary, what=f"{vm} runs on {primary}")
 
 

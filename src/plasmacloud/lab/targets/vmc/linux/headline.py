@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
 _LINUX = "Linux VM", "SQLite committed", "transaction"
 _TICKER = "ticker VM", "wrote", "write"
+_FAILURES = {"cold-data": "DATA VOLUME DAMAGED", "snapshot": "SNAPSHOT DAMAGED", "resync": "NEEDLESS FULL RESYNC"}
 
 
 def headline(judgement: "ScenarioResult", fault: str) -> str:
@@ -23,7 +24,11 @@ def headline(judgement: "ScenarioResult", fault: str) -> str:
     if writing:
         parts[0] += f" and {wrote} again after {_median(writing)}"
         parts[0] += f" (medians of {len(writing)})" if len(writing) > 1 else ""
-    if running and Verdict.FAIL in (verdicts.get("running"), verdicts.get("rto")):
+    if served := judgement.distributions.get("client_ms"):
+        parts.append(f"its network client was served again after {_median(served)}")
+    elif verdicts.get("client") is Verdict.FAIL:
+        parts.append("ITS NETWORK CLIENT WAS NEVER SERVED AGAIN")
+    if running and Verdict.FAIL in (verdicts.get("running"), verdicts.get("rto"), verdicts.get("client")):
         parts.append("RECOVERY WAS TOO SLOW OR FAILED")
     if Verdict.FAIL in (verdicts.get("one-writer"), verdicts.get("runs-once")):
         parts.append("TWO INSTANCES RAN")
@@ -36,6 +41,7 @@ def headline(judgement: "ScenarioResult", fault: str) -> str:
         parts.append("database and file system intact")
     elif Verdict.FAIL in inspected:
         parts.append("DATABASE OR FILE SYSTEM DAMAGED")
+    parts += [text for name, text in _FAILURES.items() if verdicts.get(name) is Verdict.FAIL]
     return "; ".join(parts)
 
 

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.guests.linux import Boot, DiskReport
+from plasmacloud.guests.linux.data_volume import VolumeReport
 from plasmacloud.lab.targets.vmc.failovers import read_optional_lines
 
 BOOTS: Final = "boots.jsonl"
@@ -32,6 +33,8 @@ class Inspection(msgspec.Struct, frozen=True):
     machine: str
     at_ns: int
     report: DiskReport
+    volume: VolumeReport | None = None
+    """The data volume, which only the reference VM has."""
 
     def __str__(self) -> str:
         return f"trial {self.trial}: {self.vm}'s replica on {self.machine}"

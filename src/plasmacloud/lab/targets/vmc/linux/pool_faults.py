@@ -7,9 +7,9 @@ from typing import Final
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.deployment import POOL
 from plasmacloud.lab.targets.vmc.host_faults import cut_power, restore_power
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_tick
+from plasmacloud.lab.targets.vmc.layout import POOL
 from plasmacloud.lab.targets.vmc.linux.disk_faults import HEAL_S, StorageFault, all_healthy
 from plasmacloud.lab.targets.vmc.linux.expectations import ask_what_if, expect
 from plasmacloud.lab.targets.vmc.rig import VmRig
@@ -22,7 +22,7 @@ _MORE_VMS: Final = 5
 
 
 def _allocated(rig: VmRig, machine: str, vm: str) -> int:
-    """Return the space that a replica occupies, or 0 if it does not exist."""
+    """Return the space that a replica's root volume occupies, or 0 if it does not exist."""
     try:
         return rig.hosts.disk_file(machine, vm).stat().st_blocks * 512
     except (OSError, ValueError):
@@ -31,7 +31,7 @@ def _allocated(rig: VmRig, machine: str, vm: str) -> int:
 
 async def _stop_server(rig: VmRig, machine: str, vm: str) -> None:
     """Kill a storage server, and let the guest write without it."""
-    rig.hosts.programs[machine, POOL].kill()
+    await rig.hosts.stop_server(machine)
     await rig.until(lambda: machine not in (rig.replicas(vm) or [machine]), what=f"{machine} is dropped")
     await all_tick(rig)
 
@@ -51,7 +51,7 @@ class InterruptedResync(StorageFault):
         )
         may_die = await ask_what_if(rig)
         expect(rig, "only-replica", other not in may_die, f"{other} had the only replica; may die: {may_die}")
-        rig.hosts.start_server(restarted)
+        await rig.hosts.start_server(restarted)
         await rig.until(lambda: restarted in (rig.joining(vm), *rig.replicas(vm)), what="the resync begins")
         await asyncio.sleep(0.05 * ((rig.trial - 1) // 2))
         await cut_power(rig, names.POWER_OFF, [other])
@@ -78,27 +78,32 @@ class UnmountedDisk(StorageFault):
         directory.rename(directory.with_name(f"unmounted-{rig.trial}"))
         directory.mkdir()
         rig.record(FaultProof, fault=self.name, landed=True, evidence=f"the pool directory of {machine} is empty")
-        rig.hosts.start_server(machine)
-        server = rig.hosts.programs[machine, POOL]
+        rig.hosts.expect_exit(machine, POOL)
+        await rig.hosts.start_server(machine)
+
+        def exited() -> bool:
+            return f"exited with status {ExitCode.CONFIG:d}" in rig.hosts.role(machine, POOL).problem
 
         async def decided() -> bool:
-            return not server.running or any(directory.iterdir())
+            return exited() or any(directory.iterdir())
 
         await rig.happens(decided, timeout=_WAIT_S)
         written = sorted(entry.name for entry in directory.iterdir())
-        refused = server.returncode == ExitCode.CONFIG and not written
-        expect(rig, "refused", refused, f"the server's exit status was {server.returncode}, and it wrote {written}")
+        status = rig.hosts.role(machine, POOL)
+        expect(
+            rig, "refused", exited() and not written, f"the server wrote {written}: {status.problem or status.state}"
+        )
+        await rig.hosts.stop_server(machine)  # Otherwise the supervisor would try again after a minute.
         return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         directory = rig.hosts.pool_directory(self._machine)
-        rig.hosts.programs[self._machine, POOL].kill()
         if rig.trial % 2:
             directory.rename(directory.with_name(f"mount-point-{rig.trial}"))
             directory.with_name(f"unmounted-{rig.trial}").rename(directory)
         else:
             rig.note(await rig.plasma("disk", "replaced", str(directory)))
-        rig.hosts.start_server(self._machine)
+        await rig.hosts.start_server(self._machine)
         await all_healthy(rig)
 
 
@@ -139,7 +144,7 @@ class ManyDisks(StorageFault):
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         at_ns, more, file = self.begin(rig, *rig.hosts.storages), self._vms(rig), rig.hosts.data / "more.toml"
         file.write_text("".join(f'[vm.{vm}]\nimage = "{names.IMAGE}"\ndisk = "128MiB"\n' for vm in more))
-        rig.note(await rig.plasma("vm", "apply", str(file), "--endpoints", ",".join(rig.hosts.endpoints)))
+        rig.note(await rig.plasma("vm", "apply", str(file)))
         landed = await rig.store.until(lambda: all(len(rig.replicas(vm)) == 2 for vm in more), timeout=HEAL_S)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{len(more)} VMs were launched")
         counts = Counter(machine for vm in (*more, *rig.vms) for machine in rig.replicas(vm))
@@ -150,5 +155,5 @@ class ManyDisks(StorageFault):
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         more = self._vms(rig)
         for vm in more:
-            rig.note(await rig.plasma("vm", "delete", vm, "--force", "--endpoints", ",".join(rig.hosts.endpoints)))
+            rig.note(await rig.plasma("vm", "delete", vm, "--force"))
         await rig.until(lambda: not any(map(rig.owner, more)), what="the other VMs are deleted")

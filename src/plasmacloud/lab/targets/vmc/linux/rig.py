@@ -2,11 +2,13 @@
 
 import asyncio
 import time
+from pathlib import Path
 
 from plasmacloud.guests import linux
+from plasmacloud.guests.linux.data_volume import VOLUME_NAME, inspect_volume
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.targets.vmc.deployment import Hosts
+from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.linux.commits import Commits
 from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
 from plasmacloud.lab.targets.vmc.rig import RUNNING, VmRig
@@ -17,7 +19,7 @@ _ATTEMPTS = 3
 
 
 class LinuxRig(VmRig):
-    """A `VmRig` whose VMs run the built-in Linux guest."""
+    """A `VmRig` whose VMs run the built-in Linux guest with a data volume. `ReferenceRig` creates them."""
 
     image = linux.IMAGE
     boot_s = 60.0
@@ -26,16 +28,25 @@ class LinuxRig(VmRig):
         super().__init__(plan, recorder, machines, hosts)
         self.workload = Commits(self.vms, hosts.console_file, recorder)
 
+    def disk_name(self, vm: str) -> str:
+        """Return the name that the storage servers use for a VM's disk."""
+        owner = self.owner(vm)
+        assert owner is not None
+        return f"{vm}-{owner.uuid[:8]}"
+
+    def data_volume(self, machine: str, vm: str) -> Path:
+        """Return the file of a VM's data volume on a machine, which need not have a replica."""
+        return self.hosts.visible_pool_directory(machine) / "disks" / f"{self.disk_name(vm)}@{VOLUME_NAME}.raw"
+
     async def inspect_disks(self) -> None:
         """Pause each running VM, record the contents of its in-sync replicas, and resume it."""
         for vm in self.vms:
             owner = self.owner(vm)
             if owner is None or owner.phase != RUNNING:
                 continue
-            self.doing("checking the file system and the database")
-            at_ns = time.monotonic_ns()
+            self.doing("checking the file system, the database and the data volume")
             await self._set_state(vm, "pause", "paused")
-            for inspection in await self._inspect(vm, at_ns):
+            for inspection in await self._inspect(vm, time.monotonic_ns()):
                 self.observe(INSPECTIONS, inspection)
             await self._set_state(vm, "resume", RUNNING)
 
@@ -44,16 +55,17 @@ class LinuxRig(VmRig):
             report = self.store.newest("reports", vm, ReportSeen)
             return report is not None and report.state == state
 
-        self.note(await self.plasma("vm", command, vm, "--endpoints", ",".join(self.hosts.endpoints)))
+        self.note(await self.plasma("vm", command, vm))
         await self.until(done, what=f"{vm} is {state}")
 
     async def _inspect(self, vm: str, at_ns: int) -> list[Inspection]:
         """Inspect the in-sync replicas. Retry if one falls out of sync meanwhile, since a resync may overwrite it."""
         for _ in range(_ATTEMPTS):
-            machines, found = self.replicas(vm), []
+            machines, inspections = self.replicas(vm), []
             for machine in machines:
                 report = await asyncio.to_thread(linux.inspect_disk, self.hosts.disk_file(machine, vm))
-                found.append(Inspection(self.trial, vm, machine, at_ns, report))
+                volume = await asyncio.to_thread(inspect_volume, self.data_volume(machine, vm))
+                inspections.append(Inspection(self.trial, vm, machine, at_ns, report, volume))
             if self.replicas(vm)[: len(machines)] == machines:
-                return found
+                return inspections
         return []

@@ -2,6 +2,7 @@
 
 import functools
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -15,14 +16,22 @@ from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.suite import WriteCounts
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, failovers
+from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, failovers, read_optional_lines
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.linux import checks
 from plasmacloud.lab.targets.vmc.linux.faults import PrimaryPowerCut, ReplicatedMigration, TotalPowerCut
 from plasmacloud.lab.targets.vmc.linux.headline import headline
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.recovery import Times, check_times, paused_by_migration, until_running
-from plasmacloud.lab.targets.vmc.linux.rig import LinuxRig
+from plasmacloud.lab.targets.vmc.linux.reference import checks as reference_checks
+from plasmacloud.lab.targets.vmc.linux.reference.observations import (
+    RESYNCS,
+    SNAPSHOTS,
+    Resync,
+    SnapshotCopy,
+    load_replies,
+)
+from plasmacloud.lab.targets.vmc.linux.reference.rig import ReferenceRig
 from plasmacloud.lab.targets.vmc.migration_scenarios import check_live_fence, check_moved
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath
@@ -34,6 +43,8 @@ if TYPE_CHECKING:
 
 GUEST: Final = "guest"
 """The plan option that names the guest image."""
+REFERENCE: Final = "reference-vm"
+"""The plan option which says that the guest is the reference VM. Evidence from before release 0.4.0 lacks it."""
 
 
 class VmPowerCut(VmHostDeath):
@@ -46,12 +57,19 @@ class VmPowerCut(VmHostDeath):
     )
     default_trials = 5
     storages: tuple[str, ...] = names.HOSTS
+    all_roles = True
+    pool_settings: ClassVar[Mapping[str, object]] = {"overcommit": 100_000}
+    """The sparse data volumes must be accepted on a file system of any size."""
+    restarts_vm = True
+    """Whether every fault ends the guest's boot."""
     outage_ends = "the guest's application wrote again"
     thresholds: ClassVar[dict[str, float]] = {
         "running_p50_ms": 6000,
         "running_max_ms": 10_000,
         "rto_p50_ms": 30_000,
         "rto_max_ms": 45_000,
+        "client_p50_ms": 35_000,
+        "client_max_ms": 50_000,
     }
 
     def fault(self) -> HostFault:
@@ -63,16 +81,17 @@ class VmPowerCut(VmHostDeath):
 
     def plan(self, request: "RunRequest") -> ScenarioPlan:
         plan = super().plan(request)
+        guest = {GUEST: names.IMAGE} if guest_problem() else {GUEST: linux.IMAGE, REFERENCE: "yes"}
         return replace(
             plan,
             clients=1,
             recovery_deadline_s=120.0,
             shortened="; ".join(filter(None, (plan.shortened, *self.substitutions()))),
-            options={**plan.options, "vms": "1", GUEST: names.IMAGE if guest_problem() else linux.IMAGE},
+            options={**plan.options, "vms": "1", **guest},
         )
 
     def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
-        return LinuxRig if _is_linux(plan) else VmRig
+        return ReferenceRig if _is_linux(plan) else VmRig
 
     def load(self, case: Case, directory: Path) -> Evidence:
         """Load the evidence and fill in the ticker's boot numbers, which it does not print again after a migration."""
@@ -88,25 +107,55 @@ class VmPowerCut(VmHostDeath):
         }
         return replace(evidence, consoles=consoles)
 
-    def running_times(self, found: list[Failover], evidence: Evidence) -> Times:
+    def running_times(self, recoveries: list[Failover], evidence: Evidence) -> Times:
         """Return the time until each VM ran again."""
-        return until_running(found, evidence)
+        return until_running(recoveries, evidence)
 
-    def writing_times(self, case: Case, found: list[Failover], evidence: Evidence) -> Times:
+    def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
         """Return the time until each guest's application wrote again."""
-        return [(each, each.took_ms) for each in found]
+        return [(each, each.took_ms) for each in recoveries]
 
-    def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
+    def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
         """Return the checks that are specific to the fault."""
         return [
-            vm_checks.check_fenced_first(found, evidence),
+            vm_checks.check_fenced_first(recoveries, evidence),
             checks.check_primary_hit(evidence),
             vm_checks.check_leader_too(evidence),
         ]
 
+    def client_times(self, case: Case, directory: Path, evidence: Evidence) -> Times:
+        """Return the time until each VM's network client was served again."""
+        replies = {vm: load_replies(directory, vm) for vm in evidence.ticks}
+        ends_ns = {trial.number: trial.closed_ns or case.end_ns for trial in case.trials}
+        outage_ms = functools.partial(reference_checks.client_outage_ms, restarted=self.restarts_vm)
+        return [
+            (each, outage_ms(replies.get(each.vm, ()), each.fault_ns, ends_ns[each.trial]))
+            for each in failovers(case, evidence)
+        ]
+
+    def reference_checks(self, case: Case, directory: Path, evidence: Evidence) -> list[Check]:
+        """Return the checks that only the reference VM has."""
+        if REFERENCE not in case.plan.options:
+            return []
+        seen = load_observations(directory)
+        return [
+            reference_checks.check_blocks(case, evidence, seen),
+            reference_checks.check_cold_data(case, seen.inspections),
+            reference_checks.check_snapshot(case, read_optional_lines(directory / SNAPSHOTS, SnapshotCopy)),
+            reference_checks.check_resyncs(read_optional_lines(directory / RESYNCS, Resync)),
+            check_times(case, "client", self.client_times(case, directory, evidence), "served its client again"),
+        ]
+
+    def reference_distributions(self, case: Case, directory: Path, evidence: Evidence) -> dict[str, list[float]]:
+        """Return the times that only the reference VM has. They are empty for other guests."""
+        return {
+            "client_ms": [ms for _, ms in self.client_times(case, directory, evidence) if ms is not None],
+            "resync_ms": [each.took_ms for each in read_optional_lines(directory / RESYNCS, Resync) if each.trial],
+        }
+
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
-        found = failovers(case, evidence)
+        recoveries = failovers(case, evidence)
         if _is_linux(case.plan):
             seen = load_observations(directory)
             data = [
@@ -116,14 +165,15 @@ class VmPowerCut(VmHostDeath):
                 checks.check_one_guest(evidence),
             ]
         else:
-            data = [vm_checks.check_rpo(found, evidence), vm_checks.check_one_writer(found, evidence)]
+            data = [vm_checks.check_rpo(recoveries, evidence), vm_checks.check_one_writer(recoveries, evidence)]
         wrote = "committed again" if _is_linux(case.plan) else "wrote again"
         return [
-            check_times(case, "running", self.running_times(found, evidence), "ran again"),
-            check_times(case, "rto", self.writing_times(case, found, evidence), wrote),
+            check_times(case, "running", self.running_times(recoveries, evidence), "ran again"),
+            check_times(case, "rto", self.writing_times(case, recoveries, evidence), wrote),
             *data,
+            *self.reference_checks(case, directory, evidence),
             vm_checks.check_runs_once(evidence),
-            *self.checks_of_fault(found, evidence),
+            *self.checks_of_fault(recoveries, evidence),
             check_fault_landed(case),
             check_traffic(case),
             check_completed(case, case.plan.trials),
@@ -131,9 +181,13 @@ class VmPowerCut(VmHostDeath):
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         evidence = self.load(case, directory)
-        found = failovers(case, evidence)
-        own = {"running_ms": self.running_times(found, evidence), "rto_ms": self.writing_times(case, found, evidence)}
+        recoveries = failovers(case, evidence)
+        own = {
+            "running_ms": self.running_times(recoveries, evidence),
+            "rto_ms": self.writing_times(case, recoveries, evidence),
+        }
         times = {name: [ms for _, ms in values if ms is not None] for name, values in own.items()}
+        times |= self.reference_distributions(case, directory, evidence)
         return super().distributions(case, directory) | {name: values for name, values in times.items() if values}
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
@@ -159,17 +213,20 @@ class VmPowerCutAll(VmPowerCut):
     )
     default_trials = 4
     goes_first = False
+    all_roles = False
     thresholds: ClassVar[dict[str, float]] = {
         "running_p50_ms": 25_000,
         "running_max_ms": 35_000,
         "rto_p50_ms": 50_000,
         "rto_max_ms": 70_000,
+        "client_p50_ms": 55_000,
+        "client_max_ms": 75_000,
     }
 
     def fault(self) -> HostFault:
         return TotalPowerCut()
 
-    def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
+    def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
         return []
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -187,25 +244,29 @@ class VmMigrationUnderLoad(VmPowerCut):
     name = "vm-migration-under-load"
     must_hold = "a VM migrates while it writes: it pauses briefly, is not restarted, and keeps every acknowledged write"
     goes_first = False
+    all_roles = False
+    restarts_vm = False
     thresholds: ClassVar[dict[str, float]] = {
         "running_p50_ms": 500,
         "running_max_ms": 1500,
         "rto_p50_ms": 1500,
         "rto_max_ms": 4000,
+        "client_p50_ms": 5000,
+        "client_max_ms": 10_000,
     }
 
     def fault(self) -> HostFault:
         return ReplicatedMigration()
 
-    def running_times(self, found: list[Failover], evidence: Evidence) -> Times:
-        return paused_by_migration(found, evidence)
+    def running_times(self, recoveries: list[Failover], evidence: Evidence) -> Times:
+        return paused_by_migration(recoveries, evidence)
 
-    def writing_times(self, case: Case, found: list[Failover], evidence: Evidence) -> Times:
+    def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
         gaps_ms = dict(vm_checks.tick_gaps_ms(case, evidence))
-        return [(each, gaps_ms.get(each.trial)) for each in found]
+        return [(each, gaps_ms.get(each.trial)) for each in recoveries]
 
-    def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
-        return [check_moved(found, evidence), check_live_fence(found, evidence)]
+    def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
+        return [check_moved(recoveries, evidence), check_live_fence(recoveries, evidence)]
 
     def headline(self, judgement: "ScenarioResult") -> str:
         return headline(judgement, "live migration")

@@ -8,8 +8,6 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
 from plasmacloud.lab.engine.plan import ScenarioPlan
-from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.failovers import failovers, read_optional_lines
@@ -18,7 +16,7 @@ from plasmacloud.lab.targets.vmc.linux import checks, expectations, scenarios
 from plasmacloud.lab.targets.vmc.linux.disk_faults import BrokenDisk, DiskStorm, FullDisk, TwoBrokenDisks
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.pool_faults import InterruptedResync, ManyDisks, Trim, UnmountedDisk
-from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.linux.reference.rig import DISCARDS_REPLICAS
 from plasmacloud.lab.targets.vmc.steps import LASTS_S
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.syncs import syncs_problem
@@ -37,11 +35,12 @@ class VmDiskError(scenarios.VmPowerCut):
     must_hold = "a replica's disk returns errors: the guest continues within 10 s, with every acknowledged write"
     default_trials = 4
     goes_first = False
-    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
-    replicas = 2
-    small_disks = False
-    tls = False
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000, "client_p50_ms": 10_000, "client_max_ms": 15_000}
+    all_roles = False
+    restarts_vm = False
     may_restart = False
+    discards_replicas = False
+    """See `DISCARDS_REPLICAS`."""
 
     def fault(self) -> HostFault:
         return BrokenDisk(SyncAction.ERROR, SyncAction.FAIL)
@@ -59,14 +58,7 @@ class VmDiskError(scenarios.VmPowerCut):
         plan = super().plan(request)
         if problem := scenarios.guest_problem():
             raise ConfigError(f"{self.name} needs the Linux guest: {problem}")
-        return plan
-
-    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        rig = super().rig(plan, data, recorder)
-        assert isinstance(rig, VmRig)
-        rig.hosts.replicas, rig.hosts.small_disks = int(plan.options.get("replicas", self.replicas)), self.small_disks
-        rig.hosts.tls = self.tls
-        return rig
+        return replace(plan, options={**plan.options, DISCARDS_REPLICAS: "yes"}) if self.discards_replicas else plan
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence, seen = self.load(case, directory), load_observations(directory)
@@ -79,6 +71,7 @@ class VmDiskError(scenarios.VmPowerCut):
             checks.check_database(case, seen.inspections),
             checks.check_file_system(case, seen.inspections),
             checks.check_one_guest(evidence),
+            *self.reference_checks(case, directory, evidence),
             vm_checks.check_runs_once(evidence),
             expectations.check_answers(answers, seen.inspections),
             *expectations.check_expectations(expected),
@@ -88,8 +81,10 @@ class VmDiskError(scenarios.VmPowerCut):
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        gaps = [gap_ms for _, gap_ms in vm_checks.tick_gaps_ms(case, self.load(case, directory))]
-        return {"gap_ms": gaps} if gaps else {}
+        evidence = self.load(case, directory)
+        times = {"gap_ms": [gap_ms for _, gap_ms in vm_checks.tick_gaps_ms(case, evidence)]}
+        times |= self.reference_distributions(case, directory, evidence)
+        return {name: values for name, values in times.items() if values}
 
     def headline(self, judgement: "ScenarioResult") -> str:
         return ""
@@ -112,6 +107,7 @@ class VmDiskFull(VmDiskError):
     must_hold = "a replica's file system is full: the replica is dropped, and no acknowledged write is lost"
     default_trials = 2
     small_disks = True
+    discards_replicas = True
 
     def fault(self) -> HostFault:
         return FullDisk()
@@ -134,7 +130,7 @@ class VmResyncInterrupted(VmDiskError):
 
     name = "vm-resync-interrupted"
     must_hold = "a server restarts, and the primary dies in the resync: the old replica is kept, and no write is lost"
-    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000}
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000, "client_p50_ms": 45_000, "client_max_ms": 50_000}
     storages = names.HOSTS[:2]
     may_restart = True
 
@@ -147,6 +143,7 @@ class VmDiskUnmounted(VmDiskError):
 
     name = "vm-disk-unmounted"
     must_hold = "a server's disk is not mounted: it refuses to start until the disk is back or declared replaced"
+    discards_replicas = True
     default_trials = 2
 
     def fault(self) -> HostFault:
@@ -168,8 +165,7 @@ class VmDiskPlacement(VmDiskError):
     """Launches five more VMs at once."""
 
     name = "vm-disk-placement"
-    must_hold = "six VMs on three equal servers: their resyncs run together over TLS, and each server gets its share"
-    tls = True
+    must_hold = "six VMs on three equal servers: their resyncs run together, and each server gets its share"
     default_trials = 1
 
     def fault(self) -> HostFault:
@@ -185,7 +181,8 @@ class VmDiskStorm(VmDiskError):
         "may die according to what-if can"
     )
     default_trials = 10
-    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000}
+    discards_replicas = True
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000, "client_p50_ms": 45_000, "client_max_ms": 50_000}
     may_restart = True
 
     def fault(self) -> HostFault:

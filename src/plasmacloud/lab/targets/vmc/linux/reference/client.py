@@ -1,0 +1,41 @@
+"""Runs a VM's network client on the client machine, where it reaches the VM through `plasma vm forward`."""
+
+import sys
+from pathlib import Path
+
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.guests.linux.recipes import SERVICE_PORT
+from plasmacloud.lab.engine.recorder import LOGS
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.hosts import Hosts
+from plasmacloud.lab.targets.vmc.linux.reference import client_program
+from plasmacloud.lab.targets.vmc.linux.reference.observations import replies_file
+
+
+class NetworkClient:
+    """The client and its port forwarding. They are started once, and must find the VM again by themselves."""
+
+    def __init__(self, hosts: Hosts, vm: str, local_port: int, evidence: Path) -> None:
+        self._replies = evidence.absolute() / replies_file(vm)
+        forward, environment = hosts.command(names.CLIENT, "vm", "forward", vm, f"{local_port}:{SERVICE_PORT}")
+        program = [sys.executable, "-I", "-S", client_program.__file__, str(local_port), str(self._replies)]
+        commands = {"forward": forward, "requests": [*hosts.machines.inside(names.CLIENT), *program]}
+        self._processes = [
+            ManagedProcess(
+                f"{name} of {vm}", argv, log_path=evidence / LOGS / f"client-{name}-{vm}.log", env=environment
+            )
+            for name, argv in commands.items()
+        ]
+
+    def start(self) -> None:
+        self._replies.touch()
+        for process in self._processes:
+            process.start()
+
+    def progress(self) -> int:
+        """Return a number that grows with every reply."""
+        return self._replies.stat().st_size
+
+    def kill(self) -> None:
+        for process in self._processes:
+            process.kill()

@@ -1,0 +1,62 @@
+"""The reference VM's client: ``python client_program.py PORT FILE``. It needs only the standard library.
+
+It sends ten requests a second to a loopback port, and appends a `Reply` to the file for each answer. A connection to
+a machine without power fails silently, so the client opens further connections for as long as it gets no answer, and
+keeps the first one that works.
+"""
+
+import asyncio
+import contextlib
+import json
+import re
+import sys
+import time
+from typing import Final, TextIO
+
+_REQUEST_INTERVAL_S: Final = 0.1
+_RECONNECT_S: Final = 0.5
+_TIMEOUT_S: Final = 15.0
+_REPLY: Final = re.compile(rb"COMMIT \d+ in boot (\d+)\.\n")
+
+
+class Client:
+    """Writes the replies from ``port`` to ``output``."""
+
+    def __init__(self, port: int, output: TextIO) -> None:
+        self._port = port
+        self._output = output
+        self._connections: set[asyncio.Task[None]] = set()
+        self._reconnect_at_s = 0.0
+
+    async def run(self) -> None:
+        """Send requests until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                if time.monotonic() >= self._reconnect_at_s:
+                    self._reconnect_at_s = time.monotonic() + _RECONNECT_S
+                    connection = tasks.create_task(self._send_requests())
+                    connection.add_done_callback(self._connections.discard)
+                    self._connections.add(connection)
+                await asyncio.sleep(self._reconnect_at_s - time.monotonic())
+
+    async def _send_requests(self) -> None:
+        with contextlib.suppress(ConnectionError, TimeoutError):
+            reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+            with contextlib.closing(writer):
+                while True:
+                    writer.write(b"\n")
+                    async with asyncio.timeout(_TIMEOUT_S):
+                        reply = _REPLY.fullmatch(await reader.readline())
+                    if reply is None:
+                        return
+                    self._output.write(json.dumps({"at_ns": time.monotonic_ns(), "boot": int(reply[1])}) + "\n")
+                    self._reconnect_at_s = time.monotonic() + _RECONNECT_S
+                    for other in self._connections:
+                        if other is not asyncio.current_task():
+                            other.cancel()
+                    await asyncio.sleep(_REQUEST_INTERVAL_S)
+
+
+if __name__ == "__main__":
+    with open(sys.argv[2], "a", buffering=1) as file:
+        asyncio.run(Client(int(sys.argv[1]), file).run())
