@@ -11,7 +11,7 @@ from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.units import parse_duration
 from plasmacloud.cluster.endpoint_list import read_endpoints
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.supervisor.readiness import Probe, answers, listens, registered
+from plasmacloud.cluster.supervisor.readiness import Probe, answers, either, listens, registered, stands_by
 
 STORE_PORT, PEER_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 10809, 10810
 CLUSTER_PORT, CONSOLE_PORT, IDENTITY_PORT, API_PORT, HOST_PORT = 7350, 7360, 7370, 7380, 7390
@@ -21,6 +21,8 @@ PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT, IDENTITY_PORT, API_PORT, HOST_PORT
 """The ports that machines must be able to reach on each other."""
 HOST_KEYS = ("/plasmacloud/vmc/v1/alive/", "/plasmacloud/vmc/v1/hosts/")
 """The store prefixes under which a host registers. They repeat `vmc.model.records`, which `cluster` may not import."""
+POOL_SERVERS = "/plasmacloud/vmc/v1/servers/"
+"""The store prefix under which storage servers register."""
 
 Flags = Mapping[str, Any]
 
@@ -193,8 +195,13 @@ def _no_test(_machine: MachineConfig, _flags: Flags) -> Probe:
     return test
 
 
-def _port_test(_machine: MachineConfig, flags: Flags) -> Probe:
-    return listens(parse_address(str(flags["listen"])))
+def _pool_test(machine: MachineConfig, flags: Flags) -> Probe:
+    """Return the pool's probe. The standby server of a shared directory does not listen until it takes over."""
+    serves = listens(parse_address(str(flags["listen"])))
+    if not flags.get("shared"):
+        return serves
+    address = str(flags.get("advertise") or flags["listen"])
+    return either(serves, stands_by(POOL_SERVERS, address, lambda: _store_urls(machine), machine.tls))
 
 
 def _host_test(machine: MachineConfig, flags: Flags) -> Probe:
@@ -208,10 +215,11 @@ def _network_test(machine: MachineConfig, flags: Flags) -> Probe:
 
 
 def _registered(machine: MachineConfig, keys: list[str], who: str) -> Probe:
-    def members() -> list[str]:
-        return [f"{machine.scheme}://{endpoint}" for endpoint in read_endpoints(machine.endpoints_file)]
+    return registered(keys, lambda: _store_urls(machine), machine.tls, who)
 
-    return registered(keys, members, machine.tls, who)
+
+def _store_urls(machine: MachineConfig) -> list[str]:
+    return [f"{machine.scheme}://{endpoint}" for endpoint in read_endpoints(machine.endpoints_file)]
 
 
 def _host_stops(flags: Flags) -> float:
@@ -224,7 +232,7 @@ KINDS: Final[Mapping[str, RoleKind]] = {
         ("chainfire", "serve"), "plasmacloud.cli.chainfire.serve:serve", _store, _store_test, page="listen-client"
     ),
     "cluster": RoleKind(("cluster", "serve"), "plasmacloud.cli.cluster.serve:serve", _cluster, _page("/livez")),
-    "pool": RoleKind(("pool", "serve"), "plasmacloud.cli.storage.pool:serve", _pool, _port_test),
+    "pool": RoleKind(("pool", "serve"), "plasmacloud.cli.storage.pool:serve", _pool, _pool_test),
     "network": RoleKind(("network", "serve"), "plasmacloud.cli.network.serve:serve", _network, _network_test),
     "host": RoleKind(("host", "run"), "plasmacloud.cli.host.commands:run", _host, _host_test, _host_stops),
     "api": RoleKind(("vm", "serve"), "plasmacloud.cli.vm.serve:serve", _api, _page("/readyz"), page="listen"),

@@ -8,6 +8,7 @@ import asyncio
 import base64
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 import msgspec
 
@@ -72,26 +73,51 @@ def registered(keys: Sequence[str], store: Callable[[], Sequence[str]], tls: Tls
     store's members.
     """
 
+    async def check(member: str) -> str:
+        records = [await _read(member, tls, key=key) for key in keys]
+        incarnations = {each[0].get("incarnation", "") if each else "" for each in records}
+        return "" if len(incarnations) == 1 and "" not in incarnations else f"{what} is not registered yet"
+
+    return lambda: _on_any_member(store(), check)
+
+
+def stands_by(prefix: str, address: str, store: Callable[[], Sequence[str]], tls: TlsFiles | None) -> Probe:
+    """Return a probe for a storage server that has registered below ``prefix`` as a standby at ``address``."""
+
+    async def check(member: str) -> str:
+        servers = await _read(member, tls, key=prefix, range_end=prefix[:-1] + chr(ord(prefix[-1]) + 1))
+        is_standby = any(each.get("address") == address and each.get("stands_in_for") for each in servers)
+        return "" if is_standby else "the storage server neither serves the shared directory nor stands by yet"
+
+    return lambda: _on_any_member(store(), check)
+
+
+def either(first: Probe, second: Probe) -> Probe:
+    """Return a probe that passes if one of two does, and otherwise reports the problem of the second."""
+
     async def test() -> str:
-        problem = "no store endpoint is known"
-        for member in store():
-            try:
-                lives = {await _incarnation(member, key, tls) for key in keys}
-                return "" if len(lives) == 1 and "" not in lives else f"{what} is not registered yet"
-            except HttpFailed as error:
-                problem = str(error)
-            except PlasmaError as error:
-                return str(error)
-        return problem
+        return await first() and await second()
 
     return test
 
 
-async def _incarnation(member: str, key: str, tls: TlsFiles | None) -> str:
-    """Return the incarnation in a record, or an empty string if the record is missing. Raises `PlasmaError`."""
-    question = msgspec.json.encode({"key": base64.b64encode(key.encode()).decode()})
+async def _on_any_member(members: Sequence[str], check: Callable[[str], Awaitable[str]]) -> str:
+    """Return the result of a check on the first store member that answers."""
+    problem = "no store endpoint is known"
+    for member in members:
+        try:
+            return await check(member)
+        except HttpFailed as error:
+            problem = str(error)
+        except PlasmaError as error:
+            return str(error)
+    return problem
+
+
+async def _read(member: str, tls: TlsFiles | None, **bounds: str) -> list[dict[str, Any]]:
+    """Return the JSON records at a ``key``, or from there to ``range_end``. Raises `PlasmaError`."""
+    question = msgspec.json.encode({name: base64.b64encode(key.encode()).decode() for name, key in bounds.items()})
     answer = await ask("POST", f"{member}/v3/kv/range", tls, question)
     if answer.status != 200:
         raise HttpFailed(f"{member}: status {answer.status}", sent=True)
-    found = answer.json().get("kvs")
-    return str(msgspec.json.decode(base64.b64decode(found[0]["value"])).get("incarnation", "")) if found else ""
+    return [msgspec.json.decode(base64.b64decode(kv["value"])) for kv in answer.json().get("kvs") or ()]
