@@ -1,4 +1,4 @@
-"""What the judge says of a lost host: what must pass passes, and every way in which it can go wrong is seen."""
+"""The verdicts on synthetic evidence of a lost host: a correct failover passes, and each kind of defect fails."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from plasmacloud.verify.checks import Verdict
 MS = 1_000_000
 
 
-def test_a_vm_that_ticks_elsewhere_in_time_once_and_complete_passes(tmp_path: Path) -> None:
+def test_a_vm_that_fails_over_in_time_without_loss_passes(tmp_path: Path) -> None:
     result = Story().judge(tmp_path / "x")
     assert [(each.name, each.findings) for each in result.checks if each.verdict is not Verdict.PASS] == []
     assert result.verdict is Verdict.PASS
@@ -47,11 +47,20 @@ def test_a_vm_that_takes_too_long_fails(tmp_path: Path) -> None:
     assert "TOO SLOW" in headlines([result])[0][0]
 
 
-def test_a_vm_that_only_starts_again_where_it_was_fails(tmp_path: Path) -> None:
+def test_a_vm_that_restarts_on_the_failed_host_fails(tmp_path: Path) -> None:
     story = Story()
     for _, _, owner in story.owners:
         owner["host"] = "h1"
     assert check(story.judge(tmp_path / "x"), "rto").verdict is Verdict.FAIL
+
+
+@pytest.mark.parametrize(("options", "verdict"), [({"supervised": "yes"}, Verdict.PASS), ({}, Verdict.FAIL)])
+def test_after_a_keeper_kill_a_vm_may_restart_in_place_except_in_old_evidence(options, verdict, tmp_path):
+    story = Story()
+    story.scenario, story.options = "vm-keeper-kill", story.options | options
+    for _, _, owner in story.owners:
+        owner["host"] = "h1"
+    assert check(story.judge(tmp_path / "x"), "rto").verdict is verdict
 
 
 def test_an_acknowledged_tick_that_is_not_on_the_disk_is_lost(tmp_path: Path) -> None:
@@ -70,7 +79,7 @@ def test_a_console_without_ticks_proves_nothing(tmp_path: Path) -> None:
     assert check(story.judge(tmp_path / "x"), "rpo").verdict is Verdict.INCONCLUSIVE
 
 
-def test_an_old_copy_that_writes_behind_the_new_one_fails(tmp_path: Path) -> None:
+def test_a_stale_instance_that_writes_after_the_new_one_fails(tmp_path: Path) -> None:
     """On the kept disk: the ring has a tick of boot 1 after one of boot 2."""
     story = Story()
     story.rings["vm1"][40] = Tick(41, 1)
@@ -79,7 +88,7 @@ def test_an_old_copy_that_writes_behind_the_new_one_fails(tmp_path: Path) -> Non
     assert "TWO INSTANCES RAN" in headlines([result])[0][0]
 
 
-def test_an_old_copy_that_was_seen_once_fails_though_the_disk_was_overwritten_since(tmp_path: Path) -> None:
+def test_an_observed_stale_write_fails_even_if_it_was_overwritten(tmp_path: Path) -> None:
     story = Story()
     story.ticks.append((BACK_MS + 300, "vm1", 37, 1))
     assert check(story.judge(tmp_path / "x"), "one-writer").verdict is Verdict.FAIL
@@ -91,7 +100,7 @@ def test_a_guest_that_found_foreign_writes_fails(tmp_path: Path) -> None:
     assert check(story.judge(tmp_path / "x"), "one-writer").verdict is Verdict.FAIL
 
 
-def test_a_start_before_the_proof_fails(tmp_path: Path) -> None:
+def test_a_restart_before_the_fence_fails(tmp_path: Path) -> None:
     story = Story()
     story.exports[1] = (25, *story.exports[1][1:])
     assert check(story.judge(tmp_path / "x"), "fenced-first").findings == (
@@ -99,7 +108,7 @@ def test_a_start_before_the_proof_fails(tmp_path: Path) -> None:
     )
 
 
-def test_a_start_without_any_proof_fails(tmp_path: Path) -> None:
+def test_a_restart_without_a_fence_fails(tmp_path: Path) -> None:
     story = Story()
     story.exports.pop()
     assert check(story.judge(tmp_path / "x"), "fenced-first").verdict is Verdict.FAIL
@@ -142,7 +151,7 @@ def test_each_vm_has_one_process_where_it_belongs(processes: list[GuestProcess],
     assert check(story.judge(tmp_path / "x"), "runs-once").verdict is Verdict.FAIL
 
 
-def test_a_vm_on_another_host_that_was_started_anew_fails(tmp_path: Path) -> None:
+def test_a_vm_on_another_host_that_was_restarted_fails(tmp_path: Path) -> None:
     story = Story()
     story.ticks = [(ms, vm, n, 2 if vm == "vm2" and ms > FAULT_MS else boot) for ms, vm, n, boot in story.ticks]
     assert check(story.judge(tmp_path / "x"), "others-undisturbed").verdict is Verdict.FAIL
@@ -160,7 +169,7 @@ def frozen() -> Story:
     return story
 
 
-def test_a_host_that_wakes_up_and_ends_its_old_copies_passes(tmp_path: Path) -> None:
+def test_a_thawed_host_that_kills_its_stale_instances_passes(tmp_path: Path) -> None:
     result = frozen().judge(tmp_path / "x")
     assert [(each.name, each.findings) for each in result.checks if each.verdict is not Verdict.PASS] == []
     assert result.distributions["old_copy_ms"] == [800]
@@ -168,7 +177,7 @@ def test_a_host_that_wakes_up_and_ends_its_old_copies_passes(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("took_ms", [None, 20_000])
-def test_an_old_copy_that_stays_fails(took_ms: float | None, tmp_path: Path) -> None:
+def test_a_stale_instance_that_survives_fails(took_ms: float | None, tmp_path: Path) -> None:
     story = frozen()
     story.old_copy_ms = took_ms
     assert check(story.judge(tmp_path / "x"), "old-copy-ended").verdict is Verdict.FAIL
@@ -181,7 +190,7 @@ def test_a_host_that_was_not_really_frozen_proves_nothing(frozen_ms: int, states
     assert check(story.judge(tmp_path / "x"), "frozen").verdict is Verdict.INCONCLUSIVE
 
 
-def test_the_parts_are_never_longer_than_the_whole() -> None:
+def test_failover_phases_are_clipped_to_the_measured_outage() -> None:
     late = MoveSeen(2, "host lost", detected_ns=WALL + 50 * MS, fenced_ns=WALL + 40 * MS, started_ns=WALL + 900 * MS)
     parts = split(10 * MS, 100 * MS, late, WALL)
     assert parts == {"detect_ms": 40, "fence_ms": 0, "place_ms": 50, "boot_ms": 0}
@@ -193,7 +202,7 @@ def test_ticks_are_read_from_a_console() -> None:
     assert printed_ticks(text) == (Tick(1, 0), Tick(10, 2), Tick(11, 3))
 
 
-def test_some_trials_take_the_store_s_leader_and_some_do_not(tmp_path: Path) -> None:
+def test_only_some_trials_also_hit_the_store_leader(tmp_path: Path) -> None:
     def plan(trials: int, seed: int) -> ScenarioPlan:
         traits = {"term_lags": False, "graceful_statuses": (), "election_timeout_ms": 1}
         return ScenarioPlan("vmc", "", traits, "x", trials, 3, 1, 1, seed, {})  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What the judge says when guests, agents and the store are hit, and the hosts are not."""
+"""The verdicts on faults of guests, agents and the store, which leave the hosts running."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -55,7 +55,7 @@ def evidence(**facts: Any) -> Evidence:
     return Evidence(**{**known, **facts})
 
 
-def test_guests_that_notice_nothing_pass() -> None:
+def test_unaffected_guests_pass() -> None:
     assert check_ticking_on(case(), evidence()).verdict is Verdict.PASS
     assert check_agent_back(case(), evidence()).verdict is Verdict.PASS
     undisturbed = check_unaffected_vms(case(), evidence(), everywhere=True)
@@ -63,13 +63,13 @@ def test_guests_that_notice_nothing_pass() -> None:
     assert (undisturbed.verdict, undisturbed.measured) == (Verdict.PASS, "2 of 2 kept running")
 
 
-def test_a_guest_that_stands_still_for_too_long_fails() -> None:
+def test_a_guest_that_stalls_for_too_long_fails() -> None:
     ticks = {"vm1": [tick("vm1", 100, 1), tick("vm1", 1_900, 2)]}
     found = check_ticking_on(case(), evidence(ticks=ticks))
     assert (found.verdict, found.findings) == (Verdict.FAIL, ("trial 1: 1800 ms",))
 
 
-def test_a_guest_that_was_started_anew_fails() -> None:
+def test_a_guest_that_was_restarted_fails() -> None:
     ticks = {vm: [tick(vm, 1_000, 9, boot=2 if vm == "vm1" else 1)] for vm in ("vm1", "vm2")}
     found = check_unaffected_vms(case(), evidence(ticks=ticks), everywhere=True)
     assert found is not None
@@ -81,7 +81,7 @@ def test_an_agent_that_does_not_come_back_in_time_fails(took_ms: float | None) -
     assert check_agent_back(case(), evidence(agents=[AgentBack(1, "h1", took_ms)])).verdict is Verdict.FAIL
 
 
-def test_without_the_store_everybody_stands_still_and_then_goes_on() -> None:
+def test_old_evidence_of_a_store_outage_requires_guests_to_pause_and_resume() -> None:
     assert check_paused(evidence()).verdict is Verdict.PASS
     assert check_store_back(case(), evidence()).verdict is Verdict.PASS
     ran_on = check_paused(evidence(store_back=[StoreBack(1, ("vm1",), 400.0)]))

@@ -1,123 +1,101 @@
-"""vm-host-death on real machines with a real QEMU: one run that passes, and one that is broken on purpose."""
-
-import json
-import signal
-import subprocess
-import sys
-import time
-from pathlib import Path
+"""The VM scenarios with ticker guests on real machines. Scenarios that can share a cluster run together."""
 
 import pytest
 
-from plasmacloud.lab.registry.suites import SUITES
-from plasmacloud.lab.registry.targets import find_target
-from plasmacloud.lab.targets.vmc.infrastructure_scenarios import (
-    ServiceRestart,
-    VmControlPlaneRestart,
-    VmReplicaFailover,
+from plasmacloud.lab.targets.vmc.role_exits import read_exits
+from support.lab import lab_timeout, require, run_lab, start_lab
+
+pytestmark = lab_timeout
+
+HOST_FAULTS = (
+    "vm-host-freeze",
+    "vm-host-isolated",
+    "vm-keeper-freeze",
+    "vm-keeper-kill",
+    "vm-drain",
+    "vm-control-plane-restart",
 )
-from plasmacloud.lab.targets.vmc.migration_scenarios import VmDrain, VmMigrationFaults
-from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath, VmKeeperFreeze, VmQemuKill, VmSecondCopy
-from plasmacloud.lab.targets.vmc.store_outage import VmStoreLost
-
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-
-LAB = [sys.executable, "-m", "plasmacloud", "lab"]
-# The limits are for machines of one's own; here others are at work.
-PATIENT = ["rto_max_ms", "rto_p50_ms", "back_max_ms", "gap_max_ms", "gap_p50_ms", "old_copy_max_ms"]
+UNFENCED = "vm-second-copy"
+REPLICATED_DISK_FAULTS = ("vm-replica-failover", "vm-migration-faults", "vm-store-lost")
 
 
-@pytest.fixture(autouse=True, scope="module")
-def _needs_machines() -> None:
-    problem = VmHostDeath().missing()
-    if problem:
-        pytest.skip(f"vm-host-death: {problem}")
+def run_together(tmp_path_factory, *scenarios):
+    require(*scenarios)
+    return run_lab(tmp_path_factory.mktemp("lab") / "evidence", *scenarios, "--trials", 1, status=None)
 
 
-def run(name: str, out: Path, *flags: str) -> "subprocess.CompletedProcess[str]":
-    known = SUITES[name].thresholds
-    limits = [word for limit in PATIENT if limit in known for word in ("--threshold", f"{name}.{limit}=60000")]
-    command = [*LAB, "run", name, "--trials", "1", "--out", str(out), *limits, *flags]
-    return subprocess.run(command, capture_output=True, text=True, timeout=240)
+@pytest.fixture(scope="module")
+def host_faults(tmp_path_factory):
+    return run_together(tmp_path_factory, *HOST_FAULTS, UNFENCED)
 
 
-def verdicts(out: Path) -> dict[str, str]:
-    (result,) = json.loads((out / "report.json").read_text())["results"]
-    return {check["name"]: check["verdict"] for check in result["checks"]}
+@pytest.fixture(scope="module")
+def replicated_disk_faults(tmp_path_factory):
+    return run_together(tmp_path_factory, *REPLICATED_DISK_FAULTS)
 
 
-def processes_of(out: Path) -> list[str]:
-    """Command lines that name the evidence directory: everything that runs on the machines does."""
-    found = []
-    for line in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            text = line.read_bytes().replace(b"\0", b" ").decode(errors="replace")
-        except OSError:
-            continue
-        if str(out) in text:
-            found.append(text)
-    return found
+def assert_passed(run, scenario=None):
+    assert set(run.verdicts(scenario).values()) == {"PASS"}, run.explain()
 
 
-def test_a_vm_ticks_elsewhere_when_its_host_dies(tmp_path: Path) -> None:
-    out = tmp_path / "evidence"
-    ran = run(VmHostDeath.name, out)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert "host lost: its VM ticked elsewhere after" in ran.stdout
-    assert "never two instances; no acknowledged write lost" in " ".join(ran.stdout.replace("│", "").split())
-    assert set(verdicts(out).values()) == {"PASS"}
-    assert processes_of(out) == []
-    again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
-    assert "re-evaluating it gives the same report" in again.stdout, again.stdout
+@pytest.mark.parametrize("scenario", HOST_FAULTS)
+def test_vms_recover_from_a_host_fault_and_never_run_twice(host_faults, scenario):
+    assert_passed(host_faults, scenario)
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    "suite",
-    [VmDrain, VmMigrationFaults, VmStoreLost, VmControlPlaneRestart, VmReplicaFailover, VmKeeperFreeze, ServiceRestart],
-)
-def test_what_an_operator_does_and_what_happens_to_the_store(suite: type[VmHostDeath], tmp_path: Path) -> None:
-    out = tmp_path / "evidence"
-    ran = run(suite.name, out)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert set(verdicts(out).values()) == {"PASS"}
+def test_the_lab_detects_an_unfenced_second_instance(host_faults):
+    assert host_faults.verdicts(UNFENCED)["one-writer"] == "FAIL", host_faults.explain()
+    assert "TWO INSTANCES RAN" in host_faults.text
+    assert host_faults.process.returncode == 1
 
 
-@pytest.mark.extended
-def test_etcd_can_be_the_store(tmp_path: Path) -> None:
-    if problem := find_target("etcd").missing():
-        pytest.skip(problem)
-    out = tmp_path / "evidence"
-    ran = run(VmQemuKill.name, out, "--store", "etcd")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert '"etcdserver/' in (out / VmQemuKill.name / "logs" / "h1-member.log").read_text()
+def test_consecutive_scenarios_share_one_cluster_and_leave_nothing_running(host_faults):
+    events = (host_faults.out / UNFENCED / "events.jsonl").read_text()
+    assert f"this cluster has already passed {', '.join(HOST_FAULTS)}" in events
+    assert host_faults.processes() == []
+    host_faults.reevaluate()
 
 
-@pytest.mark.extended
-def test_a_second_copy_is_found_out(tmp_path: Path) -> None:
-    """Without this, everything that the lab says about second copies would be worth nothing."""
-    out = tmp_path / "evidence"
-    ran = run(VmSecondCopy.name, out)
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert verdicts(out)["one-writer"] == "FAIL"
-    assert "TWO INSTANCES RAN" in ran.stdout
-    assert processes_of(out) == []
+def test_a_killed_role_appears_in_the_supervisor_log_of_its_own_scenario_only(host_faults):
+    def exits(scenario):
+        log = (host_faults.out / scenario / "logs/h1-server.log").read_text()
+        return [(each.node, each.status) for each in read_exits("h1", log)]
+
+    assert exits("vm-control-plane-restart") == [("h1-store", -9)]
+    assert exits(UNFENCED) == []
 
 
-@pytest.mark.extended
-def test_an_interrupt_in_the_middle_of_a_failover_leaves_nothing(tmp_path: Path) -> None:
-    out = tmp_path / "evidence"
-    command = [*LAB, "run", VmHostDeath.name, "--trials", "1", "--out", str(out)]
-    lab = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    events = out / VmHostDeath.name / "events.jsonl"
-    deadline = time.monotonic() + 180
-    while not (events.exists() and "fault-proof" in events.read_text()):
-        assert lab.poll() is None, lab.communicate()[0]
-        assert time.monotonic() < deadline, "no host loses its power"
-        time.sleep(0.05)
-    lab.send_signal(signal.SIGINT)
-    said = lab.communicate(timeout=60)[0]
-    assert lab.returncode == 130, said
-    assert "INTERRUPTED" in said
-    assert processes_of(out) == []
-    assert not (out / ".data").exists()
+@pytest.mark.parametrize("scenario", REPLICATED_DISK_FAULTS)
+def test_vms_with_replicated_disks_keep_every_write(replicated_disk_faults, scenario):
+    assert_passed(replicated_disk_faults, scenario)
+
+
+def test_users_are_served_again_after_all_store_members_are_killed(tmp_path):
+    require("service-restart")
+    assert_passed(run_lab(tmp_path / "evidence", "service-restart", "--trials", 1))
+
+
+def test_disks_migrate_with_their_vms_and_leave_a_drained_host(tmp_path):
+    require("vm-storageless-migration")
+    assert_passed(run_lab(tmp_path / "evidence", "vm-storageless-migration", "--trials", 2))
+
+
+@pytest.fixture(scope="module")
+def interrupted_on_etcd(tmp_path_factory):
+    """A run on etcd that completes one scenario, and gets Ctrl-C while the next has frozen a host."""
+    require("vm-qemu-kill", "etcd")
+    out = tmp_path_factory.mktemp("lab") / "evidence"
+    with start_lab(out, "vm-qemu-kill", "vm-host-freeze", "--trials", 1, "--store", "etcd") as run:
+        run.wait_for_event('"fault-proof","fault":"freeze"')
+        return run.interrupt()
+
+
+def test_etcd_can_be_the_store(interrupted_on_etcd):
+    assert_passed(interrupted_on_etcd, "vm-qemu-kill")
+    assert '"etcdserver/' in (interrupted_on_etcd.out / "vm-qemu-kill/logs/h1-store.log").read_text()
+
+
+def test_an_interrupt_during_a_failover_leaves_no_process_and_no_data(interrupted_on_etcd):
+    assert "INTERRUPTED" in interrupted_on_etcd.output
+    assert interrupted_on_etcd.processes() == []
+    assert not (interrupted_on_etcd.out / ".data").exists()

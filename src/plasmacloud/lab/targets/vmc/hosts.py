@@ -18,12 +18,12 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.etcd_role import etcd_wrapper
-from plasmacloud.lab.targets.vmc.layout import HOST, POOL, STORE, Layout
+from plasmacloud.lab.targets.vmc.layout import HOST, HTTP_PORTS, POOL, STORE, Layout
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
 from plasmacloud.lab.targets.vmc.role_exits import RoleExits, read_exits
 from plasmacloud.sandbox.cloud.installation import install
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
-from plasmacloud.sandbox.cloud.plan import API_PORT, CONSOLE_PORT, IDENTITY_PORT, STORE_PORT
+from plasmacloud.sandbox.cloud.plan import STORE_PORT
 from plasmacloud.sandbox.cloud.server import RoleStatus
 from plasmacloud.sandbox.disks.power_cuts import PowerCuts
 from plasmacloud.sandbox.disks.protocol import Dropped, SyncAction, Syncs
@@ -40,7 +40,6 @@ _FILLED_DISK: Final = "256m"
 _FILLER: Final = "filler"
 _AGENT: Final = " host agent"
 _GUEST: Final = re.compile(r"guest=([^, ]+)")
-_HTTP_PORTS: Final = {"identity": IDENTITY_PORT, "api": API_PORT, "console": CONSOLE_PORT}
 _REFUSALS: Final = (ExitCode.USAGE, ExitCode.CONFIG, ExitCode.STORAGE)
 """The exit statuses after which a supervisor waits a minute for an operator."""
 
@@ -55,10 +54,10 @@ class Hosts:
         """The scenarios that have run on this cloud."""
         self.ports = dict(zip(names.HOSTS, free_ports(len(names.HOSTS)), strict=True))
         """The loopback port that forwards to each host's store member."""
-        self.http_ports = dict(zip(_HTTP_PORTS, free_ports(len(_HTTP_PORTS)), strict=True)) if layout.all_roles else {}
+        self.http_ports = dict(zip(HTTP_PORTS, free_ports(len(HTTP_PORTS)), strict=True)) if layout.http_roles else {}
         """The loopback port that forwards to each HTTP role of the first host."""
         services = {host: {port: STORE_PORT} for host, port in self.ports.items()}
-        services[names.HOSTS[0]] |= {port: _HTTP_PORTS[role] for role, port in self.http_ports.items()}
+        services[names.HOSTS[0]] |= {port: HTTP_PORTS[role] for role, port in self.http_ports.items()}
         self._logs = self.data / "logs"
         self._logs.mkdir(parents=True)
         self._saved_bytes: dict[Path, int] = {}

@@ -108,7 +108,7 @@ class ServiceRestart(VmControlPlaneRestart):
         "requests succeed again, and no VM restarts"
     )
     default_trials = len(COMPONENTS)
-    all_roles = True
+    http_roles = True
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000, "back_max_ms": 20_000}
 
     def fault(self) -> HostFault:

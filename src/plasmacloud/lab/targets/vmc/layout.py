@@ -6,9 +6,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.sandbox.cloud.plan import DEFAULT_ROLES, PEER_PORT, CloudPlan, MachinePlan, roles
+from plasmacloud.sandbox.cloud.plan import (
+    API_PORT,
+    CONSOLE_PORT,
+    DEFAULT_ROLES,
+    IDENTITY_PORT,
+    PEER_PORT,
+    CloudPlan,
+    MachinePlan,
+    roles,
+)
 
 STORE, POOL, HOST = "store", "pool", "host"
+HTTP_PORTS: Final = {"api": API_PORT, "identity": IDENTITY_PORT, "console": CONSOLE_PORT}
 _CAPACITY: Final = {"cpus": 8, "memory": "2GiB"}
 """What each host offers to guests, so that placement does not depend on the computer that runs the lab."""
 
@@ -21,6 +31,8 @@ class Layout:
     """The machines that run a storage server: hosts, or machines of their own."""
     all_roles: bool = False
     """Whether the hosts also run the default roles that guests do not need, such as the API and the console."""
+    http_roles: bool = False
+    """Whether the first host runs the `HTTP_PORTS` roles, and the lab can reach them."""
     shared: bool = False
     """Whether the storage servers share one directory, which models a file server that does not lose power."""
     replicas: int = 2
@@ -51,6 +63,8 @@ class Layout:
             tables = {}
             if name in names.HOSTS:
                 others = [role for role in DEFAULT_ROLES if role != POOL] if self.all_roles else [STORE]
+                if self.http_roles and name == names.HOSTS[0]:
+                    others += HTTP_PORTS
                 tables = roles(*others, host=_CAPACITY)
                 if self.etcd:
                     peers = (f"{host}=https://{address_of(host)}:{PEER_PORT}" for host in names.HOSTS)

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 
 from plasmacloud.base.tls import ClientTls
@@ -99,12 +99,14 @@ class VmRig(BaseRig):
         await self.all_settled()
 
     async def launch_vms(self) -> None:
-        for vm in self.vms:
-            self.note(await self.plasma("vm", "launch", self.image, vm))
+        await self._run_together(("vm", "launch", self.image, vm) for vm in self.vms)
+
+    async def _run_together(self, commands: Iterable[Sequence[str]]) -> None:
+        for transcript in await asyncio.gather(*(self.plasma(*words) for words in commands)):
+            self.note(transcript)
 
     async def _delete_earlier_vms(self) -> None:
-        for vm in self.store.names("vms"):
-            self.note(await self.plasma("vm", "delete", vm, "--force"))
+        await self._run_together(("vm", "delete", vm, "--force") for vm in self.store.names("vms"))
         await self.until(
             lambda: not self.store.names("owners") and not self.store.names("copies"),
             what="the VMs of the previous scenario and their disks are deleted",

@@ -83,6 +83,7 @@ class VmHostDeath(Suite):
     # `Layout` explains these attributes.
     storages: tuple[str, ...] = (names.STORAGE,)
     all_roles = False
+    http_roles = False
     shared = False
     replicas = 2
     pool_settings: ClassVar[Mapping[str, object]] = {}
@@ -125,6 +126,7 @@ class VmHostDeath(Suite):
         return Layout(
             storages=self.storages,
             all_roles=self.all_roles,
+            http_roles=self.http_roles,
             shared=self.shared,
             replicas=int(plan.options.get("replicas", self.replicas)),
             pool_settings=self.pool_settings,
@@ -384,6 +386,10 @@ class VmSecondCopy(VmHostDeath):
     def plan(self, request: "RunRequest") -> ScenarioPlan:
         plan = super().plan(request)
         return msgspec.structs.replace(plan, options={**plan.options, SECOND_COPY: "yes"})
+
+    def layout(self, plan: ScenarioPlan) -> Layout:
+        """Return a layout without write tracking, because this self-test is about fencing and not about durability."""
+        return dataclasses.replace(super().layout(plan), tracks_writes=False)
 
 
 @functools.lru_cache(maxsize=1)
