@@ -288,3 +288,32 @@ def test_curl_agrees_on_http2(pki: Path) -> None:
 
     assert run(main()) == "2"
     assert (pki / "out").read_bytes() == b"\0\0\0\0\x02\x08\x01"
+
+
+def test_a_channel_with_a_call_in_flight_closes_while_its_server_is_frozen(pki: Path) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pki / "server.crt", pki / "server.key")
+    context.set_alpn_protocols(["h2"])
+    empty_settings = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+
+    def receive_request(listener: socket.socket) -> ssl.SSLSocket:
+        plain = listener.accept()[0]
+        plain.settimeout(DEADLINE_S)
+        connection = context.wrap_socket(plain, server_side=True)
+        connection.sendall(empty_settings)
+        while b"the request" not in (data := connection.recv(1 << 16)):
+            assert data, "the client has disconnected"
+        return connection
+
+    async def main() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            listener.settimeout(DEADLINE_S)
+            channel = Channel(*listener.getsockname(), tls=only_authority(pki))
+            call = asyncio.ensure_future(channel.unary(CHECK, b"the request", timeout=DEADLINE_S))
+            with await asyncio.to_thread(receive_request, listener):
+                await channel.close()
+        with pytest.raises(RpcError, match="was closed"):
+            await call
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # uvloop tolerates a second close.
+        runner.run(main())

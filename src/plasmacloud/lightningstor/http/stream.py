@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, cast
 
+from plasmacloud.base.transports import close_once
 from plasmacloud.rpc.bulk import Bytes
 
 _BUFFERED_BYTES: Final = 1 << 20
@@ -141,7 +142,7 @@ class ClientStream(asyncio.Protocol):
         """Close the connection once everything is sent, or abort it after ``within_s`` seconds."""
         self._flush()
         self._deadline_s = time.monotonic() + within_s
-        self.transport.close()
+        close_once(self.transport)
 
     def _flush(self) -> None:
         unsent, self._unsent = self._unsent, []

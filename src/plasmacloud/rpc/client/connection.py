@@ -8,6 +8,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.tls_errors import describe_tls_error
+from plasmacloud.base.transports import close_once
 from plasmacloud.rpc.client.call import ClientStreaming, ClientUnary, ResponseHead
 from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.grpc_framing import PREFIX, PREFIX_BYTES
@@ -197,7 +198,7 @@ class ClientConnection(Connection):
             if self.transport.get_write_buffer_size():
                 self.transport.abort()  # the peer does not read; closing would wait for it
             else:
-                self.transport.close()
+                close_once(self.transport)
         for stream in list(self.streams.values()):
             self.forget(stream)
             stream.on_lost(reason)

@@ -13,6 +13,7 @@ import sys
 from typing import Any, Final, cast
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.transports import close_once
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.errors import ConnectionFault, ErrorCode, StreamFault, code_name
 from plasmacloud.rpc.h2.flow import ReceiveWindow
@@ -423,7 +424,7 @@ class Connection(Outbound):
             self.transport.write_eof()
             self._linger = self.loop.call_later(_LINGER_S, self.abort)
         else:
-            self.transport.close()
+            close_once(self.transport)
 
     def note(self, event: str, **fields: str) -> None:
         log.info(event, peer=self.peer, **fields)
@@ -433,7 +434,7 @@ class Connection(Outbound):
         if self.transport is not None:
             self.flush()
         if self.transport is not None:
-            self.transport.close()
+            close_once(self.transport)
 
     def abort(self) -> None:
         if self.transport is not None:

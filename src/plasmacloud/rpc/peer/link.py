@@ -13,6 +13,7 @@ from typing import Protocol, cast
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls_errors import describe_tls_error
+from plasmacloud.base.transports import close_once
 from plasmacloud.rpc.peer.certificate import PeerCertificate, read_certificate
 from plasmacloud.rpc.peer.frames import FRAME_HEADER, FrameParser, FrameType
 from plasmacloud.rpc.peer.release import Release
@@ -140,7 +141,7 @@ class PeerLink(asyncio.Protocol):
         self.over = True
         self._set_ended()
         if self._transport is not None:
-            self._transport.close()
+            close_once(self._transport)
 
     def refuse(self, refusal: PeerRefusal) -> None:
         """Send a REFUSAL and close the connection."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import common_name
+from plasmacloud.base.transports import close_once
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.connection import Connection
 from plasmacloud.rpc.h2.errors import ConnectionFault, ErrorCode
@@ -184,7 +185,7 @@ class ServerConnection(Connection):
             self.move(ConnectionEvent.FAULT)
             self.muted = True
             self.transport.write(_HTTP1_ANSWER)
-            self.transport.close()
+            close_once(self.transport)
         else:
             from plasmacloud.rpc.server.http1_connection import Http1Connection  # lazy: imports h11
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import h11
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.transports import close_once
 from plasmacloud.rpc.server.web_call import TOO_LARGE
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable, text_response
 
@@ -142,7 +143,7 @@ class Http1Connection(asyncio.Protocol):
             self._read()
         self._late = False
         if self._leaving and self._task is None and not self._refused:
-            self._transport.close()  # the queued input was not a complete request
+            close_once(self._transport)  # the queued input was not a complete request
         self._set_reading()
 
     def _set_reading(self) -> None:
@@ -183,7 +184,7 @@ class Http1Connection(asyncio.Protocol):
         elif isinstance(event, h11.EndOfMessage):
             self._begin()
         elif isinstance(event, h11.ConnectionClosed):
-            self._transport.close()
+            close_once(self._transport)
             self._refused = True
 
     def _check_head(self, request: h11.Request) -> None:
@@ -217,7 +218,7 @@ class Http1Connection(asyncio.Protocol):
         self.streams[0] = request
         self._turns.charge(request.cost_s)
         if self._leaving and self._waits_long():
-            self._transport.close()
+            close_once(self._transport)
             return
         self._task = self._server.spawn(self._serve(request))
 
@@ -256,7 +257,7 @@ class Http1Connection(asyncio.Protocol):
         self.streams.clear()
         self._waits_since_s = self._loop.time()
         if self._wire.our_state is h11.MUST_CLOSE:
-            self._transport.close()
+            close_once(self._transport)
         else:
             self._wire.start_next_cycle()
             self._handle()
@@ -295,7 +296,7 @@ class Http1Connection(asyncio.Protocol):
             self._transport.write_eof()
             self._linger = self._loop.call_later(_LINGER_S, self.abort)
         else:
-            self._transport.close()
+            close_once(self._transport)
 
     # The `ServedConnection` interface
 
@@ -319,7 +320,7 @@ class Http1Connection(asyncio.Protocol):
             if now_s - self._waits_since_s >= self._limits.frame_timeout_s:
                 self._refuse(text_response(408, "the request did not arrive in time"))
         elif now_s - self._waits_since_s >= self._limits.http1_idle_timeout_s:
-            self._transport.close()
+            close_once(self._transport)
 
     @property
     def held_bytes(self) -> int:
@@ -333,7 +334,7 @@ class Http1Connection(asyncio.Protocol):
         """Finish the request under way and close."""
         self._leaving = True
         if self._task is None and not self._read_queued:
-            self._transport.close()
+            close_once(self._transport)
 
     def abort(self) -> None:
         self._transport.abort()
