@@ -41,7 +41,7 @@ PROTO = _classes()
 
 
 def wire(samples, second=False):
-    """Of labels, time and value."""
+    """Encode (labels, time, value) tuples as a remote write request."""
     request = PROTO["Write2"](symbols=[b""]) if second else PROTO["Write"]()
     for labels, at_ms, value in samples:
         series = request.series.add(samples=[{"time": at_ms, "value": value}])

@@ -118,7 +118,7 @@ def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
         there.start("n1")
         with load(here, written):
             here.run("flaredb", "tenant", "forward", "default", f"{there.url()}/api/v1/write")
-        wait_until(lambda: there.samples("load") == written, "it has all")
+        wait_until(lambda: there.samples("load") == written, "the second cluster has all samples")
         there.servers["n1"].kill()
         with load(here, written):
             wait_until(
@@ -132,4 +132,4 @@ def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
         here.servers["n1"].kill()
         here.start("n1")
         there.start("n1")
-        wait_until(lambda: there.samples("load") == written, "it has all")
+        wait_until(lambda: there.samples("load") == written, "the second cluster has all samples")

@@ -27,7 +27,7 @@ def everything(s3):
 
 def begin(cluster, *names):
     cluster.start(*names)
-    wait_until(lambda: len(cluster.status()["servers"]) == len(names), "all are there")
+    wait_until(lambda: len(cluster.status()["servers"]) == len(names), "all servers are registered")
     cluster.run("s3", "bucket", "create", "data")
     return cluster.client()
 
@@ -50,7 +50,8 @@ def test_three_replicas_survive_crashes_disk_loss_and_corruption(tmp_path):
         accept_replacement(tmp_path / "n2")
         cluster.start("n2", "n3")
         wait_until(
-            lambda: b"\nplasma_s3_safe 1" in http(f"{cluster.url('n2')}/metrics")[1], "it says that all is there"
+            lambda: b"\nplasma_s3_safe 1" in http(f"{cluster.url('n2')}/metrics")[1],
+            "the metrics report full redundancy",
         )
         assert len(cluster.pieces("n2")) == 14
         wait_until(lambda: len(cluster.status()["disks"]) == 3, "the old disk is forgotten")
@@ -70,12 +71,12 @@ def test_three_replicas_survive_crashes_disk_loss_and_corruption(tmp_path):
         cluster.sql("n2", "UPDATE pieces SET data = zeroblob(100) WHERE length(data) = 100")
         with refused("ServiceUnavailable"):
             read(s3, "data", "a1")
-        wait_until(lambda: "a1" in {each["key"] for each in cluster.ask("lost")}, "it is named")
+        wait_until(lambda: "a1" in {each["key"] for each in cluster.ask("lost")}, "the object is listed as lost")
         s3.delete_objects(Bucket="data", Delete={"Objects": [{"Key": key} for key in written]})
         wait_until(lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/packs/*")), "the space is back")
 
         cluster.start("n1")  # it has missed the deletions
-        wait_until(lambda: not cluster.pieces("n1"), "it is told")
+        wait_until(lambda: not cluster.pieces("n1"), "the returning server deletes its pieces")
         assert fill(cluster.client(), "c", [100]) == everything(s3)
 
 

@@ -236,7 +236,7 @@ asyncio.run(life())
 
 @pytest.mark.parametrize("root", [True, False], ids=["as-this-user", "as-nobody"])
 def test_machines_end_with_the_process_that_made_them(root: bool, tmp_path: Path) -> None:
-    """Killed, it cannot clean anything up; there must be nothing to clean."""
+    """A killed process cannot clean up, so the kernel must do it."""
     before: list[str] = []
     if not root:
         if os.geteuid() != 0 or shutil.which("setpriv") is None:

@@ -271,7 +271,7 @@ def test_a_port_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:
 
 
 def test_namespaces_end_with_the_process_that_made_them(tmp_path: Path) -> None:
-    """Killed, it cannot clean anything up; there must be nothing to clean."""
+    """A killed process cannot clean up, so the kernel must do it."""
     made(NAMESPACES, tmp_path)
     (port,) = free_ports(1)
     text = (

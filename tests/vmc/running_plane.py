@@ -54,5 +54,5 @@ class RunningPlane:
         self._loop.close()
 
     def do(self, work: Callable[[ScriptedPlane], Coroutine[Any, Any, T]]) -> T:
-        """Something with the plane, on its own loop."""
+        """Run a coroutine function on the plane's event loop, and return its result."""
         return asyncio.run_coroutine_threadsafe(work(self.plane), self._loop).result(DEADLINE_S)

@@ -102,7 +102,7 @@ class ScriptedPlane:
                 await mirror.changed(revision)
 
     def _serve(self, vm: Vm, key: KeyValue) -> Txn | None:
-        """The pool: one way to the disk, for the owner's generation."""
+        """Act as the pool, which exports the disk for the owner's generation only."""
         owner = vm.owner
         assert owner is not None
         gone = vm.spec is not None and vm.spec.deleted and owner.phase is Phase.STOPPED
@@ -162,7 +162,7 @@ def _stopping(vm: Vm) -> bool:
 
 
 def _departure(vm: Vm, host: str, life: str) -> Departure | None:
-    """Its memory is on the next host at once."""
+    """Report a requested migration as complete immediately."""
     owner = vm.owner
     if owner is None or owner.phase is not Phase.MIGRATING or (owner.host, owner.incarnation) != (host, life):
         return None
@@ -174,7 +174,7 @@ def _departure(vm: Vm, host: str, life: str) -> Departure | None:
 
 
 def _report(vm: Vm, host: str, life: str) -> Report | None:
-    """What the host does about a VM, and then says; None: nothing."""
+    """Return the host's next report about a VM, or None if nothing changes."""
     owner: Owner | None = vm.owner
     if owner is None or (owner.host, owner.incarnation) != (host, life):
         return None
@@ -206,5 +206,5 @@ def _as_wanted(vm: Vm) -> RunState:
 
 
 def _if_same(owner: KeyValue, key: str, value: bytes) -> Txn:
-    """Only while the owner is as it was."""
+    """Return a write that succeeds only if the owner record is unchanged."""
     return Txn().when(mod_revision(owner.key) == owner.mod_revision).then(put(key, value))

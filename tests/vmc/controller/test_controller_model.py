@@ -1,9 +1,10 @@
-"""Every order in which things can happen to one VM, with faults: never two copies, and in the end it runs.
+"""A model check of one VM under faults: at most one instance can write, and the VM recovers.
 
 `sim.vms` has the world and its steps. The search visits each state that can be reached, with the real controller; a
 mutant of it must be caught.
 """
 
+import functools
 from collections import deque
 from collections.abc import Callable, Iterator
 
@@ -39,43 +40,57 @@ HIGHEST_GENERATION = 3
 """The search ends there: a later generation meets nothing new."""
 
 
-class Found(Exception):
-    """A broken promise, with the shortest way to it."""
+class Violation(Exception):
+    """A violated invariant, with the shortest path to it."""
 
 
 def search(start: World, controllers: Controllers) -> Iterator[World]:
-    """Each state that can be reached, the nearest first. Raises `Found`."""
+    """Each state that can be reached, the nearest first. Raises `Violation`."""
     came_from: dict[World, tuple[World, str] | None] = {start: None}
     todo = deque([start])
     while todo:
         world = todo.popleft()
         yield world
         for name, after in steps(world, controllers):
-            if problem := wrong_step(world, after):  # whoever else leads to the same world
-                raise Found("\n".join([*_way(world, came_from), name, problem]))
+            if problem := wrong_step(world, after):  # This applies even if the state has been visited.
+                raise Violation("\n".join([*_path(world, came_from), name, problem]))
             owner = read(after, OWNER, Owner)
             if after in came_from or (owner is not None and owner.generation > HIGHEST_GENERATION):
                 continue
             came_from[after] = world, name
             if problem := wrong(after):
-                raise Found("\n".join([*_way(after, came_from), problem]))
+                raise Violation("\n".join([*_path(after, came_from), problem]))
             todo.append(after)
 
 
-def _way(world: World, came_from: dict[World, tuple[World, str] | None]) -> list[str]:
-    way = []
+def _path(world: World, came_from: dict[World, tuple[World, str] | None]) -> list[str]:
+    path = []
     while step := came_from[world]:
         world = step[0]
-        way.append(step[1])
-    return way[::-1]
+        path.append(step[1])
+    return path[::-1]
 
 
-def everything_ends_well(faults: Faults, *controllers: Callable[[], Controller]) -> None:
-    """Whatever has happened: when the faults are over it runs, also if one of the hosts never comes back."""
-    outcomes = [Calm(Controllers(patient), dead) for dead in ("", *HOSTS)]
-    for world in search(new_world(faults, len(controllers)), Controllers(*controllers)):
-        for outcome in outcomes:
-            assert not outcome.ends_in(world), world
+@pytest.fixture(scope="module")
+def check_all_states() -> Callable[..., None]:
+    """Return a check that the VM recovers from every reachable state, even if one host never returns.
+
+    The searches overlap widely, so they share the cached decisions and recoveries.
+    """
+    cached_controllers = functools.cache(Controllers)
+    outcomes = [Calm(cached_controllers(patient), dead) for dead in ("", *HOSTS)]
+    recovering: set[World] = set()
+
+    def check(faults: Faults, *controllers: Callable[[], Controller]) -> None:
+        no_faults = Faults()
+        for world in search(new_world(faults, len(controllers)), cached_controllers(*controllers)):
+            start = world._replace(sent=(), faults=no_faults)  # `Calm` discards these two fields.
+            if start not in recovering:
+                for outcome in outcomes:
+                    assert not outcome.ends_in(start), world
+                recovering.add(start)
+
+    return check
 
 
 def in_words(faults: Faults) -> str:
@@ -98,9 +113,9 @@ def in_words(faults: Faults) -> str:
     ],
     ids=in_words,
 )
-def test_one_copy_at_most_and_in_the_end_the_vm_is_as_wanted(faults: Faults) -> None:
+def test_at_most_one_instance_writes_and_the_vm_recovers(faults: Faults, check_all_states) -> None:
     """With two controllers that both believe that they lead."""
-    everything_ends_well(faults, patient, impatient)
+    check_all_states(faults, patient, impatient)
 
 
 @pytest.mark.slow
@@ -126,25 +141,25 @@ def test_one_copy_at_most_and_in_the_end_the_vm_is_as_wanted(faults: Faults) -> 
     ],
     ids=in_words,
 )
-def test_the_same_with_more_faults(faults: Faults) -> None:
-    everything_ends_well(faults, impatient)
+def test_one_controller_stays_safe_under_combined_faults(faults: Faults, check_all_states) -> None:
+    check_all_states(faults, impatient)
 
 
 def test_a_controller_that_uses_the_number_of_a_migration_again_is_caught() -> None:
     start = new_world(Faults(migrations=2, lost_leases=1), controllers=1)
-    with pytest.raises(Found, match=r"with memory that is older than its disk$"):
+    with pytest.raises(Violation, match=r"with memory that is older than its disk$"):
         for _ in search(start, Controllers(UsesNumbersOfMigrationsAgain)):
             pass
 
 
 def test_a_controller_that_forgets_drains_is_caught() -> None:
-    with pytest.raises(Found, match=r"is drained but gets generation 1$"):
+    with pytest.raises(Violation, match=r"is drained but gets generation 1$"):
         for _ in search(new_world(Faults(drains=1), controllers=1), Controllers(ForgetsDrains)):
             pass
 
 
 @pytest.mark.parametrize("mutant", [TakesAnyExportForProof, UsesGenerationAgain, ComparesNothing])
 def test_a_controller_with_a_mistake_is_caught(mutant: Callable[[], Mutant]) -> None:
-    with pytest.raises(Found, match=r"two copies can write|can still write"):
+    with pytest.raises(Violation, match=r"two copies can write|can still write"):
         for _ in search(new_world(Faults(lost_leases=1)), Controllers(mutant, mutant)):
             pass

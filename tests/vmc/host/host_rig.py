@@ -62,7 +62,7 @@ def qemu_or_skip() -> Qemu:
 
 @functools.cache
 def accelerator_proof(qemu_path: Path) -> bytes:
-    """What a host remembers once it has found its accelerator."""
+    """Return the result of a host's accelerator probe, so that only one probe runs in each test process."""
     with tempfile.TemporaryDirectory() as directory:
         remembered = Path(directory, "accelerator.json")
         find_accelerator(find_qemu(), remembered)
@@ -87,7 +87,7 @@ class Pool:
     """A qemu-storage-daemon with one disk, exported under a name for each generation."""
 
     def __init__(self, directory: Path, qemu: Qemu, faults: tuple[dict[str, object], ...] = ()) -> None:
-        """``faults``: as QEMU's ``blkdebug`` takes them."""
+        """``faults`` are rules for QEMU's ``blkdebug`` driver."""
         assert qemu.storage is not None
         self.disk = directory / "disk.raw"
         self.disk.write_bytes(ticker.IMAGE.ljust(1 << 20, b"\0"))
@@ -111,7 +111,7 @@ class Pool:
         )
 
     def start(self) -> None:
-        """With the exports that it had."""
+        """Start the daemon, and reopen its earlier exports."""
         self.process.start()
         wait_until(lambda: self._say("query-block-exports") is not None, "the pool answers")
         for name in tuple(self._exports):
@@ -123,7 +123,7 @@ class Pool:
         self._say("block-export-add", type="nbd", id=name, name=name, writable=True, **{"node-name": "disk"})
 
     def close(self, name: str) -> None:
-        """Cut off whoever uses this name."""
+        """Remove an export and disconnect its clients."""
         self._exports.remove(name)
         self._say("block-export-del", id=name, mode="hard")
         wait_until(lambda: name not in json.dumps(self._say("query-block-exports")), "the export is closed")
@@ -158,7 +158,7 @@ class Host:
         self.process = ManagedProcess(name, argv, log_path=self.log)
 
     def again(self) -> ManagedProcess:
-        """The same command once more."""
+        """Return a second process with the same command line."""
         return ManagedProcess("second", self.process.argv, log_path=self.log.with_suffix(".second"))
 
 
@@ -226,18 +226,18 @@ class World:
         assert self.host.process.running, "the host does not start"
 
     def incarnation(self) -> str:
-        """Of the host's keeper; empty: there is none."""
+        """Return the incarnation of the host's keeper, or an empty string if it holds no lease."""
         found = self.read(records.HOSTS + self.host.name, records.HostRecord)
         alive = self.read(records.ALIVE + self.host.name, records.HostLease)
         return found.incarnation if found and alive and found.incarnation == alive.incarnation else ""
 
     def read(self, key: str, kind: type[records.Record]) -> records.Record | None:
-        """A record, if it is there."""
+        """Return a record, or None if it does not exist."""
         kvs = self.client.get(key).kvs
         return records.decode_record(kvs[0].value, kind) if kvs else None
 
     def launch(self, *, open_export: bool = True, **wishes: Any) -> None:
-        """Write what a controller and a pool would: a new generation, on this host. ``wishes``: for its `VmSpec`."""
+        """Write the records that start a new generation on this host. ``wishes`` are fields of its `VmSpec`."""
         self.generation += 1
         export = self.export_name()
         if open_export:
@@ -249,17 +249,17 @@ class World:
         self.set_phase(Phase.STARTING)
 
     def change_spec(self, **changes: object) -> None:
-        """What its user wants of it now."""
+        """Change fields of the VM's spec."""
         spec = self.read(records.VMS + self.vm, VmSpec)
         assert spec is not None
         self.client.put(records.VMS + self.vm, records.encode_record(msgspec.structs.replace(spec, **changes)))
 
     def export_name(self) -> str:
-        """Of this generation."""
+        """Return the export name of the current generation."""
         return records.export_name(self.vm, self.uuid, self.generation)
 
     def set_phase(self, phase: Phase, host: str | None = None) -> None:
-        """The controller's word on the VM."""
+        """Write the VM's owner record, as the controller would."""
         owner = Owner(
             uuid=self.uuid,
             generation=self.generation,
@@ -270,11 +270,11 @@ class World:
         self.client.put(records.OWNERS + self.vm, records.encode_record(owner))
 
     def report(self) -> Report | None:
-        """What the host says."""
+        """Return the host's report about the VM."""
         return self.read(records.REPORTS + self.vm, Report)
 
     def wait_until(self, state: records.RunState) -> Report:
-        """The host's report, once it says so about this generation."""
+        """Wait until the host reports this state for the current generation, and return the report."""
 
         def look() -> Report | None:
             report = self.report()
@@ -283,21 +283,21 @@ class World:
         return wait_until(look, f"the host reports {state}")
 
     def wait_for_ticks(self, count: int = 3) -> None:
-        """Until the guest has written so many more."""
+        """Wait until the guest has written ``count`` more ticks."""
         before = self.pool.counter()
         wait_until(lambda: self.pool.counter() >= before + count, "the guest ticks")
 
     def status(self) -> str:
-        """What QEMU itself says."""
+        """Return QEMU's run state."""
         return str(self.ask_qemu("query-status")["status"])
 
     def ask_qemu(self, command: str, **arguments: object) -> Any:
-        """On the monitor for operators."""
+        """Run a command on the operator's QMP monitor."""
         monitor = self.host.data_dir / "vms" / f"{run_stem(self.vm, self.uuid, self.generation)}.qmp"
         return ask_monitor(str(monitor), command, **arguments)
 
     def wait_for_events(self, name: str, count: int) -> None:
-        """Until QEMU has said so often that this has happened."""
+        """Wait until QEMU has sent an event ``count`` times."""
         monitor = self.host.data_dir / "vms" / f"{run_stem(self.vm, self.uuid, self.generation)}.qmp"
 
         async def listen() -> None:
@@ -320,7 +320,7 @@ class World:
         asyncio.run(listen())
 
     def agent_pid(self) -> int:
-        """0: there is none now."""
+        """Return the agent's PID, or 0 if no agent is running."""
         for child in children(self.host.process.pid):
             try:
                 if b"\0agent\0" in Path(f"/proc/{child}/cmdline").read_bytes():
@@ -330,6 +330,6 @@ class World:
         return 0
 
     def stop(self) -> None:
-        """All processes."""
+        """Kill the host and the storage daemon."""
         self.host.process.kill()
         self.pool.process.kill()

@@ -22,7 +22,7 @@ def test_only_connections_to_former_primaries_are_closed() -> None:
 
 
 def test_a_guest_paused_during_a_storage_stall_resumes_on_the_secondary(world: World) -> None:
-    """To pause it QEMU waits for what it has written, and answers nobody meanwhile."""
+    """A pause makes QEMU wait for its pending writes, and its monitor does not respond meanwhile."""
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.set_phase(Phase.RUNNING)
@@ -40,13 +40,15 @@ def test_a_guest_paused_during_a_storage_stall_resumes_on_the_secondary(world: W
         second.open(world.export_name())
         moved = Export(uuid=world.uuid, generation=1, name=world.export_name(), address=second.address)
         world.client.put(EXPORTS + world.vm, encode_record(moved))
-        wait_until(lambda: "reconnecting guest to its disk" in world.host.log.read_text(), "it knows its new way")
+        wait_until(
+            lambda: "reconnecting guest to its disk" in world.host.log.read_text(), "the host reconnects the guest"
+        )
         world.change_spec(paused=False)
         world.wait_for_ticks()
         assert world.wait_until(RunState.RUNNING).pid == report.pid
         log = read_disk(second.disk)
         assert find_flaws(log) == ()
-        assert {tick.boot for tick in log.ring} == {1}, "it was not started anew"
+        assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"
     finally:
         silent.process.kill()
 
@@ -70,27 +72,28 @@ def test_a_guest_keeps_running_when_its_primary_is_killed_or_frozen(store: Store
         plasma, pools = cluster.plasma, {**cluster.pools, "b": cluster.storage_server("b")}
         with running(pools["b"]):
             plasma("vm", "launch", "ticker", "clock")
-            wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "there is a second copy")
+            wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the secondary is in sync")
             wait_until(lambda: counter("b") > 5, "the guest ticks on both")
             for dying, other in (("a", "b"), ("b", "a")):
                 before = counter(dying)
                 pools[dying].kill()
-                wait_until(lambda: counter(other) > before + 20, "it goes on from the other copy")  # noqa: B023
+                wait_until(lambda: counter(other) > before + 20, "the guest continues on the other replica")  # noqa: B023
                 pools[dying].start()
-                wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "there is a second copy again")
+                wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the secondary is in sync again")
 
             frozen = [pools["a"].pid, *children(pools["a"].pid)]
             before = counter("b")
             for pid in frozen:
                 os.kill(pid, signal.SIGSTOP)
-            wait_until(lambda: counter("b") > before + 20, "it goes on without the one that is frozen")
+            wait_until(lambda: counter("b") > before + 20, "the guest continues without the frozen server")
             for pid in frozen:
                 os.kill(pid, signal.SIGCONT)
             wait_until(
-                lambda: "taken over as the primary of this disk" in log_of("a"), "that one hears that it was replaced"
+                lambda: "taken over as the primary of this disk" in log_of("a"),
+                "the thawed server learns that it was replaced",
             )
-            wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "it has the second copy")
+            wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the thawed server is in sync")
             told = acknowledged()  # first: the guest runs on
             log = read_disk(next((tmp_path / "a" / "disks").glob("clock-*.raw")))
             assert find_flaws(log, told) == ()
-            assert {tick.boot for tick in log.ring} == {1}, "it was not started anew"
+            assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"

@@ -141,7 +141,7 @@ def test_guest_traffic_survives_crashes_of_the_hosts_processes(world: World, oth
         assert after is not None
         other.connect(after.address)
         now = hears(world, other, f"they speak over the next switch after {fault.name}")
-        assert now > counter, "the guest has not begun anew"
+        assert now > counter, "the guest was not restarted"
         counter = now
 
     world.host.process.kill()

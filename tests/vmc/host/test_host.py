@@ -98,7 +98,7 @@ def test_killing_the_keeper_kills_its_guests_and_the_host_can_restart(world: Wor
     wait_until(lambda: not Path(f"/proc/{pid}").exists(), "QEMU is gone")
 
     world.host.process.start()
-    wait_until(lambda: world.incarnation() not in ("", before), "the host has a new life")
+    wait_until(lambda: world.incarnation() not in ("", before), "the host has a new incarnation")
     world.launch()  # a new generation; the old one belongs to the old life
     world.wait_until(RunState.RUNNING)
     assert find_flaws(read_disk(world.pool.disk)) == ()
@@ -112,7 +112,7 @@ def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> Non
     world.wait_for_ticks()
     member = world.store.nodes[0].process
     member.signal(signal.SIGSTOP)
-    wait_until(lambda: world.status() == "paused", "the guest stands still")
+    wait_until(lambda: world.status() == "paused", "the guest is paused")
     ticks = world.pool.counter()
 
     member.signal(signal.SIGCONT)
@@ -120,7 +120,7 @@ def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> Non
     assert world.wait_until(RunState.RUNNING).pid == report.pid
     log = read_disk(world.pool.disk)
     assert find_flaws(log) == ()
-    assert {tick.boot for tick in log.ring} == {1}, "nobody was rebooted"
+    assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"
     assert log.ring[-1].counter > ticks
 
 
@@ -213,14 +213,14 @@ def test_a_second_keeper_is_refused(world: World) -> None:
 
 @SHORT_LEASE
 def test_a_vm_whose_disk_hangs_with_the_store_is_paused_and_not_killed(world: World) -> None:
-    """As on a host that is cut off from everything. QEMU answers only when the disk does; its event comes at once."""
+    """This imitates an isolated host. QEMU's reply waits for the disk, but its STOP event arrives immediately."""
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
     member = world.store.nodes[0].process
     for process in (world.pool.process, member):
         process.signal(signal.SIGSTOP)
-    wait_until(lambda: "guest: paused" in world.host.log.read_text(), "the guest stands still")
+    wait_until(lambda: "guest: paused" in world.host.log.read_text(), "the guest is paused")
     wait_until(lambda: "lost its lease" in world.host.log.read_text(), "the lease is over")
 
     for process in (world.pool.process, member):
@@ -229,7 +229,7 @@ def test_a_vm_whose_disk_hangs_with_the_store_is_paused_and_not_killed(world: Wo
     assert world.wait_until(RunState.RUNNING).pid == report.pid
     log = read_disk(world.pool.disk)
     assert find_flaws(log) == ()
-    assert {tick.boot for tick in log.ring} == {1}, "nobody was rebooted"
+    assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"
 
 
 @SHORT_LEASE
@@ -237,7 +237,7 @@ def test_the_agent_pauses_the_guests_of_a_keeper_that_hangs(world: World) -> Non
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.host.process.signal(signal.SIGSTOP)
-    wait_until(lambda: world.status() == "paused", "the guest stands still")
+    wait_until(lambda: world.status() == "paused", "the guest is paused")
     world.host.process.signal(signal.SIGCONT)
     world.wait_for_ticks()
     assert world.wait_until(RunState.RUNNING).pid == report.pid
@@ -249,8 +249,8 @@ def test_a_keeper_whose_loop_hangs_stops_renewing_its_lease(store: Store) -> Non
     with SyncClient(store.endpoints) as client:
         wait_until(lambda: holder.held, "the lease is held")  # asked for again and again
         assert client.get(ALIVE + "h1").count == 1
-        wait_until(lambda: client.get(ALIVE + "h1").count == 0, "nobody asks, and it is gone")
-        wait_until(lambda: holder.held and client.get(ALIVE + "h1").count, "the loop turns again, and it is back")
+        wait_until(lambda: client.get(ALIVE + "h1").count == 0, "the lease expires once the keeper stops polling")
+        wait_until(lambda: holder.held and client.get(ALIVE + "h1").count, "the lease returns when polling resumes")
     holder.give_back()
     wait_until(lambda: holder.gone, "the thread has ended")
 

@@ -75,5 +75,5 @@ def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -
     world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
     log = read_disk(world.pool.disk)
-    assert {tick.boot for tick in log.ring} == {1}, "it was not started anew"
+    assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"
     assert find_flaws(log) == ()

@@ -134,7 +134,7 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
             wait_until(lambda: "in sync on" in plasma("vm", "show", "watch"), "it is protected again")
             before = counter("a")
             first.kill()
-            wait_until(lambda: counter("b") > before + 20, "it goes on from the second copy")
+            wait_until(lambda: counter("b") > before + 20, "the guest continues on the secondary")
             log = read_disk(next((tmp_path / "b" / "disks").glob("clock-*.raw")))
             assert find_flaws(log) == ()
             assert max(tick.boot for tick in log.ring) == 2, "only the rename has restarted it"

@@ -53,11 +53,11 @@ class Pool:
         return pool
 
     def server_name(self) -> str:
-        """As the store has it."""
+        """Return the name under which the server is registered."""
         return (self.directory / "pool" / "server").read_text().strip()
 
     async def copies(self, name: str, suits: Callable[[Copies], object]) -> Copies:
-        """The record of the disk's copies, once it is as it should be."""
+        """Wait until the disk's replica record meets the condition, and return it."""
         seen: list[Copies] = []
 
         async def look() -> Copies | None:
@@ -84,7 +84,7 @@ class Pool:
         await self.client.put(OWNERS + name, encode_record(owner))
 
     async def export(self, name: str, suits: Callable[[Export], object]) -> Export:
-        """The pool's record, once it is as it should be."""
+        """Wait until the VM's export record meets the condition, and return it."""
 
         async def look() -> Export | None:
             found = (await self.client.get(EXPORTS + name)).first
@@ -102,7 +102,7 @@ class Pool:
 
 @asynccontextmanager
 async def serving(store: str, directory: Path) -> AsyncIterator[Pool]:
-    """A pool that serves, on an empty store."""
+    """Empty the store, and yield a running storage server."""
     async with Client([store], timeout=DEADLINE_S) as client:
         await client.delete("/", prefix=True)
         pool = Pool(client, directory)
@@ -114,7 +114,7 @@ async def serving(store: str, directory: Path) -> AsyncIterator[Pool]:
 
 
 class Wire:
-    """Passes on what comes to ``address``, until it is cut: then it keeps all that is under way, for later."""
+    """A TCP proxy from ``address`` to ``target``. While ``whole`` is cleared, it holds all traffic back."""
 
     def __init__(self) -> None:
         self.address = f"127.0.0.1:{free_ports(1)[0]}"
@@ -154,7 +154,7 @@ class Wire:
         except ConnectionError:
             pass
         finally:
-            await self.whole.wait()  # nor is it heard that the other end hangs up
+            await self.whole.wait()  # The end of the connection is held back too.
             writer.close()
 
 

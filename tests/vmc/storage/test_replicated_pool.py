@@ -42,7 +42,7 @@ def test_the_secondary_takes_over_when_the_primary_is_killed(store, tmp_path):
                 with pytest.raises(Gone):
                     await guest.write(20, b"never acknowledged")
             moved = await first.export("web", lambda export: export.address == second.address)
-            assert (moved.generation, moved.name) == (1, "web-01234567.g1"), "the guest goes on, it is not started anew"
+            assert (moved.generation, moved.name) == (1, "web-01234567.g1"), "the guest goes on, without a restart"
             assert moved.closed == ()
             async with NbdClient(second.address, moved.name) as guest:
                 assert (await guest.read(20)).startswith(b"on both")
@@ -197,7 +197,7 @@ def test_a_returning_secondary_resyncs_only_the_changes(store, tmp_path):
 
 @pytest.mark.extended
 def test_a_secondary_killed_during_a_resync_catches_up_after_its_restart(store, tmp_path):
-    """Whatever moment that is: the guest goes on, and in the end the disks are the same."""
+    """Whenever the secondary dies, the guest keeps writing and the replicas end up equal."""
 
     async def main() -> None:
         async with two_servers(store, tmp_path, disk_bytes=256 << 20) as (first, second):

@@ -36,7 +36,7 @@ def command_of(pid: int) -> list[bytes]:
 
 
 def wait_for_the_next_program(world: World) -> int:
-    """Until the keeper's process has begun to run it. Returns that process."""
+    """Wait until the keeper has executed the new version, and return its PID."""
     pid = world.host.process.pid
     wait_until(lambda: b"take-over" in command_of(pid), "the process runs another program")
     return pid
@@ -72,7 +72,7 @@ def test_guests_are_paused_before_the_lease_expires_if_the_new_keeper_hangs(worl
     pid = begin(world)
     keeper = wait_for_the_next_program(world)
     os.kill(keeper, signal.SIGSTOP)
-    wait_until(lambda: world.status() == "paused", "the guest stands still")
+    wait_until(lambda: world.status() == "paused", "the guest is paused")
     assert world.incarnation(), "the lease has not run out yet"
     os.kill(keeper, signal.SIGCONT)
     world.wait_for_ticks()
@@ -97,8 +97,8 @@ def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
         children = Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split()
         return next((int(child) for child in children if b"--trial" in command_of(int(child))), 0)
 
-    os.kill(wait_until(trial, "it is tried"), signal.SIGKILL)
-    wait_until(lambda: "keeper handover failed" in world.host.log.read_text(), "the old one goes on")
+    os.kill(wait_until(trial, "the trial process runs"), signal.SIGKILL)
+    wait_until(lambda: "keeper handover failed" in world.host.log.read_text(), "the old keeper continues")
     world.wait_for_ticks()
     assert b"run" in command_of(world.host.process.pid)
     assert world.wait_until(RunState.RUNNING).pid == pid
