@@ -11,10 +11,6 @@ from support.store import ChainFire
 from support.wait import DEADLINE_S, wait_until
 
 
-def eventually(what, condition, timeout=DEADLINE_S):
-    return wait_until(condition, what, timeout=timeout)
-
-
 def http(url, body=None, headers=None, method=None):
     """Return the status, body and headers. The status is 0 if the connection failed."""
     try:

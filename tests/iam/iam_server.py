@@ -8,10 +8,8 @@ from pathlib import Path
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from support.cli import PLASMA, Cli
-from support.store import ChainFire, Store
+from support.store import Store
 from support.wait import DEADLINE_S, wait_until
-
-__all__ = ["ChainFire", "IamServer", "Store", "User", "until"]
 
 _WITH_CHEAP_HASHES = """
 from functools import partialmethod
@@ -21,9 +19,6 @@ from plasmacloud.cli.main import main
 main()
 """
 """`plasma` with 4 MiB per password hash instead of 64. The lab and the tests of whole clouds use the real cost."""
-
-
-until = wait_until
 
 
 class IamServer:

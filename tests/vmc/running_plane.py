@@ -10,10 +10,7 @@ from scripted_plane import LEASE_S, ScriptedPlane
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.controller.task import run_controller
-from support.store import ChainFire
 from support.wait import DEADLINE_S
-
-__all__ = ["ChainFire", "Plasma", "RunningPlane"]
 
 T = TypeVar("T")
 Plasma = Callable[..., Result]

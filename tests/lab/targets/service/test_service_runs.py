@@ -11,6 +11,7 @@ import pytest
 from plasmacloud.lab import examples
 from support.cli import Cli, run_process
 from support.lab import HANG_TIMEOUT_S, lab_timeout, processes_in, require, run_lab, start_lab
+from support.wait import wait_until
 
 pytestmark = lab_timeout
 
@@ -22,6 +23,11 @@ so that requests would queue up without end."""
 
 def findings(result: dict) -> str:
     return "\n".join(line for check in result["checks"] for line in check["findings"])
+
+
+def assert_nothing_keeps_running(folder: Path) -> None:
+    """The lab's fork server logs into the folder too, and exits a moment after the lab."""
+    wait_until(lambda: not processes_in(folder), "all processes have exited", explain=lambda: processes_in(folder))
 
 
 def describe(folder: Path, server: str, *settings: str, within: str = "120s") -> Path:
@@ -112,7 +118,7 @@ def test_a_service_behind_proxies_fails_over_and_loses_nothing(tmp_path: Path) -
     Cli().ok("lab", "init", file, "--example", "proxied")
     run = run_lab(out, "--target", file, "leader-kill", "--trials", "1", "--rate", "30")
     assert run.result("leader-kill")["acknowledged"] > 0
-    assert processes_in(tmp_path) == []
+    assert_nothing_keeps_running(tmp_path)
 
 
 @pytest.mark.extended
@@ -129,7 +135,7 @@ def test_postgresql_under_patroni_is_written_to_in_sql_and_loses_nothing(tmp_pat
     out = tmp_path / "evidence"
     run = run_lab(out, "--target", EXAMPLES / "patroni.toml", "leader-kill", "--trials", "1", "--rate", "20")
     assert run.result("leader-kill")["acknowledged"] > 0
-    assert processes_in(tmp_path) == []
+    assert_nothing_keeps_running(tmp_path)
 
 
 CLIENT = """
@@ -249,7 +255,7 @@ def test_a_service_that_cannot_be_tested_is_refused_with_the_cause(server: str, 
     assert message in run.output
     assert "plasma lab check" in run.output
     assert not (tmp_path / "evidence").exists()
-    assert processes_in(tmp_path) == []
+    assert_nothing_keeps_running(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -271,7 +277,7 @@ def test_check_names_the_section_that_is_wrong_and_the_answer(
     assert message in bad
     number = int(bad.rstrip(")").rpartition(":")[2])
     assert file.read_text().splitlines()[number - 1] == ("[write]" if "acknowledged" in message else "[read]")
-    assert processes_in(tmp_path) == []
+    assert_nothing_keeps_running(tmp_path)
 
 
 def test_a_port_conflict_names_the_process(tmp_path: Path) -> None:
@@ -301,12 +307,12 @@ notes.main()
 def test_log_floods_ignored_sigterm_children_and_stray_files_are_contained(tmp_path: Path) -> None:
     file, out = describe(tmp_path, UNPLEASANT), tmp_path / "evidence"
     before = {*tmp_path.iterdir(), tmp_path / "__pycache__"}
-    run_lab(out, "--target", file, "power-loss", "--trials", "1", "--rate", RATE)
-    assert {*tmp_path.iterdir()} - before == {out}
+    run = run_lab(out, "--target", file, "power-loss", "--trials", "1", "--rate", RATE)
+    assert {*tmp_path.iterdir()} - before == {out, run.process.log_path}
     assert {each.name for each in out.iterdir() if each.is_dir()} == {"notes"}
     assert (out / "notes/power-loss/logs/n1.log").stat().st_size < 20 << 20
     assert "grew too large and was truncated" in (out / "notes/power-loss/events.jsonl").read_text()
-    assert processes_in(tmp_path) == []
+    assert_nothing_keeps_running(tmp_path)
 
 
 LEAVES_A_LOCK = """
@@ -362,5 +368,5 @@ def test_an_interrupt_stops_everything_and_keeps_what_was_recorded(tmp_path: Pat
         run.wait_for_event()
         run.interrupt()
     assert "INTERRUPTED" in run.output
-    assert processes_in(tmp_path) == []
+    assert_nothing_keeps_running(tmp_path)
     assert run.result("leader-kill")["acknowledged"] > 50
