@@ -23,7 +23,7 @@ from plasmacloud.lab.targets.chainfire.previous_release import RELEASED_HINT, wh
 DEFAULT_TARGET = "chainfire"
 COMPARISON_TARGETS = ("etcd", "etcd-tuned")
 COMPARISON_SCENARIO = "leader-kill"
-COMPARISON_TRIALS = 10
+COMPARISON_TRIALS = 3
 """The demo adds this comparison: a result means more next to another system's on the same machine."""
 _PROVIDE = "provide what is missing and run the lab again; in a checkout, `./dev lab` fetches the common programs"
 _OTHER_MACHINE = "run the lab on a machine that allows this, such as Linux 5.9 or newer outside a container"

@@ -256,11 +256,11 @@ QUICK = Preset(
 DEMO = Preset(
     "demo",
     {
-        "leader-only-write": 3,
-        "leader-kill": 20,
-        "leader-term": 8,
-        "follower-kill": 3,
-        "power-loss": 3,
+        "leader-only-write": 2,
+        "leader-kill": 6,
+        "leader-term": 3,
+        "follower-kill": 2,
+        "power-loss": 2,
         "val13": 3,
         "vm-power-cut": 3,
         "vm-power-cut-all": 2,
