@@ -33,6 +33,8 @@ class Layout:
     """Whether the hosts also run the default roles that guests do not need, such as the API and the console."""
     http_roles: bool = False
     """Whether the first host runs the `HTTP_PORTS` roles, and the lab can reach them."""
+    identity: bool = False
+    """Whether the first host runs an identity server even without ``all_roles``, so that projects can be created."""
     shared: bool = False
     """Whether the storage servers share one directory, which models a file server that does not lose power."""
     replicas: int = 2
@@ -66,6 +68,8 @@ class Layout:
                 if self.http_roles and name == names.HOSTS[0]:
                     others += HTTP_PORTS
                 tables = roles(*others, host=_CAPACITY)
+                if self.identity and name == names.HOSTS[0]:
+                    tables |= roles("identity")
                 if self.etcd:
                     peers = (f"{host}=https://{address_of(host)}:{PEER_PORT}" for host in names.HOSTS)
                     tables[STORE] = {"initial-cluster": ",".join(peers)}

@@ -21,9 +21,16 @@ class Commits(GuestLoad):
 
     unit = "transaction"
 
-    def __init__(self, vms: tuple[str, ...], console_of: Callable[[str, str], Path | None], recorder: Recorder) -> None:
+    def __init__(
+        self,
+        vms: tuple[str, ...],
+        console_of: Callable[[str, str], Path | None],
+        recorder: Recorder,
+        poll_s: float = POLL_S,
+    ) -> None:
         super().__init__(vms, recorder)
         self._console_of = console_of
+        self._poll_s = poll_s
         self._positions: dict[Path, int] = {}
         self._boots: dict[str, list[BootSeen]] = {vm: [] for vm in vms}
 
@@ -35,7 +42,7 @@ class Commits(GuestLoad):
                 for boot, number, host in sorted(self._new_commits(vm)):
                     self._saw(vm, host, Counted(number, boot, now_ns), before_ns)
             before_ns = now_ns
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(self._poll_s)
 
     def _new_commits(self, vm: str) -> Iterator[tuple[int, int, str]]:
         """Yield the boot's ordinal, the transaction's number and the host of each new commit. Record each new boot."""

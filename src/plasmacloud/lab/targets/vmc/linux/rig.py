@@ -8,6 +8,7 @@ from plasmacloud.guests import linux
 from plasmacloud.guests.linux.data_volume import VOLUME_NAME, inspect_volume
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.targets.vmc.guest_load import POLL_S
 from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.linux.commits import Commits
 from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
@@ -16,6 +17,7 @@ from plasmacloud.lab.targets.vmc.store_records import ReportSeen
 from plasmacloud.sandbox.network.machines import Machines
 
 _ATTEMPTS = 3
+_UNTIMED_POLL_S = 0.1
 
 
 class LinuxRig(VmRig):
@@ -26,7 +28,7 @@ class LinuxRig(VmRig):
 
     def __init__(self, plan: ScenarioPlan, recorder: Recorder, machines: Machines, hosts: Hosts) -> None:
         super().__init__(plan, recorder, machines, hosts)
-        self.workload = Commits(self.vms, hosts.console_file, recorder)
+        self.workload = Commits(self.vms, hosts.console_file, recorder, _UNTIMED_POLL_S if plan.untimed else POLL_S)
 
     def disk_name(self, vm: str) -> str:
         """Return the name that the storage servers use for a VM's disk."""

@@ -1,5 +1,6 @@
 """The three scenarios with the Linux guest. If that guest cannot be built, they use the ticker and report it."""
 
+import dataclasses
 import functools
 import sys
 from collections.abc import Mapping
@@ -18,6 +19,7 @@ from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, failovers, read_optional_lines
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.linux import checks
 from plasmacloud.lab.targets.vmc.linux.faults import PrimaryPowerCut, ReplicatedMigration, TotalPowerCut
 from plasmacloud.lab.targets.vmc.linux.headline import headline
@@ -89,6 +91,9 @@ class VmPowerCut(VmHostDeath):
             shortened="; ".join(filter(None, (plan.shortened, *self.substitutions()))),
             options={**plan.options, "vms": "1", **guest},
         )
+
+    def layout(self, plan: ScenarioPlan) -> Layout:
+        return dataclasses.replace(super().layout(plan), identity=_is_linux(plan))
 
     def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
         return ReferenceRig if _is_linux(plan) else VmRig

@@ -15,10 +15,11 @@ from plasmacloud.lab.targets.vmc.linux.reference.observations import replies_fil
 class NetworkClient:
     """The client and its port forwarding. They are started once, and must find the VM again by themselves."""
 
-    def __init__(self, hosts: Hosts, vm: str, local_port: int, evidence: Path) -> None:
+    def __init__(self, hosts: Hosts, vm: str, local_port: int, evidence: Path, interval_s: float) -> None:
         self._replies = evidence.absolute() / replies_file(vm)
         forward, environment = hosts.command(names.CLIENT, "vm", "forward", vm, f"{local_port}:{SERVICE_PORT}")
-        program = [sys.executable, "-I", "-S", client_program.__file__, str(local_port), str(self._replies)]
+        arguments = map(str, (local_port, self._replies, interval_s))
+        program = [sys.executable, "-I", "-S", client_program.__file__, *arguments]
         commands = {"forward": forward, "requests": [*hosts.machines.inside(names.CLIENT), *program]}
         self._processes = [
             ManagedProcess(

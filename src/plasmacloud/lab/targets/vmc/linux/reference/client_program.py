@@ -1,6 +1,6 @@
-"""The reference VM's client: ``python client_program.py PORT FILE``. It needs only the standard library.
+"""The reference VM's client: ``python client_program.py PORT FILE INTERVAL_S``, with only the standard library.
 
-It sends ten requests a second to a loopback port, and appends a `Reply` to the file for each answer. A connection to
+It sends a request to a loopback port in each interval, and appends each `Reply` to the file. A connection to
 a machine without power fails silently, so the client opens further connections for as long as it gets no answer, and
 keeps the first one that works.
 """
@@ -13,8 +13,7 @@ import sys
 import time
 from typing import Final, TextIO
 
-_REQUEST_INTERVAL_S: Final = 0.1
-_RECONNECT_S: Final = 0.5
+_INTERVALS_UNTIL_RECONNECT: Final = 5
 _TIMEOUT_S: Final = 15.0
 _REPLY: Final = re.compile(rb"COMMIT \d+ in boot (\d+)\.\n")
 
@@ -22,9 +21,11 @@ _REPLY: Final = re.compile(rb"COMMIT \d+ in boot (\d+)\.\n")
 class Client:
     """Writes the replies from ``port`` to ``output``."""
 
-    def __init__(self, port: int, output: TextIO) -> None:
+    def __init__(self, port: int, output: TextIO, interval_s: float) -> None:
         self._port = port
         self._output = output
+        self._interval_s = interval_s
+        self._reconnect_s = _INTERVALS_UNTIL_RECONNECT * interval_s
         self._connections: set[asyncio.Task[None]] = set()
         self._reconnect_at_s = 0.0
 
@@ -33,7 +34,7 @@ class Client:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 if time.monotonic() >= self._reconnect_at_s:
-                    self._reconnect_at_s = time.monotonic() + _RECONNECT_S
+                    self._reconnect_at_s = time.monotonic() + self._reconnect_s
                     connection = tasks.create_task(self._send_requests())
                     connection.add_done_callback(self._connections.discard)
                     self._connections.add(connection)
@@ -50,13 +51,13 @@ class Client:
                     if reply is None:
                         return
                     self._output.write(json.dumps({"at_ns": time.monotonic_ns(), "boot": int(reply[1])}) + "\n")
-                    self._reconnect_at_s = time.monotonic() + _RECONNECT_S
+                    self._reconnect_at_s = time.monotonic() + self._reconnect_s
                     for other in self._connections:
                         if other is not asyncio.current_task():
                             other.cancel()
-                    await asyncio.sleep(_REQUEST_INTERVAL_S)
+                    await asyncio.sleep(self._interval_s)
 
 
 if __name__ == "__main__":
     with open(sys.argv[2], "a", buffering=1) as file:
-        asyncio.run(Client(int(sys.argv[1]), file).run())
+        asyncio.run(Client(int(sys.argv[1]), file, float(sys.argv[3])).run())

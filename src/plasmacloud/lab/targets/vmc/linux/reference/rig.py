@@ -24,6 +24,8 @@ DISCARDS_REPLICAS: Final = "discards-replicas"
 """The plan option which says that the fault may destroy a replica, so that a full resync to its machine is needed."""
 _NETWORK: Final = f"lan@{PROJECT}"
 _REPLICATED_S: Final = 120.0
+_REQUEST_INTERVAL_S: Final = 0.1
+_UNTIMED_REQUEST_INTERVAL_S: Final = 0.4
 
 
 class ReferenceRig(LinuxRig):
@@ -40,7 +42,6 @@ class ReferenceRig(LinuxRig):
 
     async def launch_vms(self) -> None:
         """Create the project, its network and its VMs. Once the guests commit, start clients and take snapshots."""
-        await self.hosts.cloud.create_administrator()
         await self._set_up("iam", "project", "put", PROJECT)
         await self._set_up("network", "create", _NETWORK, "--subnet", "10.20.0.0/24")
         devices = ("--disk", "0", "--disk", f"{VOLUME_BYTES >> 30}GiB,name={VOLUME_NAME}", "--network", _NETWORK)
@@ -49,8 +50,9 @@ class ReferenceRig(LinuxRig):
         self.doing("booting the guests and filling their disks")
         await self.all_settled()
         self._resyncs = ResyncLog({self.disk_name(vm): vm for vm in self.vms})
+        interval_s = _UNTIMED_REQUEST_INTERVAL_S if self.plan.untimed else _REQUEST_INTERVAL_S
         for port, vm in enumerate(self.vms, SERVICE_PORT):
-            self._clients.append(NetworkClient(self.hosts, vm, port, self.directory))
+            self._clients.append(NetworkClient(self.hosts, vm, port, self.directory, interval_s))
             self._clients[-1].start()
         self.doing("taking a snapshot")
         await self._all_replicated()
