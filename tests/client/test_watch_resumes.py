@@ -3,6 +3,7 @@
 import asyncio
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scripted_watch import Fault, History, Session, watch_server
@@ -41,7 +42,7 @@ def test_every_event_once_and_in_order(history: History, script: list[Session], 
     history[50] = 1
 
     async def main() -> None:
-        async with watch_server(history, script) as (_, endpoint), Client([endpoint]) as client:
+        async with watch_server(history, script) as (_, endpoint), Client([endpoint], timeout=DEADLINE_S) as client:
             found = await seen(client.watch("", prefix=True, start_revision=start), 50)
         assert found == [
             (revision, [b"%d" % at for at in range(count)])
@@ -53,12 +54,16 @@ def test_every_event_once_and_in_order(history: History, script: list[Session], 
         asyncio.run(main())
 
 
-def test_it_resumes_from_what_was_delivered_or_known() -> None:
+def test_it_resumes_from_what_was_delivered_or_known(monkeypatch: pytest.MonkeyPatch) -> None:
     """Not from the start, and not from the next revision: a compaction to that one may have taken a deletion."""
+    monkeypatch.setattr(watch_module, "ANSWER_S", DEADLINE_S)
     cut_off = Session(1, fragments=False, progress=True, answers=5, fault=Fault.NO_LEADER)
 
     async def main() -> None:
-        async with watch_server({2: 1, 5: 1, 9: 1}, [cut_off]) as (server, endpoint), Client([endpoint]) as client:
+        async with (
+            watch_server({2: 1, 5: 1, 9: 1}, [cut_off]) as (server, endpoint),
+            Client([endpoint], timeout=DEADLINE_S) as client,
+        ):
             async with client.watch("", prefix=True, start_revision=1) as watch:
                 assert [revision for revision, _ in await seen(watch, 9)] == [2, 5, 9]
             assert server.starts == [2, 5]
@@ -66,8 +71,9 @@ def test_it_resumes_from_what_was_delivered_or_known() -> None:
     asyncio.run(main())
 
 
-def test_a_member_that_knows_no_leader_is_left() -> None:
+def test_a_member_that_knows_no_leader_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """It lives and keeps the stream open, but may be cut off from the others."""
+    monkeypatch.setattr(watch_module, "ANSWER_S", DEADLINE_S)
 
     async def main() -> None:
         async with watch_server({2: 1}, []) as (behind, old), watch_server({2: 1, 9: 1}, []) as (_, new):
@@ -83,12 +89,13 @@ def test_a_member_that_knows_no_leader_is_left() -> None:
     asyncio.run(main())
 
 
-def test_a_slow_consumer_holds_back_the_member() -> None:
+def test_a_slow_consumer_holds_back_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """What it has not taken waits at the member, not here."""
+    monkeypatch.setattr(watch_module, "ANSWER_S", DEADLINE_S)
     history = dict.fromkeys(range(1, 2000), 1000)
 
     async def main() -> None:
-        async with watch_server(history, []) as (server, endpoint), Client([endpoint]) as client:
+        async with watch_server(history, []) as (server, endpoint), Client([endpoint], timeout=DEADLINE_S) as client:
             sent = 0
             answers = server._answers
 

@@ -35,7 +35,7 @@ def run(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
             problems: list[dict[str, Any]] = []
             runner.get_loop().set_exception_handler(lambda _loop, context, seen=problems: seen.append(context))  # type: ignore[misc]
             runner.run(_play(scene))
-        assert problems == []
+        assert problems == [], problems
 
 
 async def _play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -189,7 +189,7 @@ class Answerer:
                 self.greetings.append(greeting)
                 if self.welcome:
                     writer.write(encode_welcome(Welcome(PROTOCOL_VERSION, CLUSTER, greeting.receiver_id, 9)))
-                    return
+                return  # Later frames, such as pings, would be errors for the greeting parser.
 
     async def close(self) -> None:
         assert self._server is not None

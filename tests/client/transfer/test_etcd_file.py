@@ -77,7 +77,7 @@ def test_the_database_of_a_stopped_member_has_all_of_its_data(tmp_path: Path) ->
         client.put("a", "1")
         client.put("a", "2")
     with EtcdFile(tmp_path / "n1/member/snap/db") as file:
-        assert [(kv.key, kv.value, kv.version) for kv in file] == [(b"a", b"2", 2), (b"ready", b"yes", 1)]
+        assert [(kv.key, kv.value, kv.version) for kv in file] == [(b"a", b"2", 2)]
         assert not file.has_hash
 
 

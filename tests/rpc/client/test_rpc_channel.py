@@ -131,6 +131,13 @@ def test_streaming_calls() -> None:
     with_channel(test)
 
 
+@pytest.fixture
+def client_expires_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Send a later deadline to the server. Otherwise, its status races with the client's own timer."""
+    monkeypatch.setattr("plasmacloud.rpc.client.channel.format_timeout", lambda _: b"1H")
+
+
+@pytest.mark.usefixtures("client_expires_first")
 def test_leaving_a_stream_cancels_its_handler() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         async with channel.stream("/test.Echo/HangStream") as call:
@@ -143,6 +150,7 @@ def test_leaving_a_stream_cancels_its_handler() -> None:
     with_channel(test)
 
 
+@pytest.mark.usefixtures("client_expires_first")
 def test_a_passed_deadline_is_an_unknown_outcome_and_reaches_the_handler() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         await channel.connect(DEADLINE_S)

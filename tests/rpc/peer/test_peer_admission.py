@@ -192,13 +192,15 @@ async def started(member_id: int) -> Member:
 def test_no_frame_passes_before_every_peer_has_given_its_verdict() -> None:
     async def main() -> None:
         answerer = Answerer(welcome=False)
-        one = Member(1, options=PeerOptions(settle_s=NEVER_S, keepalive_s=0.02, dead_after_s=0.2))
+        one = Member(
+            1, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S, keepalive_s=0.02, dead_after_s=1.0)
+        )
         caller = await settling(one, answerer)
         caller.writer.write(encode_frame(FrameType.DATA, b"early"))
         await wait_until_async(lambda: len(one.transport._admission._held) == 2)
         held_at = asyncio.get_running_loop().time()
         # longer than a silent connection lives
-        await wait_until_async(lambda: one.transport._ticked_at > held_at + 0.3)
+        await wait_until_async(lambda: one.transport._ticked_at > held_at + 1.1)
         assert one.frames == one.connected == one.lost == []
         assert not one.transport.send(2, b"x")
         answerer.callers[0].writer.write(encode_welcome(Welcome(PROTOCOL_VERSION, 0xC1, 3, 9)))
@@ -215,7 +217,7 @@ def test_a_member_that_one_peer_refuses_has_not_spoken_to_the_other() -> None:
         seen_by_then: list[list[int]] = []
         one = Member(
             1,
-            options=PeerOptions(settle_s=NEVER_S),
+            options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S),
             on_refused=lambda _member, _refusal: seen_by_then.append(list(one.connected)),
         )
         await settling(one, answerer)
@@ -238,7 +240,11 @@ def test_a_peer_that_is_silent_is_not_waited_for_longer_than_agreed() -> None:
 def test_a_peer_that_is_down_is_not_waited_for() -> None:
     async def main() -> None:
         two = await started(2)
-        one = Member(1, options=PeerOptions(settle_s=NEVER_S)).knows(2, two.port).knows(3, free_ports(1)[0])
+        one = (
+            Member(1, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S))
+            .knows(2, two.port)
+            .knows(3, free_ports(1)[0])
+        )
         await one.start()
         await wait_until_async(lambda: one.connected == [2])
 
@@ -248,7 +254,7 @@ def test_a_peer_that_is_down_is_not_waited_for() -> None:
 def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() -> None:
     async def main() -> None:
         ports = free_ports(3)
-        members = [Member(n, options=PeerOptions(settle_s=NEVER_S)) for n in (1, 2, 3)]
+        members = [Member(n, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S)) for n in (1, 2, 3)]
         for n, member in enumerate(members):
             for other in range(3):
                 if other != n:
@@ -264,7 +270,7 @@ def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() ->
 def test_a_peer_lost_or_removed_before_admission_is_not_reported() -> None:
     async def main() -> None:
         answerer = Answerer(welcome=False)
-        one = Member(1, options=PeerOptions(settle_s=NEVER_S))
+        one = Member(1, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S))
         caller = await settling(one, answerer)
         await wait_until_async(lambda: len(one.transport._admission._held) == 2)
         one.transport.remove_peer(2)
