@@ -47,6 +47,8 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
         for name in copies.holders
         if name not in copies.complete and name in live and live[name].protocol >= PROTOCOL
     ]
+    if is_unusable and server == copies.server and server in live:
+        candidates.append(server)  # The operator accepts what is left on the primary.
     if not candidates:
         raise VmError(f"no online server has an older replica of {vm!r}", hint="restore the VM from a backup")
     if server not in candidates and (server or len(candidates) > 1):

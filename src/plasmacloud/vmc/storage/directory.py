@@ -44,6 +44,8 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     vm: str
     uuid: str
     generation: int = 0
+    unopened: bool = False
+    """Whether that generation has had no export here yet, so that a rollback or a new volume may be unfinished."""
     epoch: int = 0
     """The last epoch in which this replica was a secondary, or was promoted to primary."""
     boot_id: str = ""

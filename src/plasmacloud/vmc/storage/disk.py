@@ -101,7 +101,7 @@ class Disk:
         try:
             match step:
                 case steps.Note(seen):
-                    await self._files.note(generation=seen)
+                    await self._files.note(generation=seen, unopened=True)
                 case steps.Close(generations, rest):
                     await self._close(generations)
                     if rest:
@@ -136,7 +136,8 @@ class Disk:
         """
         async with self.lock:
             notes = self._files.notes
-            if notes.generation and not notes.shared and not self._lost_generation() and self.state().exists:
+            was_open = notes.generation and not notes.unopened
+            if was_open and not notes.shared and not self._lost_generation() and self.state().exists:
                 try:
                     await self._open(notes.generation)
                 except OSError as error:
@@ -217,7 +218,7 @@ class Disk:
         self._problem = ""
 
     def _prepare(self, unflushed: tuple[str, int] | None) -> None:
-        self._files.write_note(unflushed=unflushed)
+        self._files.write_note(unflushed=unflushed, unopened=False)
         self._files.notice_missing()
         for volume in self._files.group.volumes.values():
             volume.file()

@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import itertools
 import socket
 import ssl
 import threading
@@ -9,12 +10,15 @@ from typing import Any, Final
 
 _BUFFER_BYTES: Final = 128 << 10
 _JOIN_BELOW_BYTES: Final = 64 << 10
+_numbers: Final = itertools.count(1)
 
 
 class Channel:
     """Methods raise ``OSError``; a closed connection is a ``ConnectionError``."""
 
     def __init__(self, connection: socket.socket, handshake_s: float) -> None:
+        self.number = next(_numbers)
+        """A later connection has a higher number."""
         self._socket = connection
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -40,6 +40,21 @@ class DiskExport:
         self.description = description
         self.closed = False
         self.connections: set[Connection] = set()
+        self._writers: dict[str, Connection] = {}  # by volume: the newest connection that has written
+        self._choosing_writer = threading.Lock()
+
+    def admit_writer(self, connection: "Connection") -> None:
+        """Before a connection's first write, cut either it or the previous writer, whichever is older.
+
+        A guest that reconnects repeats its unanswered writes and continues. The originals may still be queued on the
+        old connection, and must not undo later writes. Replication links are ordered by `wire.Resize` instead.
+        """
+        if self.guest is not None:
+            with self._choosing_writer:
+                previous = self._writers.get(connection.name, connection)
+                older, self._writers[connection.name] = sorted((previous, connection), key=lambda each: each.number)
+                if previous is not connection:
+                    older.cut()
 
     def find(self, volume: str) -> Volume | None:
         """Return the volume that a client asks for. Raises ``OSError``."""
@@ -68,6 +83,8 @@ class Connection:
     def __init__(self, channel: Channel, export: DiskExport, name: str, volume: Volume) -> None:
         self.name = name
         self.volume = volume
+        self.number = channel.number
+        self._has_written = False
         self._channel = channel
         self._export = export
         self._group = export.group
@@ -117,6 +134,9 @@ class Connection:
         return True
 
     def _write(self, handle: int, offset: int, length: int, data: bytes | None, *, fua: bool) -> None:
+        if not self._has_written:
+            self._has_written = True
+            self._export.admit_writer(self)
         if fua:
             self._take_turn()
         reply = functools.partial(self._end_turn if fua else self._reply, handle)

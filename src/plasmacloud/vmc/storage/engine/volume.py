@@ -211,6 +211,22 @@ class Volume:
             self.size_bytes = size_bytes
             self._written += 1
 
+    def resize_for_resync(self, size_bytes: int) -> None:
+        """Give a secondary its primary's size. If that differs, the resync compares the whole volume.
+
+        The file may have lost its end, or belong to a deleted volume of the same name. The change log shows neither.
+        """
+        if size_bytes == self.size_bytes:
+            return
+        file = self.file()
+        self.forget_changes()
+        self._log = None
+        if size_bytes < self.size_bytes:
+            self.write(size_bytes, self.size_bytes - size_bytes, None, staged=False)  # Open views keep their data.
+            self._call(file.truncate, size_bytes)
+            self.size_bytes = size_bytes
+        self.grow(size_bytes)
+
     def sync(self) -> None:
         """Make all completed writes durable. Callers that wait together share one system call.
 

@@ -34,13 +34,13 @@ READ, WRITE, DISCONNECT, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 2, 3, 4, 6
 CONTROL: Final = 0x5043
 FUA: Final = 1
 
-TRANSMISSION_FLAGS: Final = 1 | 4 | 8 | 32 | 64 | 256
-"""HAS_FLAGS, SEND_FLUSH, SEND_FUA, SEND_TRIM, SEND_WRITE_ZEROES and CAN_MULTI_CONN."""
+TRANSMISSION_FLAGS: Final = 1 | 4 | 8 | 32 | 64
+"""HAS_FLAGS, SEND_FLUSH, SEND_FUA, SEND_TRIM and SEND_WRITE_ZEROES. A volume has one writing connection at a time."""
 MAX_PAYLOAD_BYTES: Final = 32 << 20
 
 
 class Resize(msgspec.Struct, frozen=True, tag=True):
-    """Grow the volume to at least this size. With ``first``, earlier connections to the volume are closed."""
+    """Grow the volume to this size. With ``first``, it may also shrink, and earlier connections to it are closed."""
 
     size_bytes: int
     first: bool = False

@@ -67,7 +67,7 @@ class Receiver(DiskExport):
                     for other in self.connections.copy():
                         if first and other is not connection and other.volume is volume:
                             other.cut()
-                    volume.grow(size_bytes)
+                    (volume.resize_for_resync if first else volume.grow)(size_bytes)
                 return lambda: None
             case wire.Checkpoint():
                 with self.group.lock:

@@ -308,7 +308,8 @@ class Replica:
 
     def _prepare_root(self, size_bytes: int) -> None:
         with self.files.group.lock:
-            (self.files.group.volumes.get(ROOT) or self.files.create(ROOT, 0)).grow(size_bytes)
+            root = self.files.group.volumes.get(ROOT) or self.files.create(ROOT, 0)
+            root.resize_for_resync(max(size_bytes, root.size_bytes))
 
     def _resynced(self) -> None:
         self.files.write_note(partial=False, boot_id=_BOOT_ID)

@@ -57,13 +57,19 @@ def next_step(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> 
         return None
     if copies is None:
         return _first(vm, disk, copy, server)
-    if disk.exists and copies.volumes.keys() - copy.sizes.keys() and not copies.deleted:
-        disk = msgspec.structs.replace(disk, exists=False)  # A disk that lacks a volume is as good as lost.
+    if disk.exists and not (copies.deleted or copies.forced) and _lacks_recorded_data(copies, copy):
+        disk = msgspec.structs.replace(disk, exists=False)
     if copies.server == server.name:
         return _serve(vm, copies, disk, copy, server)
     if vm.spec is not None and vm.spec.deleted and not vm.owner.host and _is_lost(copies, server) and server.leads:
         return Commit(membership.deleted(msgspec.structs.replace(copies, server=server.name)), takes_over=True)
     return _stand_by(copies, disk, copy, server)
+
+
+def _lacks_recorded_data(copies: Copies, copy: ReplicaState) -> bool:
+    """Return whether a volume is missing or truncated. Such a replica must never be the source of a resync."""
+    is_short = any(size < recorded_sizes(copies).get(name, 0) for name, size in copy.sizes.items())
+    return is_short or bool(copies.volumes.keys() - copy.sizes.keys())
 
 
 def _first(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
@@ -95,12 +101,14 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         return _accept_promotion(vm, copies, disk, copy, server)
     if copy.copied and copies.epoch < copy.epoch and not copies.deleted:
         return None  # The store was restored to a time before this server was replaced.
-    if handover := _give_up(copies, disk, copy, server):
+    if handover := _give_up(vm, copies, disk, copy, server):
         return handover
     if copy.copied and not copies.deleted:
         if disk.exists and _has_flushed_writes(copies, copy):
             return _adopt(vm, copies, copy)
         damaged = f"the replica on {server.name} has lost data; promote an older replica, or restore a backup"
+        if not disk.exists and ROOT in copy.sizes:
+            damaged = _describe_partial_loss(vm, server)
         return _hand_back(copies) or _report_loss(vm, copies, damaged)
     if server.holds and not (vm.owner.host or disk.open) and not server.linked.issuperset(copies.synced):
         return None
@@ -128,7 +136,7 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         missing = (
             f"the disk's file is missing on {server.name}; put it back, promote an older replica, or restore a backup"
         )
-        return _report_loss(vm, copies, missing)
+        return _report_loss(vm, copies, _describe_partial_loss(vm, server) if ROOT in copy.sizes else missing)
     if isinstance(step, Close) and copy.mirrors:
         return Close(step.generations)  # The mirrors continue, so the files stay open.
     if (step is not None and not isinstance(step, steps.Open)) or copies.deleted or not disk.exists:
@@ -162,7 +170,16 @@ def _accept_promotion(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaStat
         return StepDown(disk.open)
     if copy.copied or copy.epoch != copies.epoch:
         return None if copy.pausing else Adopt(copy.incoming, copies.epoch, 0, vm.owner.generation, forced=True)
-    return Commit(msgspec.structs.replace(copies, forced=False))
+    # The volumes that this replica lacks, or has in a smaller size, are then created and grown as the VM's spec says.
+    volumes = {name: size for name, size in copy.sizes.items() if name in copies.volumes}
+    return Commit(msgspec.structs.replace(copies, forced=False, size_bytes=copy.sizes[ROOT], volumes=volumes))
+
+
+def _describe_partial_loss(vm: Vm, server: PoolView) -> str:
+    return (
+        f"a volume's file is missing or truncated on {server.name}; put it back, restore a backup, or continue with "
+        f"what is left: plasma pool promote {vm.name} --server {server.name} --accept-data-loss"
+    )
 
 
 def _report_loss(vm: Vm, copies: Copies, problem: str) -> Step | None:
@@ -172,9 +189,9 @@ def _report_loss(vm: Vm, copies: Copies, problem: str) -> Step | None:
     return steps.report_problem(vm, problem, data_missing=True)
 
 
-def _give_up(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Commit | None:
+def _give_up(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Commit | None:
     """Hand the disk to an in-sync secondary if the local disk is in trouble."""
-    has_lost_data = copy.failed or not disk.exists
+    has_lost_data = copy.failed or not disk.exists or _is_older_copy(vm, copies, disk, copy)
     if not (has_lost_data or copy.ailing or server.name in server.failing):
         return None
     broken = {name for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.BROKEN}
@@ -183,6 +200,15 @@ def _give_up(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolVi
         handed = membership.handed_to(copies, name)
         return Commit(msgspec.structs.replace(handed, before=copies.before) if copy.copied else handed, takes_over=True)
     return None
+
+
+def _is_older_copy(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState) -> bool:
+    """Return whether the primary's directory has gone back in time.
+
+    A primary records each generation before it publishes it. Only one that is taking over may be behind the record.
+    """
+    published = vm.export.generation if vm.export is not None and vm.export.uuid == copies.uuid else 0
+    return published > disk.generation and not (copy.copied or copies.before)
 
 
 def _has_flushed_writes(copies: Copies, copy: ReplicaState) -> bool:

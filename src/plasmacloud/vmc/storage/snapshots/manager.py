@@ -247,6 +247,12 @@ class SnapshotManager:
         paths = {volume: self._files.path(snapshot.id, volume) for volume in snapshot.sizes}
         if not all(path.exists() for path in paths.values()):
             raise ImageRefused(f"the snapshot {snapshot.name} has not been copied to {self._server} yet")
+        for volume, path in paths.items():
+            if path.stat().st_size < snapshot.sizes[volume]:
+                raise ImageRefused(
+                    f"the snapshot {snapshot.name} is damaged on {self._server}: {path} is truncated",
+                    hint="replace the file with its copy from another storage server",
+                )
         return paths
 
     def _has_replica(self, disk: str) -> bool:
