@@ -39,12 +39,9 @@ class CostScheduling(LoadScopeScheduling):
         self._cores = cores
         self._costs = read_costs()
         self._latest: dict[WorkerController, str] = {}
-        self._by_module: bool | None = None
 
     def _split_scope(self, nodeid: str) -> str:
-        if self._by_module is None:  # a user who names one or two modules wants their tests to run in parallel
-            self._by_module = len(set(map(module_of, self.collection or ()))) >= self.numnodes
-        return unit_of(nodeid) if self._by_module else nodeid
+        return unit_of(nodeid)
 
     def _reschedule(self, node: WorkerController) -> None:
         # A worker starts a test only when it knows the next one, so it needs more work when one test is left.

@@ -36,6 +36,7 @@ WHOLE_CLOUDS = "whole clouds"
 _WHOLE_CLOUD_MODULES = (
     "tests/cli/up/test_up_everything.py",
     "tests/cluster/test_closed_cluster.py",
+    "tests/cluster/test_restored_cloud.py",
     "tests/cluster/test_three_machines.py",
     "tests/cluster/test_upgrade_and_drill.py",
     "tests/cluster/test_whole_cloud.py",
