@@ -256,8 +256,8 @@ def test_changes_that_etcd_has_compacted_are_still_imported(etcd: SyncClient, ch
     fill(etcd)
     process = followed(etcd, chainfire)
     process.send_signal(signal.SIGSTOP)
-    for number in range(3000):  # more than what may be on its way
-        etcd.put("busy", bytes(2000) + b"%d" % number)
+    for number in range(600):  # more than the buffers between etcd and the command can hold
+        etcd.put("busy", bytes(20_000) + b"%d" % number)
     etcd.delete("config/", prefix=True)
     etcd.put("last", "1")
     etcd.compact(etcd.put("last", "2").header.revision, physical=True)
