@@ -62,7 +62,7 @@ def test_commands_run_one_at_a_time_with_increasing_tokens(store: Store) -> None
     with (
         store.client() as client,
         locking(
-            store.endpoints, "turns", "--", "sh", "-c", 'echo "$PLASMA_LOCK_TOKEN $PLASMA_LOCK_KEY"; sleep 600'
+            store.endpoints, "turns", "--", "sh", "-c", 'echo "$PLASMA_LOCK_TOKEN $PLASMA_LOCK_KEY"; exec sleep 600'
         ) as one,
     ):
         token, key = line(one).split()
