@@ -18,7 +18,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports, launch
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
-from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan, roles
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.vmc.qemu_programs import find_qemu
 from support.cli import Cli
@@ -26,12 +26,6 @@ from support.wait import DEADLINE_S, wait_until
 
 THREE_HOSTS = {name: roles("store", "pool", "host") for name in ("h1", "h2", "h3")}
 """The smallest cloud in which any machine may die."""
-LONG_TIMERS = {
-    "PLASMA_HOST_RUN_LEASE": "10s",
-    "PLASMA_CHAINFIRE_SERVE_ELECTION_TIMEOUT": "1500ms",
-    "PLASMA_CHAINFIRE_SERVE_HEARTBEAT_INTERVAL": "250ms",
-}
-"""Timers that survive a starved machine, and still expire soon enough for a test of failover."""
 cloud_timeout = pytest.mark.timeout(8 * DEADLINE_S)
 """The marker for tests with a cloud. Each wait has its own deadline, which explains more."""
 _LOG_TAIL = 1500

@@ -11,8 +11,8 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports, launch
 from plasmacloud.operations.local_cluster.plan import check_port
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from support.cli import PLASMA, Cli
-from support.cloud import LONG_TIMERS
 from support.wait import DEADLINE_S, wait_until
 
 _PORTS = 33

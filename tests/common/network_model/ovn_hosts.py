@@ -4,17 +4,37 @@ import asyncio
 import shlex
 import subprocess
 
+from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
-from plasmacloud.lab.targets.prismnet.deployment import Cloud, settled
+from plasmacloud.lab.targets.prismnet.deployment import NetworkCloud, settled
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
+from plasmacloud.sandbox.cloud.installation import write_config
+from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.tools import environment
 from support.cli import invoke
 from support.wait import DEADLINE_S, wait_until
 
 
-class Hosts(Cloud):
+class Hosts(NetworkCloud):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        self.web_servers = {}
+
+    def close(self):
+        super().close()
+        for server in self.web_servers.values():
+            server.kill()
+
+    def add_host(self, name):
+        """Start a machine with only the network role, in a cloud without TLS."""
+        write_config(self.plan, machine := self.host_plan(name))
+        self.servers[name] = Server(machine, self.site, self._logs / f"{name}-server.log")
+        self.servers[name].start()
+
     def enter(self, line, code=0):
-        done = invoke("--endpoints", ",".join(self.endpoints), "network", *shlex.split(line))
+        files = self.plan.founder.tls
+        tls = ("--cacert", files.authority, "--cert", files.certificate, "--key", files.key) if self.tls else ()
+        done = invoke(*tls, "--endpoints", ",".join(self.endpoints), "network", *shlex.split(line))
         assert code in (None, done.exit_code), (line, done.output, done.exception)
         return done
 
@@ -36,7 +56,7 @@ class Hosts(Cloud):
 
     def settle(self, also=lambda _: True):
         async def wait():
-            async with Client(self.endpoints) as client:
+            async with Client(self.endpoints, tls=self.tls) as client:
                 return await settled(client, also)
 
         return asyncio.run(wait())
@@ -44,7 +64,9 @@ class Hosts(Cloud):
     def serve(self, machine, port):
         (pages := self.data / machine).mkdir(exist_ok=True)
         (pages / "index.html").write_text(machine)
-        self._run(machine, str(port), ["busybox", "httpd", "-f", "-p", str(port), "-h", str(pages)])
+        argv = [*self.site.inside(machine), "busybox", "httpd", "-f", "-p", str(port), "-h", str(pages)]
+        self.web_servers[machine, port] = ManagedProcess("httpd", argv, log_path=self._logs / f"{machine}-{port}.log")
+        self.web_servers[machine, port].start()
 
     def carries(self):
         wait_until(

@@ -3,6 +3,7 @@
 import asyncio
 import re
 import shutil
+import signal
 
 import pytest
 from ovn_hosts import Hosts
@@ -11,7 +12,6 @@ from plasmacloud.base import pki
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import SyncClient
 from plasmacloud.cluster import records as cluster_records
-from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, site_problem
 from plasmacloud.prismnet import credentials
 from plasmacloud.prismnet.config import tls_flags
@@ -27,8 +27,7 @@ def test_the_keys_are_those_of_the_cluster():
 def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
     if problem := site_problem() or (None if shutil.which("busybox") else "there is no busybox"):
         pytest.skip(problem)
-    cloud = Hosts(["a", "b"], tmp_path, tmp_path / "logs")
-    cloud.tls = True
+    cloud = Hosts(["a", "b"], tmp_path, tmp_path / "logs", closed=False)
 
     def admitted_by(files):
         def answers(host):
@@ -45,8 +44,7 @@ def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
         return cloud.on("a", "busybox", "ping", "-c1", "-W1", "10.0.1.3").returncode == 0
 
     try:
-        for host in GUESTS:
-            cloud.start(host)
+        asyncio.run(cloud.start())
         cloud.settle()
         cloud.enter("create lan --subnet 10.0.1.0/24 --no-wait")
         for port, host in (("a", "h1"), ("b", "h2")):
@@ -54,14 +52,14 @@ def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
         for name, member in cloud.settle().members.items():
             asyncio.run(cloud.site.plug(name, member, "10.0.1.1"))
         wait_until(carries, "a reaches b")
-        pki.issue(tmp_path / "pki", "ann", client_only=True)
-        person = TlsFiles.of(tmp_path / "pki", "ann")
+        pki.issue(cloud.plan.founder.pki, "ann", client_only=True)
+        person = TlsFiles.of(cloud.plan.founder.pki, "ann")
         assert admitted_by(person) == 3, "an open cluster works as before"
         switches = [cloud.processes(host, "vswitchd") for host in GUESTS]
 
-        with SyncClient(cloud.endpoints, timeout=DEADLINE_S) as store:
-            for machine in (*GUESTS, "leaver"):
-                store.put(credentials.MACHINES + machine, b"{}")
+        with SyncClient(cloud.endpoints, tls=cloud.tls, timeout=DEADLINE_S) as store:
+            leaver = cluster_records.MachineRecord(name="leaver", address="10.77.0.99", key="its key", roles=())
+            store.put(credentials.MACHINES + "leaver", cluster_records.encode(leaver))
             store.put(credentials.CLOSED, b"{}")
             first = copy_of_credentials("first")
             wait_until(lambda: admitted_by(first) == 3, "all use the new credentials")
@@ -80,9 +78,9 @@ def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
         assert [cloud.processes(host, "vswitchd") for host in GUESTS] == switches
 
         for host in GUESTS:
-            cloud.kill_member(host)
-        cloud.programs["h3", SUPERVISOR].stop()
-        cloud.start_supervisor("h3")
+            asyncio.run(cloud.stop_role(host, "store"))
+        asyncio.run(cloud.stop_role("h3", "network", signal.SIGTERM))
+        cloud.servers["h3"].allow_restarts()  # Its store member alone has no quorum.
         wait_until(lambda: admitted_by(second) == 3, "a host starts without the store")
     finally:
         cloud.close()

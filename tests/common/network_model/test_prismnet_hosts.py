@@ -4,6 +4,7 @@ import asyncio
 import json
 import shlex
 import shutil
+import signal
 
 import pytest
 from ovn_hosts import Hosts
@@ -14,7 +15,6 @@ from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.network_model.health import gateways
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
 from plasmacloud.prismnet.controller import EPOCH, read_northbound
 from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed
@@ -43,10 +43,9 @@ def cloud(tmp_path_factory):
     ):
         pytest.skip(problem)
     data = tmp_path_factory.mktemp("a-directory-whose-name-is-too-long-for-the-address-of-a-unix-socket")
-    hosts = Hosts([*GUESTS.values(), "h4"], data, data / "logs")
+    hosts = Hosts([*GUESTS.values(), "h4"], data, data / "logs", tls=False)
     try:
-        for host in GUESTS:
-            hosts.start(host)
+        asyncio.run(hosts.start())
         hosts.settle()
         for line in SET_UP.splitlines():
             hosts.enter(f"{line} --no-wait")
@@ -192,7 +191,7 @@ def test_a_load_balancer_uses_only_healthy_members(cloud):
         return {cloud.fetch(OUTSIDE, "192.0.2.30", 8080) for _ in range(12)}
 
     wait_until(lambda: answers() == {"a", "b"}, "both answer")
-    cloud.programs["b", "80"].stop()
+    cloud.web_servers["b", 80].stop()
     wait_until(lambda: answers() == {"a"}, "only a is asked")
     cloud.serve("b", 80)
     wait_until(lambda: answers() == {"a", "b"}, "both answer again")
@@ -245,12 +244,12 @@ def test_an_epoch_from_before_a_store_restore_does_not_block_changes(cloud):
 
 def test_a_new_supervisor_adopts_the_switch_and_restores_its_address(cloud):
     before = [cloud.processes("h1", piece) for piece in ("vswitchd", "conf")]
-    cloud.programs["h1", SUPERVISOR].kill()
+    asyncio.run(cloud.stop_role("h1", "network"))
     wait_until(lambda: "h1 is not reporting" in cloud.enter("status", None).stdout, "it is missed")
     cloud.carries()
     assert "not yet acknowledged by h1" in cloud.enter("group create unseen", 9).stderr
     cloud.on("h1", "ip", "address", "flush", "dev", "br-tunnel")
-    cloud.start_supervisor("h1")
+    cloud.servers["h1"].allow_restarts()
     cloud.settle()
     cloud.carries()
     assert "10.78.0.1/24" in cloud.on("h1", "ip", "address").stdout
@@ -267,7 +266,7 @@ def test_the_gateway_moves_when_its_uplink_goes_down(cloud):
 
 def test_hosts_lose_their_disks_and_are_replaced(cloud):
     def stop(host):
-        assert cloud.programs[host, SUPERVISOR].stop(DEADLINE_S) == 0
+        assert asyncio.run(cloud.stop_role(host, "network", signal.SIGTERM)) == "exited with status 0"
         assert cloud.running(host, "--pidfile") == ()
         assert "br-int" not in cloud.on(host, "ip", "link").stdout
 
@@ -278,15 +277,15 @@ def test_hosts_lose_their_disks_and_are_replaced(cloud):
     before = cloud.settle().central
     stop("h2")
     shutil.rmtree(cloud.directory("h2"))
-    cloud.start_supervisor("h2")
+    cloud.servers["h2"].allow_restarts()
     assert cloud.settle(lambda state: state.central != before).central.cluster == before.cluster
-    cloud.start_supervisor("h4")
+    cloud.add_host("h4")
     assert "h4" not in cloud.settle(lambda state: "h4" in state.hosts).central.voters
     assert "is still alive" in cloud.enter("remove-host h2", 3).stderr
     stop("h2")
     wait_until(lambda: cloud.enter("remove-host h2", None).exit_code == 0, "it is removed")
     wait_until(lambda: "10.77.0.8:6641" in cloud.enter("status", None).stdout, "h4 has taken its place")
-    cloud.start_supervisor("h2")
+    cloud.servers["h2"].allow_restarts()
     assert "nb" not in cloud.settle().statuses["h2"].pieces
     wait_until(lambda: servers() == 3, "no server of before is left")
     cloud.carries()

@@ -11,6 +11,12 @@ from plasmacloud.base.tls import TlsFiles
 DEFAULT_ROLES: Final = ("store", "pool", "host", "api", "identity", "console", "backup")
 """The roles that `plasma cluster init` and `join` give to the first three machines."""
 STORE_PORT, PEER_PORT, CONSOLE_PORT, IDENTITY_PORT, API_PORT, HOST_PORT = 2379, 2380, 7360, 7370, 7380, 7390
+LONG_TIMERS: Final = {
+    "PLASMA_HOST_RUN_LEASE": "10s",
+    "PLASMA_CHAINFIRE_SERVE_ELECTION_TIMEOUT": "1500ms",
+    "PLASMA_CHAINFIRE_SERVE_HEARTBEAT_INTERVAL": "250ms",
+}
+"""A machine's environment for a starved computer. These timers still expire soon enough to test a failover."""
 
 RoleTables = Mapping[str, Mapping[str, Any]]
 """The tables of a ``server.toml``, by role."""

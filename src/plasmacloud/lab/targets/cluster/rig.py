@@ -18,7 +18,7 @@ from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
-from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan, roles
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.verify.events import AnyEvent, Observed
 
@@ -26,12 +26,6 @@ NAMES: Final = ("h1", "h2", "h3")
 MEASUREMENTS: Final = "measurements.json"
 _LOOK_S: Final = 0.5
 _STATUS_S: Final = 2.0
-_UNTIMED_SETTINGS: Final = {
-    "PLASMA_HOST_RUN_LEASE": "15s",
-    "PLASMA_CHAINFIRE_SERVE_ELECTION_TIMEOUT": "1500ms",
-    "PLASMA_CHAINFIRE_SERVE_HEARTBEAT_INTERVAL": "250ms",
-}
-"""These suites test no timer, so on a busy computer none should expire."""
 
 
 class Measurements(msgspec.Struct):
@@ -53,7 +47,7 @@ class ClusterRig:
         self._logs.mkdir(exist_ok=True)
         data.mkdir(parents=True, exist_ok=True)
         self.machines = Machines(NAMES, self._logs)
-        settings = _UNTIMED_SETTINGS if plan.untimed else {}
+        settings = LONG_TIMERS if plan.untimed else {}
         machines = tuple(
             MachinePlan(
                 name, self.machines.address(name), data.absolute() / name, roles(*role_names), environment=settings

@@ -1,5 +1,6 @@
 """The faults of the PrismNet suites. Each records proof that it landed."""
 
+import asyncio
 import os
 import signal
 from abc import ABC, abstractmethod
@@ -7,12 +8,12 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.common.network_model.health import gateways, votes
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.lab.targets.prismnet.rig import ROUTER, NetworkRig
-from plasmacloud.lab.targets.vmc.deployment import MEMBER
 from plasmacloud.sandbox.network.base import DirectedLink, both
 from plasmacloud.sandbox.network.processes import none_runs, thread_states
 
@@ -63,13 +64,15 @@ class HitProcess(NetworkFault):
 
     async def inject(self, rig: NetworkRig, host: str) -> None:
         pid = min(rig.cloud.processes(host, self._piece))
+        if self._piece == SUPERVISOR and self._how == signal.SIGKILL:
+            rig.cloud.keep_down(host, "network")
         os.kill(pid, self._how)
         landed = await rig.workload.wait(lambda: none_runs(thread_states(pid)), timeout=5.0)
         self._proof = landed, f"/proc: the threads of process {pid} on {host} are {thread_states(pid) or 'gone'}"
 
     async def undo(self, rig: NetworkRig, host: str) -> None:
         if self._piece == SUPERVISOR and self._how == signal.SIGKILL:
-            rig.cloud.start_supervisor(host)
+            rig.cloud.servers[host].allow_restarts()
         elif self._piece == SUPERVISOR:
             rig.site.thaw(host)
 
@@ -83,7 +86,7 @@ class PowerCut(NetworkFault):
         super().__init__(f"power-off-{role}", role)
 
     async def inject(self, rig: NetworkRig, host: str) -> None:
-        off = await rig.cloud.power_off(host)
+        off = await rig.cloud.cut_power(host)
         if not off.dropped.problem:
             off = replace(off, dropped=replace(off.dropped, untracked=(*off.dropped.untracked, _OVN_FILES)))
         rig.record_dropped(host, off.dropped)
@@ -142,11 +145,10 @@ class LoseQuorum(NetworkFault):
         super().__init__("store-without-quorum", "nb")
 
     async def inject(self, rig: NetworkRig, host: str) -> None:
-        for other in GUESTS.keys() - {host}:
-            rig.cloud.kill_member(other)
-        ends = [rig.cloud.programs[other, MEMBER].returncode for other in GUESTS.keys() - {host}]
-        self._proof = ends == [-signal.SIGKILL] * 2, f"waitpid: two of three members exited with statuses {ends}"
+        ends = await asyncio.gather(*(rig.cloud.stop_role(other, "store") for other in GUESTS.keys() - {host}))
+        landed = ends == [describe_ending(-signal.SIGKILL)] * 2
+        self._proof = landed, f"waitpid: of three members, one {ends[0]} and one {ends[1]}"
 
     async def undo(self, rig: NetworkRig, host: str) -> None:
         for other in GUESTS.keys() - {host}:
-            rig.cloud.start_member(other)
+            rig.cloud.servers[other].allow_restarts()

@@ -56,19 +56,17 @@ class MigrationRig(CloudRig):
 
     async def plasma(self, *words: str) -> None:
         """Run a `plasma` command. Raises `WaitTimeout` if it fails."""
-        said = await self.cloud.plasma(*words, "--endpoints", ",".join(self.cloud.endpoints))
-        self.record(Note, text=said)
-        if not said.endswith("exit status 0"):
-            raise WaitTimeout(said)
+        status, output = await self.cloud.run(*words)
+        transcript = f"$ plasma {' '.join(words)}\n{output.rstrip()}\nexit status {status}"
+        self.record(Note, text=transcript)
+        if status:
+            raise WaitTimeout(transcript)
 
     async def start_all(self) -> NetworkState:
         """Start the hosts and the guest, and wait until all three connections carry traffic."""
-        (images := self.cloud.disks[0].with_name("images")).mkdir(parents=True)
+        (images := self.cloud.data / names.STORAGE / "pool" / "images").mkdir(parents=True)
         shutil.copyfile(linux_image(), images / "linux.raw")
-        self.cloud.start(names.STORAGE)
         await self.start_hosts()
-        for host in GUESTS:
-            self.cloud.start_keeper(host)
         group, floating = SecurityGroup((VM,), (f"tcp/{stream.ECHO_PORT}",)), FloatingAddress(_FLOATING, VM)
         wanted = msgspec.structs.replace(TOPOLOGY, group={"echo": group}, floating={"echo": floating})
         await change(self.client, lambda _: wanted)
@@ -80,7 +78,7 @@ class MigrationRig(CloudRig):
         for flow, (machine, address) in zip(FLOWS, ends, strict=True):
             await self.workload.start(flow, self.site.inside(machine), (stream.__file__, flow, address))
         if not await self.workload.carry(FLOWS, 0, timeout=_BOOT_S):
-            console = self.cloud.console(state.members[VM].hosts[0], VM)[-500:].decode(errors="replace")
+            console = (await self.cloud.run("vm", "console", VM, "--log")).output[-500:]
             raise WaitTimeout(
                 f"only the guest connections {[*self.workload.heard_ns]} carry traffic; console output: {console}"
             )
@@ -120,7 +118,7 @@ class NetworkMigration(NetworkSuite):
             ok = await rig.workload.carry(
                 FLOWS, time.monotonic_ns() + 2 * _SECOND_NS, timeout=rig.plan.recovery_deadline_s
             )
-            where = [guest.host for guest in rig.cloud.guests()]
+            where = [each for each in hosts for _ in rig.cloud.running(each, f"guest={VM}")]
             rig.record(FaultProof, fault=names.MIGRATE, landed=where == [host], evidence=f"/proc: QEMU runs on {where}")
             rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
             rig.record(WindowClosed)

@@ -17,11 +17,12 @@ from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.targets.prismnet.deployment import Cloud, settled
+from plasmacloud.lab.targets.prismnet.deployment import NetworkCloud, settled
 from plasmacloud.lab.targets.prismnet.flows import Flows
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, OUTSIDE_ADDRESS
 from plasmacloud.lab.targets.prismnet.observations import EXPECTATIONS, Expectation
 from plasmacloud.lab.targets.prismnet.probe import PORTS
+from plasmacloud.sandbox.cloud.local_cloud import CloudError
 from plasmacloud.verify.events import NodeStarted, UnexpectedExit
 from plasmacloud.verify.files import encode_lines
 
@@ -43,9 +44,9 @@ class CloudRig(BaseRig):
 
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> None:
         super().__init__(plan, recorder)
-        self.cloud = Cloud(self.more, data, recorder.directory / LOGS)
+        self.cloud = NetworkCloud(self.more, data, recorder.directory / LOGS, untimed=plan.untimed)
         self.site = self.cloud.site
-        self.client = Client(self.cloud.endpoints)
+        self.client = Client(self.cloud.endpoints, tls=self.cloud.tls)
         self.workload: Flows = Flows(recorder)
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -53,8 +54,11 @@ class CloudRig(BaseRig):
         """Start the store and OVN on all hosts, and wait until OVN is healthy."""
         self._tasks.append(asyncio.create_task(self.watch_stalls()))
         self.doing("starting the store and OVN")
+        try:
+            await self.cloud.start()
+        except CloudError as error:
+            raise WaitTimeout(str(error)) from error
         for host in GUESTS:
-            self.cloud.start(host)
             self.record(NodeStarted, node=host, pid=self.site.pid(host), incarnation=1)
         await settled(self.client)
 
@@ -70,8 +74,8 @@ class CloudRig(BaseRig):
 
     def record_ends(self) -> None:
         """Record processes that exited unexpectedly. Call this between trials."""
-        for name, process in self.cloud.ended():
-            self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode or 0)
+        for each in self.cloud.exits.unexpected():
+            self.record(UnexpectedExit, node=each.node, pid=each.pid, status=each.status)
 
     async def stop(self) -> None:
         """Stop all probes and processes, whatever state they are in."""
@@ -101,7 +105,7 @@ class NetworkRig(CloudRig):
         """Allow traffic between guests on ``port``, making the change at the store member on host ``through``."""
         group = SecurityGroup(tuple(GUESTS.values()), (f"udp/{PORTS[0]} from guests", f"udp/{port} from guests"))
         deadline_s = time.monotonic() + self.plan.recovery_deadline_s
-        async with Client([f"127.0.0.1:{self.cloud.ports[through]}"]) as client:
+        async with Client([f"127.0.0.1:{self.cloud.ports[through]}"], tls=self.cloud.tls) as client:
             while time.monotonic() < deadline_s:
                 with contextlib.suppress(ClientError):
                     await change(client, lambda _: TOPOLOGY.with_one("group", "guests", group))
@@ -112,6 +116,8 @@ class NetworkRig(CloudRig):
     async def whole(self, quiet_s: float = 1.0) -> NetworkState:
         """Wait until the networks are healthy and every flow still works ``quiet_s`` later. Raises `WaitTimeout`."""
         await settled(self.client)
-        if not await self.workload.carry([*STEADY], time.monotonic_ns() + int(quiet_s * 1e9), timeout=30.0):
+        if not await self.workload.carry(
+            [*STEADY], time.monotonic_ns() + int(quiet_s * 1e9), timeout=self.plan.recovery_deadline_s
+        ):
             raise WaitTimeout("some flows carry no traffic, although no host reports a problem")
         return await settled(self.client, lambda state: ROUTER in gateways(state))
