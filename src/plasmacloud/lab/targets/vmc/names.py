@@ -8,11 +8,6 @@ CLIENT = "client"
 POOL = "default"
 IMAGE = "ticker"
 
-STORE_PORT = 2379
-PEER_PORT = 2380
-STORE_TLS_PORT = 2389
-CONSOLE_PORT = 7390
-DISKS_PORT = 10809
 
 POWER_OFF = "power-off"
 POWER_OFF_ALL = "power-off-all"
