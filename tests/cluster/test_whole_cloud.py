@@ -40,7 +40,7 @@ def test_the_platform_keeps_its_metrics_and_backups_in_its_own_services(tmp_path
         plasma.ok("vm", "stop", "t1", "--force")
         assert "copied into itself" in plasma("backup", "run", *place, "--buckets", "*").stderr
         plasma.ok("backup", "fetch", *place, "--of", "metrics/default", "--to", tmp_path / "samples")
-        plasma.ok("flaredb", "tenant", "create", "back", "--copies", 1)
+        plasma.ok("flaredb", "tenant", "create", "back")
         plasma.ok("flaredb", "import", tmp_path / "samples", "--tenant", "back")
         assert 'instance="h2"' in plasma.ok("flaredb", "query", "up[1h]", "--tenant", "back")
 
