@@ -151,7 +151,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
         "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
         "include": Lazy("plasmacloud.cli.backup.coverage:include", "Undo an exclusion."),
-        "verify": Lazy("plasmacloud.cli.backup.restore:verify", "Read back a whole backup, and optionally boot it."),
+        "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Restore a backup into a new store."),
         "restore-vm": Lazy("plasmacloud.cli.backup.restore:restore_vm", "Restore a backup as a new VM."),
         "restore-bucket": Lazy("plasmacloud.cli.backup.restore:restore_bucket", "Restore the objects of a bucket."),
@@ -287,10 +287,10 @@ def key(file: Path) -> None:
 
 
 def _verification(backup: "Backup") -> str:
+    if backup.failed:
+        return f"cannot be restored{' completely' if backup.partial else ''}: {backup.problem}"
     if backup.trial is None:
         return "not verified"
-    if backup.trial.problem:
-        return f"cannot be restored: {backup.trial.problem}"
     skipped = f"; lacks {backup.skipped} objects that need a client's key" if backup.skipped else ""
     return f"restored in {backup.trial.took_s} s{skipped}"
 

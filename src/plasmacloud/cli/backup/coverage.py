@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 def status(settings: Settings) -> int:
     """List each VM, bucket and metrics tenant with its newest verified backup.
 
-    Exit code 1 means that one of them has no recent backup and is not excluded.
+    Exit code 1 means that one of them is not excluded, and that its newest backup is missing, too old or damaged.
     """
-    from plasmacloud.operations.backup.coverage import find_uncovered, last_verified_ns
+    from plasmacloud.operations.backup.coverage import defects_of, find_uncovered, last_verified_ns
     from plasmacloud.operations.backup.inventory import read_names, read_sources
     from plasmacloud.operations.backup.records import EXCLUDED, LOST
     from plasmacloud.operations.health.snapshot_watcher import read_snapshot
@@ -31,10 +31,24 @@ def status(settings: Settings) -> int:
         sources, reports = await read_sources(client, settings.tls), (await read_snapshot(client)).backups
         states = dict.fromkeys(sources, "ok")
         states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
+        verified = {name: last_verified_ns(name, created_ns, reports) for name, created_ns in sources.items()}
+        verified[""] = max((report.proven_ns for report in reports), default=0)
+        for name in sorted({name for report in reports for name in report.defects}):
+            if name in sources or not name.startswith(("vms/", "buckets/", "metrics/")):
+                defects = defects_of(name, reports)
+                is_damaged = defects.damaged_ns > verified.setdefault(name, last_verified_ns(name, 0, reports))
+                states[name] = "damaged" if is_damaged else "failing" if defects.error else states.get(name, "ok")
         states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
         states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
         return [
-            {"source": name, "state": state, "verified_ns": last_verified_ns(name, sources.get(name, 0), reports)}
+            {
+                "source": name or "store",
+                "state": state,
+                "verified_ns": verified.get(name, last_verified_ns(name, 0, reports)),
+                "damaged": (defects := defects_of(name, reports)).damaged,
+                "skipped": defects.skipped,
+                "error": defects.error,
+            }
             for name, state in states.items()
         ]
 
@@ -47,6 +61,15 @@ def status(settings: Settings) -> int:
         ]
         rows = [[row["source"], age, row["state"]] for row, age in zip(found, ages, strict=True)]
         table(["SOURCE", "VERIFIED BACKUP", "STATE"], rows)
+        for row in found:
+            for name, problem in row["damaged"].items():
+                click.echo(f"{row['source']}: {name} cannot be restored completely: {problem}")
+            if row["state"] == "failing":
+                click.echo(f"{row['source']}: the last attempt failed: {row['error']}")
+            if row["skipped"]:
+                click.echo(
+                    f"{row['source']}: object versions left out because they need a client's key: {row['skipped']}"
+                )
     return ExitCode.OK if all(row["state"] in ("ok", "excluded") for row in found) else ExitCode.FAILED
 
 

@@ -1,4 +1,4 @@
-"""The commands that read backups: `plasma backup restore` and its variants, `fetch` and `verify`."""
+"""The commands that read backups: `plasma backup restore` and its variants, and `fetch`."""
 
 import asyncio
 import shutil
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import ConfigError, ExitCode, StorageError
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, METRICS_TOKEN, OF, Progress, boot_options
+from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY, METRICS_TOKEN, OF, Progress
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
@@ -233,55 +233,3 @@ def fetch(place: str, name: str | None, of: str, item: str, target: Path, **file
 
     asyncio.run(work())
     errors.say(f"wrote {chosen.name} to {target}")
-
-
-@click.command(epilog=examples("plasma backup verify /mnt/nas/plasma --of vms/web1 --boot"))
-@click.argument("place")
-@click.argument("name", required=False, metavar="[BACKUP]")
-@OF
-@click.option("--boot", is_flag=True, help="Boot the backup as a temporary VM that has no NIC.")
-@boot_options
-@KEY
-@CREDENTIALS
-@cluster_command
-def verify(
-    settings: Settings,
-    place: str,
-    name: str | None,
-    of: str,
-    *,
-    boot: bool,
-    boot_expect: str,
-    boot_timeout_s: float,
-    **files: Path | None,
-) -> None:
-    """Read back all data of BACKUP, or of the newest backup, and record the result.
-
-    Exit code 7 means that it cannot be restored.
-    """
-    import msgspec
-
-    from plasmacloud.operations.backup.creation import verify_backup
-    from plasmacloud.operations.backup.destinations import open_destination
-    from plasmacloud.operations.backup.reading import confirm_key
-    from plasmacloud.operations.backup.selection import Selection
-
-    of = of.strip("/")
-    newest = asyncio.run(open_destination(place, files["s3_credentials"]).below(of).backups())[:1]
-    where, chosen, key = find_backup(place, of, name or next((each.name for each in newest), None), **files)
-    if boot and not (of.startswith("vms/") and chosen.layout):
-        raise ConfigError("only an incremental VM backup can be booted", hint="select one with --of vms/NAME")
-    booted = ("*",) if boot else ()
-    source = Selection(
-        named=(), tls=settings.tls, boot=booted, boot_expect=boot_expect, boot_timeout_s=boot_timeout_s
-    ).source(of)
-
-    async def work(client: "Client") -> "Backup":
-        await confirm_key(where, chosen, key)
-        return await verify_backup(where, source, msgspec.structs.replace(chosen, read_all_ns=0), key, client)
-
-    trial = settings.run(work).trial
-    assert trial is not None
-    if trial.problem:
-        raise StorageError(f"{chosen.name} cannot be restored: {trial.problem}")
-    click.echo(f"{chosen.name}: {'booted' if boot else 'verified'} in {trial.took_s} s")

@@ -20,15 +20,13 @@ from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import BackupDestination, open_destination
 from plasmacloud.operations.backup.encryption import read_key
 from plasmacloud.operations.backup.inventory import read_names
-from plasmacloud.operations.backup.records import LOST, Backup
+from plasmacloud.operations.backup.records import BY_USER, LOST, Backup
 from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, restore_images_of
 from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.service.vm_devices import find_vm
 from plasmacloud.vmc.service.vms import check_name
 
-_KEEP_ALL: Final = 1 << 30
-"""Only the schedule prunes, so that the permission to take a backup is not a permission to delete older ones."""
 _FIRST_START_S: Final = 120.0
 _REFUSALS: Final = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 
@@ -114,7 +112,7 @@ class BackupRoutes(Controller):
         await top.prepare(client, machine)
         place = top.below(source.below)
         return _answer(
-            name, await take_backup(client, place, source, machine=machine, key=key, trial=True, keep=_KEEP_ALL)
+            name, await take_backup(client, place, source, machine=machine, key=key, trial=True, keep=0, series=BY_USER)
         )
 
     @post(
@@ -165,5 +163,5 @@ def _answer(vm: str, backup: Backup) -> VmBackup:
         size_bytes=backup.size_bytes,
         encrypted=backup.sealed,
         verified=backup.proven,
-        problem=backup.trial.problem or None if backup.trial else None,
+        problem=backup.problem or None,
     )

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from plasmacloud.flaredb.records import USAGE_TENANT
-from plasmacloud.operations.backup.records import EXCLUDED, LOST, Report
+from plasmacloud.operations.backup.records import EXCLUDED, LOST, Defects, Report
 from plasmacloud.vmc.model.inventory import Inventory
 
 DAY_S: Final = 86400
@@ -62,6 +62,17 @@ def last_verified_ns(source: str, created_ns: int, reports: Iterable[Report]) ->
     """Return when the newest verified backup was taken, or 0. One of an earlier source of this name does not count."""
     newest_ns = max((report.others.get(source, 0) for report in reports), default=0)
     return newest_ns if newest_ns >= created_ns else 0
+
+
+def defects_of(source: str, reports: Iterable[Report]) -> Defects:
+    """Return the defects of a source's backups at all destinations."""
+    reported = [report.defects[source] for report in reports if source in report.defects]
+    return Defects(
+        damaged={name: problem for each in reported for name, problem in each.damaged.items()},
+        damaged_ns=max((each.damaged_ns for each in reported), default=0),
+        skipped=max((each.skipped for each in reported), default=0),
+        error=next((each.error for each in reported if each.error), ""),
+    )
 
 
 def find_uncovered(

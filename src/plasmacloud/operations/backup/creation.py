@@ -11,25 +11,24 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
-import msgspec
-
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.chunks import references
+from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
 from plasmacloud.operations.backup.chunks.manifest import LAYOUT, Manifest, encode_manifest
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import seal
 from plasmacloud.operations.backup.folder import private
-from plasmacloud.operations.backup.reading import fetched, open_chunks
-from plasmacloud.operations.backup.records import Backup, Trial
-from plasmacloud.operations.backup.retention import Retention, find_expired
+from plasmacloud.operations.backup.integrity import verify_backup
+from plasmacloud.operations.backup.reading import open_chunks
+from plasmacloud.operations.backup.records import BY_COMMAND, Backup
+from plasmacloud.operations.backup.retention import Retention, find_prunable
 from plasmacloud.operations.backup.sources import BackupSource, ChunkedSource, Source
 
 _READ_BYTES: Final = 1 << 20
-_READ_ALL_EVERY_NS: Final = 7 * 86400 * 10**9
 
 log = get_logger("backup")
 
@@ -43,6 +42,7 @@ async def take_backup(
     key: bytes | None,
     trial: bool,
     keep: int | Retention,
+    series: str = BY_COMMAND,
     progress: Callable[[int], None] = lambda _: None,
 ) -> Backup:
     """Take a backup, then prune old ones. Raises `PlasmaError`.
@@ -59,7 +59,13 @@ async def take_backup(
             assert isinstance(subject, BackupSource)
             facts = await _save_file(client, subject, draft, key)
         backup = Backup(
-            name=name, taken_ns=taken_ns, machine=machine, release=__version__, sealed=key is not None, **facts
+            name=name,
+            taken_ns=taken_ns,
+            machine=machine,
+            release=__version__,
+            sealed=key is not None,
+            series=series,
+            **facts,
         )
         await place.finish(backup, draft)
         if backup.layout:
@@ -67,36 +73,8 @@ async def take_backup(
                 await references.end(blobs, name)
         if trial:
             backup = await verify_backup(place, subject, backup, key, client)
-        await _prune(place, keep)
+        await _prune(place, series, keep)
     return backup
-
-
-async def verify_backup(
-    place: BackupDestination, subject: Source, backup: Backup, key: bytes | None, client: Client | None = None
-) -> Backup:
-    """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`.
-
-    Chunks that an incremental backup shares with earlier ones are read again only once a week.
-    """
-    began_s, problem, read_all_ns = time.monotonic(), "", 0
-    try:
-        if backup.layout:
-            assert isinstance(subject, ChunkedSource)
-            recent = 0 <= time.time_ns() - backup.read_all_ns < _READ_ALL_EVERY_NS
-            async with open_chunks(place, backup, key, subject.below) as reader:
-                await reader.verify(backup.name if recent else "")
-                read_all_ns = backup.read_all_ns if recent else time.time_ns()
-                if client is not None:
-                    await subject.try_use(client, reader)
-        else:
-            assert isinstance(subject, BackupSource)
-            async with fetched(place, backup, key) as file:
-                await subject.try_restore(backup, file)
-    except (PlasmaError, OSError) as error:
-        problem = str(error) or repr(error)
-    trial = Trial(at_ns=time.time_ns(), took_s=round(time.monotonic() - began_s, 1), problem=problem)
-    await place.describe(proven := msgspec.structs.replace(backup, trial=trial, read_all_ns=read_all_ns))
-    return proven
 
 
 async def _save_file(client: Client, subject: BackupSource, draft: Path, key: bytes | None) -> dict[str, Any]:
@@ -127,7 +105,7 @@ async def _save_chunks(
     async with place.blobs() as blobs:
         await references.remove_unfinished(blobs, committed)
         await references.begin(blobs, name)
-        writer, facts = ChunkWriter(blobs, name, key, base, progress=progress), None
+        writer, facts = ChunkWriter(blobs, name, key, base, damaged=await read_damage(blobs), progress=progress), None
         try:
             if (manifest := await subject.save_chunks(client, writer)) is not None:
                 await references.record(blobs, name, manifest)
@@ -139,6 +117,7 @@ async def _save_chunks(
                     "keys": len(manifest.files),
                     "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
                     "skipped": manifest.skipped,
+                    "incomplete": manifest.incomplete,
                     "read_bytes": writer.read_bytes,
                     "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
                 }
@@ -151,8 +130,10 @@ async def _save_chunks(
 
 
 async def _base(place: BackupDestination, last: Backup, key: bytes | None, source: str) -> Manifest | None:
-    """Return the manifest to build on, unless the last backup has damaged data, another format or another key."""
-    if last.layout != LAYOUT or last.sealed != (key is not None) or (last.failed and not last.read_all_ns):
+    """Return the manifest to build on, unless the last backup is unreadable or has another format or key."""
+    if last.layout != LAYOUT or last.sealed != (key is not None):
+        return None
+    if last.failed and not last.partial and not last.read_all_ns:  # Earlier releases did not record which chunk is bad.
         return None
     try:
         async with open_chunks(place, last, key, source) as reader:
@@ -162,9 +143,9 @@ async def _base(place: BackupDestination, last: Backup, key: bytes | None, sourc
         return None
 
 
-async def _prune(place: BackupDestination, keep: int | Retention) -> None:
+async def _prune(place: BackupDestination, series: str, keep: int | Retention) -> None:
     found = await place.backups()
-    expired = find_expired(found, keep, time.time_ns())
+    expired = find_prunable(found, series, keep, time.time_ns())
     chunked = [each.name for each in expired if each.layout]
     async with place.blobs() as blobs:
         others = [each.name for each in found if each.layout]
@@ -173,6 +154,7 @@ async def _prune(place: BackupDestination, keep: int | Retention) -> None:
             await place.remove(old)
             log.info("removed old backup", backup=old.name)
         await references.release(blobs, chunked, unused)
+        await record_damage(blobs, cleared=unused)
 
 
 def _copy(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:

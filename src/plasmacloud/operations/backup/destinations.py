@@ -14,8 +14,9 @@ from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LockHeld
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path, find_account, is_s3, parse_path
-from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.operations.backup.chunks.blobs import Blobs, BucketBlobs, FolderBlobs
+from plasmacloud.operations.backup.chunks.damage import with_damage
 from plasmacloud.operations.backup.folder import Busy, Folder, decode_backup
 from plasmacloud.operations.backup.mounts import claim_folder
 from plasmacloud.operations.backup.records import NAME, Backup, name_at
@@ -29,8 +30,8 @@ class BackupDestination(Protocol):
     def below(self, name: str) -> "BackupDestination":
         """Return the sub-location for one backup source. The store's backups are at the top level."""
 
-    async def backups(self) -> list[Backup]:
-        """List the backups, newest first."""
+    async def backups(self, *, strict: bool = False) -> list[Backup]:
+        """List the backups, newest first. Corrupt metadata is skipped, or with ``strict`` is an error."""
 
     async def prepare(self, client: Client, machine: str) -> None:
         """Check that this top-level destination is the one that the machine used before, or set up a new one."""
@@ -53,7 +54,7 @@ class BackupDestination(Protocol):
         """Delete a backup, metadata first."""
 
     def opened(self, backup: Backup) -> contextlib.AbstractAsyncContextManager[Path]:
-        """Yield a backup's data as a local file."""
+        """Yield a backup's data as a local file, which does not exist if the data is missing."""
 
 
 def open_destination(text: str, credentials: Path | None = None) -> BackupDestination:
@@ -77,8 +78,9 @@ class FolderDestination:
     def below(self, name: str) -> BackupDestination:
         return FolderDestination(self._folder.path / name)
 
-    async def backups(self) -> list[Backup]:
-        return await asyncio.to_thread(self._folder.backups)
+    async def backups(self, *, strict: bool = False) -> list[Backup]:
+        backups = await asyncio.to_thread(self._folder.backups, strict=strict)
+        return await with_damage(FolderBlobs(self._folder.path), backups)
 
     async def prepare(self, client: Client, machine: str) -> None:
         await claim_folder(client, machine, self._folder.path)
@@ -119,13 +121,14 @@ class BucketDestination:
     def below(self, name: str) -> BackupDestination:
         return BucketDestination(self._account, self._path.below(name))
 
-    async def backups(self) -> list[Backup]:
-        async with S3Client(self._account) as s3:
-            names = [
-                name for name in await s3.names(self._path) if name.endswith(".json") and NAME.fullmatch(name[:-5])
-            ]
-            found = [decode_backup(await s3.ask("GET", self._path.below(name)), f"{self}/{name}") for name in names]
-        return sorted(found, key=lambda each: each.taken_ns, reverse=True)
+    async def backups(self, *, strict: bool = False) -> list[Backup]:
+        backups = []
+        async with self.blobs() as blobs:
+            for name in await blobs.names(""):
+                is_metadata = name.endswith(".json") and NAME.fullmatch(name[:-5])
+                if is_metadata and (data := await blobs.read(name)) is not None:
+                    backups.append(decode_backup(data, f"{self}/{name}", strict=strict))
+            return await with_damage(blobs, sorted(filter(None, backups), key=lambda each: each.taken_ns, reverse=True))
 
     async def prepare(self, client: Client, machine: str) -> None:
         """Do nothing: a bucket is never created, so a missing one is an error already."""
@@ -169,5 +172,18 @@ class BucketDestination:
         with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
             file = Path(scratch) / f"{backup.name}.backup"
             async with S3Client(self._account) as s3:
-                await s3.download_file(self._path.below(file.name), file)
+                try:
+                    await s3.download_file(self._path.below(file.name), file)
+                except S3Failed as error:
+                    if error.code != "NoSuchKey":
+                        raise
             yield file
+
+
+async def stored_sources(top: BackupDestination) -> list[str]:
+    """Return the names of the sources that may have backups at a destination, beginning with the store."""
+    sources = ["", "election"]
+    async with top.blobs() as blobs:
+        for kind in ("machines", "vms", "buckets", "metrics", "images"):
+            sources += [f"{kind}/{name}" for name in await blobs.names(kind, folders=True)]
+    return sources

@@ -20,10 +20,13 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.logging import get_logger
 from plasmacloud.operations.backup.records import FORMAT, NAME, Backup, name_at
 
 _DATA: Final = ".backup"
 _DRAFT: Final = ".unfinished"
+
+log = get_logger("backup")
 
 
 class Busy(ConfigError):
@@ -36,11 +39,11 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
 
-    def backups(self) -> list[Backup]:
-        """List the backups, newest first."""
+    def backups(self, *, strict: bool = True) -> list[Backup]:
+        """List the backups, newest first. See `decode_backup` for ``strict``."""
         try:
             files = [file for file in self.path.glob("*.json") if NAME.fullmatch(file.stem)]
-            found = [_decode(file) for file in files]
+            found = [_decode(file, strict=strict) for file in files]
         except OSError as error:
             raise ConfigError(f"cannot read the folder {self.path}: {error.strerror}") from error
         return sorted((backup for backup in found if backup is not None), key=lambda each: each.taken_ns, reverse=True)
@@ -117,11 +120,17 @@ def private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def decode_backup(data: bytes, file: str) -> Backup:
-    """Decode backup metadata that was read from ``file``. Raises `ConfigError`."""
+def decode_backup(data: bytes, file: str, *, strict: bool) -> Backup | None:
+    """Decode backup metadata that was read from ``file``. Raises `ConfigError`.
+
+    Unless ``strict`` is set, a corrupt file gives None, so that it does not block the other backups.
+    """
     try:
         backup = msgspec.json.decode(data, type=Backup)
     except msgspec.MsgspecError as error:
+        if not strict:
+            log.warning("ignoring a backup whose metadata is corrupt", file=file, reason=str(error))
+            return None
         hint = "delete this file if you do not need the backup that it describes"
         raise ConfigError(f"{file} cannot be read: {error}", hint=hint) from error
     if backup.format > FORMAT or backup.name != Path(file).stem:
@@ -129,9 +138,9 @@ def decode_backup(data: bytes, file: str) -> Backup:
     return backup
 
 
-def _decode(file: Path) -> Backup | None:
+def _decode(file: Path, *, strict: bool) -> Backup | None:
     """Read a metadata file. Return None if it was deleted concurrently."""
     try:
-        return decode_backup(file.read_bytes(), str(file))
+        return decode_backup(file.read_bytes(), str(file), strict=strict)
     except FileNotFoundError:
         return None

@@ -5,20 +5,28 @@ import hashlib
 import io
 import shutil
 import tempfile
+import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from plasmacloud.base.errors import StorageError
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.operations.backup.chunks.damage import record_damage
 from plasmacloud.operations.backup.chunks.manifest import LAYOUT, decode_manifest
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import SealBroken, unseal
 from plasmacloud.operations.backup.folder import private
-from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.records import Backup, Trial
 
 _READ_BYTES: Final = 1 << 20
+
+
+class BackupDamaged(StorageError):
+    """A backup's data file or manifest is missing or corrupt."""
 
 
 @asynccontextmanager
@@ -27,9 +35,8 @@ async def fetched(place: BackupDestination, backup: Backup, key: bytes | None) -
     check_key(backup, key)
     with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
         target = Path(scratch) / "snapshot"
-        async with place.opened(backup) as source:
-            with await asyncio.to_thread(lambda: open(target, "xb", opener=private)) as output:
-                await asyncio.to_thread(_decode, source, backup, key, output)
+        with await asyncio.to_thread(lambda: open(target, "xb", opener=private)) as output:
+            await _read_file(place, backup, key, output)
         yield target
 
 
@@ -37,17 +44,42 @@ async def fetched(place: BackupDestination, backup: Backup, key: bytes | None) -
 async def open_chunks(
     place: BackupDestination, backup: Backup, key: bytes | None, source: str
 ) -> AsyncIterator[ChunkReader]:
-    """Open an incremental backup of ``source``, such as ``vms/web1``. Raises `PlasmaError`."""
+    """Open an incremental backup of ``source``, such as ``vms/web1``, and record any damage. Raises `PlasmaError`."""
     check_key(backup, key)
     if backup.layout != LAYOUT:
         raise StorageError(f"{backup.name} was written by a newer release of plasmacloud")
-    async with place.opened(backup) as file:
-        await asyncio.to_thread(_decode, file, backup, key, plain := io.BytesIO())
+    await _read_file(place, backup, key, plain := io.BytesIO())
     manifest = await asyncio.to_thread(decode_manifest, plain.getvalue())
     if manifest.source != source:
         raise StorageError(f"{backup.name} is a backup of {manifest.source}, not of {source}")
     async with place.blobs() as blobs:
-        yield ChunkReader(blobs, manifest, key)
+        reader = ChunkReader(blobs, manifest, key)
+        try:
+            yield reader
+        finally:
+            if reader.damaged:
+                with suppress(PlasmaError):  # A restore needs no write access.
+                    await record_damage(blobs, damaged=reader.damaged.keys())
+
+
+async def update_metadata(place: BackupDestination, backup: Backup) -> bool:
+    """Replace a backup's metadata. Return False, and write nothing, if it has been pruned in the meantime."""
+    async with place.blobs() as blobs:
+        exists = await blobs.read(f"{backup.name}.json") is not None
+    if exists:
+        await place.describe(backup)
+    return exists
+
+
+async def _read_file(place: BackupDestination, backup: Backup, key: bytes | None, output: BinaryIO) -> None:
+    try:
+        async with place.opened(backup) as source:
+            await asyncio.to_thread(_decode, source, backup, key, output)
+    except BackupDamaged as error:
+        trial = Trial(at_ns=time.time_ns(), took_s=0.0, problem=str(error))
+        with suppress(PlasmaError):
+            await update_metadata(place, msgspec.structs.replace(backup, trial=trial, read_all_ns=0))
+        raise
 
 
 def check_key(backup: Backup, key: bytes | None) -> None:
@@ -80,7 +112,7 @@ def _decode(source: Path, backup: Backup, key: bytes | None, output: BinaryIO) -
     try:
         with source.open("rb") as data:
             if hashlib.file_digest(data, "sha256").hexdigest() != backup.sha256:
-                raise StorageError(
+                raise BackupDamaged(
                     f"{source.name} is corrupt: checksum mismatch", hint="choose another from `plasma backup list`"
                 )
             data.seek(0)
@@ -89,5 +121,7 @@ def _decode(source: Path, backup: Backup, key: bytes | None, output: BinaryIO) -
             else:
                 shutil.copyfileobj(data, output, _READ_BYTES)
             output.flush()
+    except FileNotFoundError:
+        raise BackupDamaged(f"{source.name} is missing", hint="choose another from `plasma backup list`") from None
     except OSError as error:
         raise StorageError(f"cannot copy {source}: {error.strerror}") from error

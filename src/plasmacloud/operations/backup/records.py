@@ -20,6 +20,10 @@ FOLDERS: Final = "/plasmacloud/backup/v1/folders/"
 """The key prefix of the remembered identities of backup folders."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
 CHUNK_NAME: Final = re.compile(NAME.pattern + r"/\d+")
+BY_SCHEDULE: Final = "schedule"
+BY_COMMAND: Final = "command"
+BY_USER: Final = "user"
+"""The values of `Backup.series` for `plasma backup serve`, `plasma backup run` and the API."""
 
 
 def name_at(kind: str, second: int) -> str:
@@ -64,16 +68,49 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """The number of objects that were left out because they are encrypted with a client's key."""
     read_all_ns: int = 0
     """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad."""
+    series: str = ""
+    """What took the backup. Retention counts each series separately. Releases up to 0.3.0 left this empty."""
+    incomplete: str = ""
+    """Says what the source failed to deliver, if anything."""
+    damaged_chunks: int = 0
+    """How many of its chunks are known to be missing or corrupt. A listing derives this from `chunks.damage`."""
+
+    @property
+    def problem(self) -> str:
+        """Why the backup cannot be restored completely, or an empty string."""
+        if self.trial is not None and self.trial.problem:
+            return self.trial.problem
+        if self.damaged_chunks:
+            return f"{self.damaged_chunks} of its chunks {'is' if self.damaged_chunks == 1 else 'are'} damaged"
+        return self.incomplete
 
     @property
     def failed(self) -> bool:
-        """Whether its test restore failed."""
-        return self.trial is not None and bool(self.trial.problem)
+        """Whether it is known that the backup cannot be restored completely."""
+        return bool(self.problem)
+
+    @property
+    def partial(self) -> bool:
+        """Whether some of its data is lost, but the rest has passed a test restore."""
+        return self.failed and self.trial is not None and not self.trial.problem
 
     @property
     def proven(self) -> bool:
-        """Whether the backup was verified by a successful test restore."""
-        return self.trial is not None and not self.trial.problem
+        """Whether the backup has passed a test restore, and no damage has been found since."""
+        return self.trial is not None and not self.problem
+
+
+class Defects(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a source's backups lack.
+
+    ``damaged`` has the problem of each backup that cannot be restored, and ``damaged_ns`` is the time of the newest of
+    them. ``skipped`` is `Backup.skipped` of the newest backup. ``error`` says why the last attempt to back up failed.
+    """
+
+    damaged: dict[str, str] = {}
+    damaged_ns: int = 0
+    skipped: int = 0
+    error: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,6 +127,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The creation time of each bucket that it saw, for status, which does not watch the object store's records."""
     automatic: bool = False
     """Whether its schedule includes new VMs, buckets and tenants by itself."""
+    defects: dict[str, Defects] = {}
+    """By source, for those that have any. The name of the store is empty."""
     problem: str = ""
 
 

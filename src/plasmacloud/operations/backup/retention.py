@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, BY_USER, Backup
 
 _KEPT_FAILURES: Final = 2
 _CLOCK_NS: Final = 60 * 10**9
@@ -21,24 +21,44 @@ class Retention(msgspec.Struct, frozen=True, kw_only=True):
     monthly: int = 0
 
 
+def find_prunable(backups: Sequence[Backup], series: str, keep: int | Retention, now_ns: int) -> list[Backup]:
+    """Return the backups that a run of ``series`` deletes.
+
+    Each series is counted separately, so manual backups never displace scheduled ones. A source's regular series is
+    the schedule's, or without a schedule that of `plasma backup run`. It continues the backups of earlier releases,
+    and its runs also prune the manual series. A user's request prunes nothing.
+    """
+    regular = BY_SCHEDULE if any(each.series == BY_SCHEDULE for each in backups) else BY_COMMAND
+    pruned = {regular, BY_COMMAND, BY_USER} if series == regular else {series} - {BY_USER}
+    groups = ([each for each in backups if (each.series or regular) == name] for name in sorted(pruned))
+    return [each for group in groups for each in find_expired(group, keep, now_ns)]
+
+
 def find_expired(backups: Sequence[Backup], keep: int | Retention, now_ns: int | None = None) -> list[Backup]:
     """Return the backups to delete, newest first.
 
     The rules count only periods that have a backup, so neither an outage nor a wrong clock expires everything. Backups
     that failed their test restore do not displace others. The newest verified backup is always kept, and so are backups
-    dated after ``now_ns``, and those of an earlier VM, bucket or cluster with the same name.
+    dated after ``now_ns``, and those of an earlier VM, bucket or cluster with the same name. A partly damaged
+    backup stays as long as an intact one would, because it may have the only copy of its other data.
     """
     rules = Retention(last=keep) if isinstance(keep, int) else keep
     dated = [each for each in backups if now_ns is None or each.taken_ns <= now_ns + _CLOCK_NS]
     dated.sort(key=lambda each: each.taken_ns, reverse=True)
     own = [each for each in dated if each.identity in ("", dated[0].identity)]
-    usable = [each for each in own if not each.failed]
-    kept = [*usable[: max(rules.last, 1)], *[each for each in own if each.proven][:1]]
+    kept = [each for each in own if each.proven][:1]
     kept += [each for each in own[: max(rules.last, 1)] if each.failed][:_KEPT_FAILURES]
-    for count, period in ((rules.daily, "%F"), (rules.weekly, "%G-%V"), (rules.monthly, "%Y-%m")):
-        newest: dict[str, Backup] = {}
-        for each in usable:
-            newest.setdefault(datetime.fromtimestamp(each.taken_ns // 10**9, UTC).strftime(period), each)
-        kept += list(newest.values())[:count]
+    kept += _select([each for each in own if not each.failed], rules)
+    kept += _select([each for each in own if not each.failed or each.partial], rules)
     names = {each.name for each in kept}
     return [each for each in own if each.name not in names]
+
+
+def _select(newest_first: list[Backup], rules: Retention) -> list[Backup]:
+    kept = newest_first[: max(rules.last, 1)]
+    for count, period in ((rules.daily, "%F"), (rules.weekly, "%G-%V"), (rules.monthly, "%Y-%m")):
+        newest: dict[str, Backup] = {}
+        for each in newest_first:
+            newest.setdefault(datetime.fromtimestamp(each.taken_ns // 10**9, UTC).strftime(period), each)
+        kept += list(newest.values())[:count]
+    return kept

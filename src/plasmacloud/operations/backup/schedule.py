@@ -1,8 +1,9 @@
 """Periodic backups, and their reports to the store, from which status and doctor read the backups' age."""
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -13,9 +14,13 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import BackupDestination
+from plasmacloud.operations.backup.encryption import SealBroken
 from plasmacloud.operations.backup.folder import Busy
+from plasmacloud.operations.backup.integrity import due_for_scrub, scrub_backup
 from plasmacloud.operations.backup.inventory import bucket_times
-from plasmacloud.operations.backup.records import REPORTS, Backup, Report, read_report
+from plasmacloud.operations.backup.reading import confirm_key
+from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
+from plasmacloud.operations.backup.reports import refresh_reports, with_listings
 from plasmacloud.operations.backup.retention import Retention
 from plasmacloud.operations.backup.sources import Source, StoreSource
 
@@ -30,11 +35,39 @@ log = get_logger("backup")
 def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
     """Return the seconds until the next backup is due, counting the backups of all machines that share the folder.
 
-    Backups dated in the future are ignored: they only show that a clock was set back.
+    Backups dated in the future are ignored: they only show that a clock was set back. If the newest backup has
+    damaged chunks, the next one is due at once, because it repairs them.
     """
+    if backups and max(backups, key=lambda each: each.taken_ns).damaged_chunks:
+        return 0.0
     taken = [backup.taken_ns / 1e9 for backup in backups]
     last_s = max((at_s for at_s in taken if at_s <= now_s + _CLOCK_S), default=None)
     return 0.0 if last_s is None else max(0.0, last_s + every_s - now_s)
+
+
+class _Run:
+    """The results of one pass over the sources. ``errors`` is as for `with_listings`."""
+
+    def __init__(self, *, ignores_busy: bool) -> None:
+        self.listings: dict[str, list[Backup]] = {}
+        self.taken: set[str] = set()
+        self.errors: dict[str, str] = {}
+        self.problems: list[PlasmaError] = []
+        self._ignores_busy = ignores_busy
+
+    @contextlib.contextmanager
+    def isolating(self, source: str) -> Iterator[None]:
+        """Record any failure of the block, so that it does not cost the other sources their backups."""
+        try:
+            yield
+        except Exception as cause:  # noqa: BLE001 - it is reported, and the other sources continue
+            error = cause if isinstance(cause, PlasmaError) else StorageError(f"unexpected error: {cause!r}")
+            if not isinstance(error, Busy):
+                self.errors[source] = str(error)
+            elif self._ignores_busy:
+                return
+            error.args = (f"{source}: {error}" if source else str(error),)
+            self.problems.append(error)
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +89,11 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool = False
     progress: Callable[[Source, int], None] = lambda _source, _read_bytes: None
 
+    @property
+    def series(self) -> str:
+        """The `Backup.series` of its backups."""
+        return BY_SCHEDULE if self.every_s else BY_COMMAND
+
     async def run(self, client: Client) -> None:
         """Take backups as they become due, until cancelled."""
 
@@ -74,33 +112,59 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     async def take_due(self, client: Client, tell: Callable[[Source, Backup], None]) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
         subjects: list[Source] = [StoreSource()]
-        problems: list[PlasmaError] = []
-        found: dict[str, list[Backup]] = {}
-        folder = str(self.place())
-        try:
+        run, top = _Run(ignores_busy=bool(self.every_s)), self.place()
+        with run.isolating(""):
             subjects += await self.subjects(client)
-        except PlasmaError as error:
-            problems.append(error)
         for subject in subjects:
             try:
-                top = self.place()
-                await top.prepare(client, self.machine)  # for each source, because a mount can vanish at any time
+                top = await self._open(client)  # for each source, because a mount can vanish at any time
             except PlasmaError as error:
-                problems.insert(0, error)
+                run.problems.insert(0, error)
                 break
-            try:
-                place = top.below(subject.below)
-                known = found[subject.below] = await place.backups()
-                if not self.every_s or not due_in_s(known, self.every_s, time.time()):
-                    known.insert(0, await self._take(client, top, subject))
-                    tell(subject, known[0])
-                if (trial := known[0].trial) is not None and trial.problem:
-                    raise StorageError(f"{known[0].name} failed its test restore: {trial.problem}")
-            except PlasmaError as error:
-                error.args = (f"{subject.below}: {error}" if subject.below else str(error),)
-                problems += [] if isinstance(error, Busy) and self.every_s else [error]
-        await self._report(client, folder, found, "; ".join(map(str, problems[:3])))
-        return problems
+            with run.isolating(subject.below):
+                await self._visit(client, top, subject, run, tell)
+        await self._report(client, str(top), run)
+        for source, backups in run.listings.items() if self.trial else ():
+            if source in run.taken and due_for_scrub(backups, time.time_ns()):
+                with run.isolating(source):
+                    await self._scrub(client, source, run)
+                await self._report(client, str(top), run)
+        return run.problems
+
+    async def _open(self, client: Client) -> BackupDestination:
+        top = self.place()
+        await top.prepare(client, self.machine)
+        return top
+
+    async def _list(self, top: BackupDestination, source: str, run: _Run) -> list[Backup]:
+        run.listings[source] = await top.below(source).backups()
+        return run.listings[source]
+
+    async def _visit(
+        self, client: Client, top: BackupDestination, subject: Source, run: _Run, tell: Callable[[Source, Backup], None]
+    ) -> None:
+        own = [each for each in await self._list(top, subject.below, run) if each.series in ("", self.series)]
+        if self.every_s and due_in_s(own, self.every_s, time.time()):
+            newest = own[0]
+        else:
+            tell(subject, newest := await self._take(client, top, subject))
+            run.taken.add(subject.below)
+            await self._list(top, subject.below, run)
+        if newest.failed:
+            raise StorageError(f"{newest.name} failed its test restore: {newest.problem}")
+        run.errors[subject.below] = ""
+
+    async def _scrub(self, client: Client, source: str, run: _Run) -> None:
+        top, intact = await self._open(client), set[str]()
+        readable = []
+        for backup in await self._list(top, source, run):
+            with contextlib.suppress(SealBroken):  # The key has been changed since.
+                if backup.sealed == (self.key is not None):
+                    await confirm_key(top.below(source), backup, self.key)
+                    readable.append(backup)
+        for backup in due_for_scrub(readable, time.time_ns()):
+            await scrub_backup(top.below(source), source, backup, self.key, intact)
+        await self._list(top, source, run)
 
     async def _take(self, client: Client, top: BackupDestination, subject: Source) -> Backup:
         return await take_backup(
@@ -111,6 +175,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             key=self.key,
             trial=self.trial,
             keep=await self._retention(top),
+            series=self.series,
             progress=lambda read_bytes: self.progress(subject, read_bytes),
         )
 
@@ -128,26 +193,21 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         except msgspec.MsgspecError as error:
             raise StorageError(f"{top}/{_RETENTION} is corrupt: {error}", hint="delete it") from None
 
-    async def _report(self, client: Client, folder: str, found: dict[str, list[Backup]], problem: str) -> None:
+    async def _report(self, client: Client, folder: str, run: _Run) -> None:
         """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""
-        proven = {of: max((each.taken_ns for each in known if each.proven), default=0) for of, known in found.items()}
-        last_ns = max((each.taken_ns for each in found.get("", ())), default=0)
         try:
             before = await read_report(client, self.machine)
-            if before is not None and before.folder == folder:  # keep what this run did not look at
-                proven = {"": before.proven_ns, **({} if self.every_s and not problem else before.others), **proven}
-                last_ns = last_ns or before.last_ns
-            report = Report(
-                machine=self.machine,
-                folder=folder,
-                last_ns=last_ns,
-                proven_ns=proven.pop("", 0),
-                others=proven,
+            # The earlier report has the sources that this run did not look at.
+            if before is None or before.folder != folder or (self.every_s and not run.problems):
+                before = Report(machine=self.machine, folder=folder)
+            report = msgspec.structs.replace(
+                with_listings(before, run.listings, run.errors),
                 every_s=self.every_s,
                 buckets=await bucket_times(client, self.tls),
                 automatic=self.automatic and bool(self.every_s),
-                problem=problem,
+                problem="; ".join(map(str, run.problems[:3])),
             )
             await client.put(REPORTS + self.machine, msgspec.json.encode(report))
+            await refresh_reports(client, folder, run.listings, run.errors)
         except ClientError as error:
             log.warning("cannot write the backup report to the store", reason=str(error))

@@ -3,7 +3,7 @@
 Every manifest describes its files completely, so backups share chunks but do not depend on each other.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import Annotated, Final
 
 import msgspec
@@ -40,7 +40,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     ``source`` names what was backed up, such as ``vms/web1``, so that an encrypted backup cannot pass for another one.
     ``identity`` is `Backup.identity`. ``checkpoint`` is the point from which the source tracks further changes.
-    ``settings`` is JSON whose meaning depends on the source.
+    ``settings`` is JSON whose meaning depends on the source. ``unreadable`` has the reason for each file that the
+    source should have had, but could not deliver.
     """
 
     source: str
@@ -48,6 +49,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint: str = ""
     settings: bytes = b""
     skipped: int = 0
+    unreadable: dict[str, str] = {}
     files: dict[str, StoredFile] = {}
     chunks: list[Chunk] = []
 
@@ -58,6 +60,18 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         extra_extents = sum(len(file.extents) - 1 for file in self.files.values())
         held = sum(chunk.size_bytes for chunk in self.chunks)
         return held > 2 * live + 4 * CHUNK_BYTES or extra_extents > _MOST_EXTENTS
+
+    @property
+    def incomplete(self) -> str:
+        """A summary of `unreadable` without the files' names, which an encrypted backup must not reveal."""
+        reasons = "; ".join(sorted(set(self.unreadable.values()))[:3])
+        return reasons and f"{len(self.unreadable)} of its items could not be read from the source: {reasons}"
+
+    def without_chunks(self, names: Set[str]) -> "Manifest":
+        """Return the manifest without the files that use any of these chunks."""
+        indexes = {index for index, chunk in enumerate(self.chunks) if chunk.name in names}
+        files = {name: file for name, file in self.files.items() if indexes.isdisjoint(it[2] for it in file.extents)}
+        return msgspec.structs.replace(self, files=files)
 
 
 def renumber(files: Mapping[str, StoredFile], chunks: Sequence[Chunk]) -> tuple[dict[str, StoredFile], list[Chunk]]:

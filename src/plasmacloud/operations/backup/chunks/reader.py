@@ -2,9 +2,11 @@
 
 import asyncio
 import bisect
+import contextlib
+import errno
 import hashlib
 import io
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Set
 from typing import Final
 
 import zstandard
@@ -17,14 +19,24 @@ from plasmacloud.operations.backup.encryption import SealBroken, unseal
 _WINDOW_BYTES: Final = 64 << 20
 """How much of a file is assembled at a time. Each chunk is fetched at most once per window."""
 _CACHED: Final = 16
+_MEDIA_ERRORS: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
+
+
+class ChunkDamaged(StorageError):
+    """A chunk is missing or corrupt."""
 
 
 class ChunkReader:
-    """An opened incremental backup. Methods raise `PlasmaError`."""
+    """An opened incremental backup. Methods raise `PlasmaError`.
+
+    ``intact`` names the chunks that were read successfully, and ``damaged`` has the problem of each of the others.
+    """
 
     def __init__(self, blobs: Blobs, manifest: Manifest, key: bytes | None) -> None:
         self.manifest = manifest
         self._blobs, self._key = blobs, key
+        self.intact: set[str] = set()
+        self.damaged: dict[str, str] = {}
         self._cache: dict[str, bytes] = {}
 
     async def read(self, name: str) -> AsyncIterator[bytes]:
@@ -42,26 +54,39 @@ class ChunkReader:
             for at in range(0, len(window), CHUNK_BYTES):
                 yield bytes(window[at : at + CHUNK_BYTES])
 
-    async def verify(self, only_of: str = "") -> None:
-        """Read back and check every chunk. With ``only_of``, chunks of other backups only have to exist."""
+    async def verify(self, trusted: Set[str] = frozenset()) -> None:
+        """Read back every chunk, and note all that are `damaged`. The ``trusted`` chunks only have to exist."""
         present: dict[str, set[str]] = {}
         for chunk in dict.fromkeys(self.manifest.chunks):
             backup, _, number = chunk.name.partition("/")
-            if only_of in ("", backup):
-                await self._chunk(chunk)
-                continue
-            if backup not in present:
+            if chunk.name in trusted and backup not in present:
                 present[backup] = set(await self._blobs.names(f"chunks/{backup}"))
-            if number not in present[backup]:
-                raise StorageError(f"the chunk {chunk.name} is missing")
+            if chunk.name not in trusted or number not in present[backup]:
+                with contextlib.suppress(ChunkDamaged):
+                    await self._chunk(chunk)
+
+    async def _fetch(self, chunk: Chunk) -> bytes:
+        try:
+            packed = await self._blobs.read(f"chunks/{chunk.name}")
+        except StorageError as error:
+            if getattr(error.__cause__, "errno", None) not in _MEDIA_ERRORS:
+                raise
+            packed = b""
+        if packed is None:
+            raise ChunkDamaged(f"the chunk {chunk.name} is missing")
+        return await asyncio.to_thread(_unpack, chunk, packed, self._key)
 
     async def _chunk(self, chunk: Chunk) -> bytes:
         data = self._cache.pop(chunk.name, None)
+        if data is None and chunk.name not in self.damaged:
+            try:
+                data = await self._fetch(chunk)
+            except ChunkDamaged as error:
+                self.damaged[chunk.name] = str(error)
         if data is None:
-            packed = await self._blobs.read(f"chunks/{chunk.name}")
-            if packed is None:
-                raise StorageError(f"the chunk {chunk.name} is missing")
-            data = await asyncio.to_thread(_unpack, chunk, packed, self._key)
+            self.intact.discard(chunk.name)
+            raise ChunkDamaged(self.damaged[chunk.name], hint="choose another backup from `plasma backup list`")
+        self.intact.add(chunk.name)
         self._cache[chunk.name] = data
         if len(self._cache) > _CACHED:
             del self._cache[next(iter(self._cache))]
@@ -77,5 +102,5 @@ def _unpack(chunk: Chunk, packed: bytes, key: bytes | None) -> bytes:
     except (SealBroken, zstandard.ZstdError):
         data = b""
     if hashlib.sha256(data).digest() != chunk.sha256:
-        raise StorageError(f"the chunk {chunk.name} is corrupt", hint="choose another backup from `plasma backup list`")
+        raise ChunkDamaged(f"the chunk {chunk.name} is corrupt")
     return data

@@ -63,11 +63,18 @@ async def release(blobs: Blobs, pruned: Iterable[str], unused: Iterable[str]) ->
         await blobs.delete(f"refs/{name}")
 
 
-async def _read(blobs: Blobs, name: str) -> set[str]:
+async def read_list(blobs: Blobs, name: str) -> set[str] | None:
+    """Return the chunks that a backup uses, or None if its list is missing or corrupt."""
     try:
         return msgspec.json.decode(zstandard.decompress(await blobs.read(f"refs/{name}") or b""), type=set[str])
     except (zstandard.ZstdError, msgspec.MsgspecError):
+        return None
+
+
+async def _read(blobs: Blobs, name: str) -> set[str]:
+    if (chunks := await read_list(blobs, name)) is None:
         raise StorageError(
             f"nothing was pruned, because refs/{name} is missing or corrupt",
-            hint=f"if you do not need that backup, delete {name}.json and refs/{name}",
-        ) from None
+            hint=f"run `plasma backup verify`; if you do not need that backup, delete {name}.json and refs/{name}",
+        )
+    return chunks

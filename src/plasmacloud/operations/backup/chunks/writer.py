@@ -3,7 +3,7 @@
 import asyncio
 import hashlib
 import io
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import Final
 
 import msgspec
@@ -25,6 +25,9 @@ class ChunkWriter:
 
     Extents of ``base``, the previous backup, are valid in the new one, and a chunk that it already has is not stored
     again. ``progress`` is called with `read_bytes`.
+
+    Files that use a ``damaged`` chunk are hidden from `base`, so that the source reads them again. If that yields the
+    chunk's content, it is rewritten under its old name, which also repairs the earlier backups.
     """
 
     def __init__(
@@ -34,9 +37,11 @@ class ChunkWriter:
         key: bytes | None,
         base: Manifest | None = None,
         *,
+        damaged: Set[str] = frozenset(),
         progress: Callable[[int], None] = lambda _: None,
     ) -> None:
-        self.base = base
+        self.base = base and base.without_chunks(damaged)
+        self._damaged = set(damaged)
         self.read_bytes = self.stored_bytes = 0
         self._blobs, self.name, self._key, self._progress = blobs, name, key, progress
         self._chunks = [] if base is None else list(base.chunks)
@@ -68,6 +73,9 @@ class ChunkWriter:
         digest = (await asyncio.to_thread(hashlib.sha256, data)).digest()
         if digest not in self._known:
             chunk = self._known[digest] = Chunk(f"{self.name}/{len(self._chunks)}", digest, len(data))
+            self._uploads.append(asyncio.create_task(self._upload(chunk, data)))
+        elif (chunk := self._known[digest]).name in self._damaged:
+            self._damaged.remove(chunk.name)
             self._uploads.append(asyncio.create_task(self._upload(chunk, data)))
         self._chunks.append(self._known[digest])
         if len(self._uploads) > _UPLOADS:

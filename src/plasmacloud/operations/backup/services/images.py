@@ -3,12 +3,15 @@
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.client import cut
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
+from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImportImage
 
@@ -27,9 +30,15 @@ class ImageSource:
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         places = (await image_servers(client, self._pool, self._tls))[self._pool]
+        expected = await self._cataloged(client)
         there = await list_everywhere(places)
         images = {each.name: each for listed in there.values() for each in listed if _is_kept(each)}
-        files = {}
+        # The directory may hold files that have never been usable images.
+        unusable = {each.name for listed in there.values() for each in listed} - set(
+            writer.base.files if writer.base else ()
+        )
+        absent = (expected & await self._cataloged(client)) - images.keys() - unusable
+        files, unreadable = {}, dict.fromkeys(sorted(absent), "no online storage server can read this image")
         for name, image in sorted(images.items()):
             having = [place for place in places if image in there[place.address]]
             size_bytes, extents = 0, []
@@ -38,7 +47,13 @@ class ImageSource:
                 size_bytes += len(piece)
                 await writer.end_chunk()
             files[name] = StoredFile(size_bytes, extents, headers={"format": image.format})
-        return await writer.finish(Manifest(source=self.below), files)
+        return await writer.finish(Manifest(source=self.below, unreadable=unreadable), files)
+
+    async def _cataloged(self, client: Client) -> set[str]:
+        prefix = f"{IMAGES}{self._pool}/"
+        entries = {kv.key.decode().removeprefix(prefix): kv.value for kv in await client.get(prefix, prefix=True)}
+        names = {name for name, entry in entries.items() if msgspec.json.decode(entry, type=CatalogEntry).version}
+        return {name for name in names if not name.startswith(RESTORE_PREFIX)}
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         """Do nothing: an image is only its bytes."""

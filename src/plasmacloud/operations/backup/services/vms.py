@@ -7,6 +7,7 @@ qcow2, then the settings as JSON, then the JSON's length (8 bytes).
 import asyncio
 import itertools
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -24,10 +25,12 @@ from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.coverage import vms_with_disks
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
+from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.disk_reader import DiskReaderUnsupported, OpenDisk, open_disk
+from plasmacloud.vmc.service.disk_reader import DiskReaderUnsupported, OpenDisk, find_copies, open_disk
 from plasmacloud.vmc.service.images import image_servers, receive_disk
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.images.provisioning import make_disk
@@ -67,7 +70,9 @@ class VmSource:
             saved = await self._settings(client)
             base = _continued(writer.base, saved.spec)
             try:
+                _, copies = await find_copies(client, saved.spec)
                 async with open_disk(client, saved.spec, self._tls, since=base.checkpoint if base else "") as disk:
+                    check_complete(saved.spec, copies, disk.sizes)
                     files = {volume: await save_volume(disk, volume, writer, base) for volume in disk.sizes}
             except DiskReaderUnsupported:
                 return None
@@ -119,6 +124,18 @@ class VmSource:
             None if seed is None else decode_record(seed.value, CloudInit),
             (await read_state(client)).confirmed.groups_of(self._name),
         )
+
+
+def check_complete(spec: VmSpec, copies: records.Copies, sizes: Mapping[str, int]) -> None:
+    """Raise `ImageRefused` unless ``sizes`` covers every volume that the pool has recorded for the VM."""
+    deleted = {volume.name for volume in spec.volumes if volume.deleted}
+    for volume, size_bytes in {ROOT: copies.size_bytes, **copies.volumes}.items():
+        if volume not in deleted and sizes.get(volume, -1) < size_bytes:
+            problem = f"has only {sizes[volume]} of {size_bytes} bytes" if volume in sizes else "is missing"
+            raise ImageRefused(
+                f"the disk {volume or ROOT_DISK} of {spec.name} {problem} on {copies.server}, so no backup was taken",
+                hint=f"see `plasma vm show {spec.name}`; the earlier backups are kept",
+            )
 
 
 def _continued(base: Manifest | None, spec: VmSpec) -> Manifest | None:

@@ -1,0 +1,118 @@
+"""Verifies stored backups and records the results: a new backup by a test restore, and old ones by rereading them."""
+
+import time
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import Client
+from plasmacloud.operations.backup.chunks import references
+from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.operations.backup.chunks.reader import ChunkReader
+from plasmacloud.operations.backup.destinations import BackupDestination
+from plasmacloud.operations.backup.reading import BackupDamaged, confirm_key, fetched, open_chunks, update_metadata
+from plasmacloud.operations.backup.records import Backup, Trial
+from plasmacloud.operations.backup.sources import BackupSource, ChunkedSource, Source
+
+_DAY_NS: Final = 86400 * 10**9
+_READ_ALL_EVERY_NS: Final = 7 * _DAY_NS
+_SCRUB_EVERY_NS: Final = 30 * _DAY_NS
+
+
+async def verify_backup(
+    place: BackupDestination, subject: Source, backup: Backup, key: bytes | None, client: Client | None = None
+) -> Backup:
+    """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`.
+
+    Chunks that an incremental backup shares with earlier ones are read again only once a week.
+    """
+    began_s, problem, read_all_ns = time.monotonic(), "", 0
+    try:
+        if backup.layout:
+            assert isinstance(subject, ChunkedSource)
+            recent = 0 <= time.time_ns() - backup.read_all_ns < _READ_ALL_EVERY_NS
+            async with open_chunks(place, backup, key, subject.below) as reader:
+                shared = {each.name for each in reader.manifest.chunks if not each.name.startswith(f"{backup.name}/")}
+                backup = await _check_chunks(place, backup, reader, shared if recent else set())
+                if not reader.damaged:
+                    read_all_ns = backup.read_all_ns if recent else time.time_ns()
+                    if client is not None:
+                        await subject.try_use(client, reader)
+        else:
+            assert isinstance(subject, BackupSource)
+            async with fetched(place, backup, key) as file:
+                await subject.try_restore(backup, file)
+    except (PlasmaError, OSError) as error:
+        problem = str(error) or repr(error)
+    trial = Trial(at_ns=time.time_ns(), took_s=round(time.monotonic() - began_s, 1), problem=problem)
+    await update_metadata(place, verified := replace(backup, trial=trial, read_all_ns=read_all_ns))
+    return verified
+
+
+def due_for_scrub(backups: Sequence[Backup], now_ns: int) -> list[Backup]:
+    """Return the backups to reread: all that have passed a test restore, once any was last read a month ago."""
+    passed = [each for each in backups if each.proven or each.partial]
+    return passed if any(each.trial and now_ns - each.trial.at_ns > _SCRUB_EVERY_NS for each in passed) else []
+
+
+async def scrub_backup(
+    place: BackupDestination, source: str, backup: Backup, key: bytes | None, intact: set[str]
+) -> Backup:
+    """Reread a backup that has had a test restore, and record any damage.
+
+    ``intact`` collects the chunks that were read, so that the source's next backups do not read them again. An outage
+    or a wrong key says nothing about the backup, so it raises `PlasmaError` and is not recorded.
+    """
+    assert backup.trial is not None
+    trial = replace(backup.trial, at_ns=time.time_ns())
+    try:
+        if backup.layout:
+            async with open_chunks(place, backup, key, source) as reader:
+                backup = await _check_chunks(place, backup, reader, intact)
+                intact |= reader.intact
+        else:
+            async with fetched(place, backup, key):
+                pass
+    except BackupDamaged as error:
+        return replace(backup, trial=replace(trial, problem=str(error)))
+    await update_metadata(place, scrubbed := replace(backup, trial=trial))
+    return scrubbed
+
+
+async def check_source(
+    client: Client, place: BackupDestination, subject: Source, key: bytes | None
+) -> AsyncIterator[tuple[str, str]]:
+    """Read back all backups of a source, and yield the name of each with its problem or an empty string.
+
+    The newest backup of the store, and backups that have not passed a test restore, get one. A failed boot check
+    stands, because only booting can refute it.
+    """
+    backups, intact = [], set[str]()
+    try:
+        backups = await place.backups()
+        await place.backups(strict=True)
+    except PlasmaError as error:
+        yield "metadata", str(error)
+    for backup in backups:
+        is_tested = backup.trial is not None and (not backup.trial.problem or backup.read_all_ns)
+        try:
+            if is_tested and (subject.below or backup is not backups[0]):
+                result = await scrub_backup(place, subject.below, backup, key if backup.sealed else None, intact)
+            else:
+                await confirm_key(place, backup, key)
+                result = await verify_backup(place, subject, replace(backup, read_all_ns=0), key, client)
+        except PlasmaError as error:
+            yield backup.name, f"not checked: {error}"
+        else:
+            yield backup.name, result.problem and f"cannot be restored: {result.problem}"
+
+
+async def _check_chunks(place: BackupDestination, backup: Backup, reader: ChunkReader, trusted: set[str]) -> Backup:
+    async with place.blobs() as blobs:
+        await reader.verify(trusted - await read_damage(blobs))
+        await record_damage(blobs, damaged=reader.damaged.keys(), cleared=reader.intact)
+        if await references.read_list(blobs, backup.name) is None and await blobs.read(f"{backup.name}.json"):
+            await references.record(blobs, backup.name, reader.manifest)
+    return replace(backup, damaged_chunks=len(reader.damaged))

@@ -1,0 +1,178 @@
+"""Damaged and incomplete backups are never called verified, and never displace good ones."""
+
+import asyncio
+import random
+import tempfile
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup.chunks.manifest import Manifest
+from plasmacloud.operations.backup.creation import take_backup
+from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.integrity import check_source, due_for_scrub
+from plasmacloud.operations.backup.reading import open_chunks
+from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, BY_USER, Report
+from plasmacloud.operations.backup.reports import with_listings
+from plasmacloud.operations.backup.schedule import due_in_s
+from plasmacloud.operations.backup.services.vms import check_complete, save_volume
+from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
+
+BLOCK, BLOCKS, KEY, DAY_NS = 512, 4, bytes(32), 86400 * 10**9
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _no_syncs():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("os.fsync", lambda _: None)
+        patch.setattr("os.fdatasync", lambda _: None)
+        yield
+
+
+class Vm:
+    """A source with two small volumes and change tracking, which remembers what each of its backups should contain."""
+
+    kind, below = "vm", "vms/a"
+
+    def __init__(self, folder):
+        self.folder, self.place, self.random = folder, FolderDestination(folder), random.Random(1)
+        self.volumes = {name: bytearray(self.random.randbytes(BLOCK * BLOCKS)) for name in ("", "data")}
+        self.sizes = self.incremental = dict.fromkeys(self.volumes, BLOCK * BLOCKS)
+        self.writes, self.expected, self.failing = [], {}, False
+
+    def write(self, number):
+        volume, offset = ("", "data")[number % 2], number // 2 % BLOCKS * BLOCK
+        self.volumes[volume][offset : offset + BLOCK] = self.random.randbytes(BLOCK) if number % 5 else bytes(BLOCK)
+        self.writes.append((volume, offset))
+
+    async def extents(self, volume, *, changed):
+        written = {(offset, BLOCK) for name, offset in self.writes[self.since :] if name == volume}
+        return sorted(written) if changed else [(0, BLOCK * BLOCKS)]
+
+    async def read(self, volume, offset, length):
+        return bytes(self.volumes[volume][offset : offset + length])
+
+    async def save_chunks(self, client, writer):
+        self.since = int(writer.base.checkpoint) if writer.base else 0
+        files = {name: await save_volume(self, name, writer, writer.base) for name in self.volumes}
+        if self.failing:
+            raise StorageError("the server died")
+        head = Manifest(source=self.below, checkpoint=str(len(self.writes)), settings=self.random.randbytes(8))
+        self.expected[writer.name] = head.settings, {name: bytes(data) for name, data in self.volumes.items()}
+        return await writer.finish(head, files)
+
+    async def try_use(self, client, reader):
+        pass
+
+    async def back_up(self, keep=9, series=BY_SCHEDULE):
+        return await take_backup(None, self.place, self, machine="n1", key=KEY, trial=True, keep=keep, series=series)
+
+    async def verify(self, key=KEY):
+        return [problem async for _, problem in check_source(None, self.place, self, key)]
+
+    async def restores(self, backup):
+        try:
+            async with open_chunks(self.place, backup, KEY, self.below) as reader:
+                data = {name: b"".join([piece async for piece in reader.read(name)]) for name in reader.manifest.files}
+        except StorageError:
+            return False
+        assert (reader.manifest.settings, data) == self.expected[backup.name]
+        return True
+
+    async def good(self):
+        """Return the backups that the status does not list as damaged."""
+        backups = await self.place.backups()
+        defects = with_listings(Report(machine="", folder=""), {self.below: backups}, {}).defects.get(self.below)
+        return [each for each in backups if defects is None or each.name not in defects.damaged]
+
+    def damage(self, pattern, number=0):
+        if files := sorted(self.folder.glob(pattern)):
+            file = files[number % len(files)]
+            file.write_bytes(b"rot") if number < 20 else file.unlink()
+
+
+STEPS = ["write", "write", "backup", "backup", "interrupt", "verify", "restore", "chunks/*/*", "chunks/*/*", "*.backup"]
+
+
+@settings(max_examples=20, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from([*STEPS, "*.json"]), st.integers(0, 39)), min_size=10, max_size=25))
+def test_every_backup_that_the_status_calls_good_restores_exactly(history):
+    async def play(vm):
+        unnoticed = False  # Status cannot know about damage until something has read the data.
+        for step, number in [("backup", 0), *history, ("verify", 0), ("backup", 0)]:
+            if step == "write":
+                vm.write(number)
+            elif step == "backup":
+                backup = await vm.back_up(1 + number % 4, (BY_SCHEDULE, BY_COMMAND, BY_USER)[number % 3])
+                assert unnoticed or backup in await vm.good()
+            elif step == "interrupt":
+                vm.failing = True
+                with pytest.raises(StorageError, match="the server died"):
+                    await vm.back_up()
+                vm.failing = False
+            elif step == "verify":
+                await vm.verify()
+                unnoticed = False
+            elif step == "restore":
+                for backup in await vm.good():
+                    assert await vm.restores(backup) or backup.name not in [each.name for each in await vm.good()]
+            else:
+                vm.damage(step, number)
+                unnoticed = True
+            if not unnoticed:
+                assert all([await vm.restores(backup) for backup in await vm.good()])
+
+    with tempfile.TemporaryDirectory() as folder:
+        asyncio.run(play(Vm(Path(folder))))
+
+
+def test_damage_that_a_restore_finds_marks_all_backups_and_the_next_one_repairs_them(tmp_path):
+    async def main(vm):
+        first, second = await vm.back_up(), await vm.back_up()
+        vm.damage("chunks/*/*")
+        assert not await vm.restores(first)
+        assert await vm.good() == []
+        assert due_in_s(await vm.place.backups(), 3600, second.taken_ns / 1e9) == 0
+        assert (await vm.back_up()).read_bytes == BLOCK * BLOCKS
+        assert [await vm.restores(each) for each in await vm.good()] == [True] * 3
+
+    asyncio.run(main(Vm(tmp_path)))
+
+
+def test_manual_backups_do_not_displace_scheduled_ones(tmp_path):
+    async def main(vm):
+        scheduled = await vm.back_up(2)
+        for series in (BY_USER, BY_COMMAND) * 3:
+            await vm.back_up(1, series)
+        await vm.back_up(2)
+        assert scheduled in await vm.good()
+        assert sorted(each.series for each in await vm.good()) == [BY_COMMAND, *[BY_SCHEDULE] * 2, *[BY_USER] * 2]
+
+    asyncio.run(main(Vm(tmp_path)))
+
+
+def test_a_wrong_key_is_not_recorded_as_damage(tmp_path):
+    vm = Vm(tmp_path)
+    backup = asyncio.run(vm.back_up())
+    assert "not checked" in asyncio.run(vm.verify(b"1" * 32))[0]
+    assert asyncio.run(vm.good()) == [backup]
+
+
+def test_old_backups_are_reread_after_a_month(tmp_path):
+    backup = asyncio.run(Vm(tmp_path).back_up())
+    assert [due_for_scrub([backup], backup.taken_ns + days * DAY_NS) for days in (29, 31)] == [[], [backup]]
+
+
+def test_a_lost_or_truncated_volume_fails_the_backup():
+    spec = VmSpec(name="a", uuid="u", image="", volumes=(Volume(name="data"), Volume(name="not-created-yet")))
+    copies = Copies(vm="a", uuid="u", pool="p", epoch=1, server="s", size_bytes=8, volumes={"data": 4})
+    check_complete(spec, copies, {"": 8, "data": 4})
+    check_complete(replace(spec, volumes=(Volume(name="data", deleted=True),)), copies, {"": 8})
+    for sizes, problem in (({"": 8}, "data of a is missing"), ({"": 2, "data": 4}, "only 2 of 8")):
+        with pytest.raises(ImageRefused, match=problem):
+            check_complete(spec, copies, sizes)
