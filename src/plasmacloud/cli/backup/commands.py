@@ -1,6 +1,7 @@
 """`plasma backup`: create, schedule and list backups, each verified by a test restore."""
 
 import asyncio
+import functools
 import os
 import socket
 import time
@@ -13,7 +14,7 @@ from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_duration, format_size
-from plasmacloud.cli.backup.options import CREDENTIALS, METRICS_TOKEN, OF, Progress, boot_options
+from plasmacloud.cli.backup.options import CREDENTIALS, METRICS_TOKEN, OF, Progress, boot_options, open_place
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
@@ -23,6 +24,7 @@ from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+    from plasmacloud.operations.backup.destinations import BackupDestination
     from plasmacloud.operations.backup.records import Backup
     from plasmacloud.operations.backup.schedule import Schedule
     from plasmacloud.operations.backup.services.machines import MachineSource
@@ -42,6 +44,7 @@ def _taking_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),
         click.option("--images", multiple=True, metavar="POOL", help="Select the images of these pools."),
         click.option("--store-only", is_flag=True, help="Select no VMs, buckets, metrics or images."),
+        click.option("--all", "widen", is_flag=True, help="Select everything, also where 0.2.0 kept only the store."),
         click.option("--election", metavar="URL", help="Also back up the election tables in this PostgreSQL."),
         click.option(
             "--keep",
@@ -81,7 +84,9 @@ def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any
     named = tuple(f"{kind}/{pattern}" for kind in _KINDS for pattern in given[kind])
     if named and given["store_only"]:
         raise click.UsageError("--store-only cannot be combined with --vms, --buckets, --metrics or --images")
-    everything = not (named or given["store_only"] or _is_unconfigured(settings, place))
+    if given["widen"] and (named or given["store_only"]):
+        raise click.UsageError("--all cannot be combined with another selection")
+    everything = given["widen"] or not (named or given["store_only"] or _is_unconfigured(settings, place))
     selection = Selection(
         named=None if everything else named,
         tls=settings.tls,
@@ -100,6 +105,7 @@ def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any
         tls=settings.tls,
         keep=keep,
         automatic=everything,
+        widen=given["widen"],
         **more,
     )
 
@@ -196,13 +202,17 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
         given[name] = given[name] or file
     progress, taken = Progress(), dict[str, dict[str, Any]]()
     schedule = _schedule(
-        settings, place, given, trial=not no_trial, progress=lambda source, read: progress(source.below, read)
+        settings,
+        place,
+        given,
+        trial=not no_trial,
+        notice=errors.say,
+        progress=lambda source, read: progress(source.below, read),
     )
 
-    def tell(subject: "Source", made: "Backup") -> None:
+    def tell(place: "BackupDestination", subject: "Source", made: "Backup") -> None:
         taken[subject.below] = _plain(made)
         if settings.output == "table":
-            place = schedule.place().below(subject.below)
             click.echo(f"{place}/{made.name}: {format_size(made.size_bytes)}, {_verification(made)}")
 
     problems = settings.run(lambda client: schedule.take_due(client, tell))
@@ -230,7 +240,7 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
     from plasmacloud.base.signals import stop_on_signals
 
     configure_logging(log_level, log_format)
-    schedule = _schedule(settings, place, given, every_s=every_s)
+    schedule = _schedule(settings, place, given, every_s=every_s, notice=functools.cache(get_logger("backup").warning))
 
     async def work(client: "Client") -> None:
         task = asyncio.create_task(schedule.run(client))
@@ -251,9 +261,8 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
 @cluster_command
 def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path | None) -> None:
     """List the backups in PLACE, newest first."""
-    from plasmacloud.operations.backup.destinations import open_destination
 
-    where = open_destination(place, s3_credentials).below(of)
+    where = open_place(settings, place, s3_credentials).below(of)
     if "://" not in place and not Path(str(where)).is_dir():
         raise ConfigError(f"directory {where} does not exist", hint="`plasma backup run PLACE` creates it")
     found = asyncio.run(where.backups())

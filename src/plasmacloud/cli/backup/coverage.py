@@ -79,13 +79,17 @@ def status(settings: Settings) -> int:
 def exclude(settings: Settings, sources: tuple[str, ...]) -> None:
     """Leave vms/NAME, buckets/NAME, metrics/TENANT or images/POOL out of backups, and stop warning about it.
 
-    Existing backups are kept. During a disaster recovery, this also gives up restoring it.
+    Existing backups are kept. During a disaster recovery, this also gives up restoring it. A later VM or bucket of
+    the same name is backed up again.
     """
+    from plasmacloud.operations.backup.inventory import read_incarnations
     from plasmacloud.operations.backup.records import EXCLUDED, LOST
 
     async def work(client: "Client") -> None:
-        for source in _checked(sources):
-            await client.put(EXCLUDED + source, b"")
+        _checked(sources)
+        current = await read_incarnations(client, settings.tls)
+        for source in sources:
+            await client.put(EXCLUDED + source, current[source].identity if source in current else "")
             await client.delete(LOST + source)
             click.echo(f"{source} is excluded from backups")
 

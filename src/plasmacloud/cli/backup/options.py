@@ -1,16 +1,21 @@
 """Options and progress output that the backup commands share."""
 
+import asyncio
 import re
 import time
 from collections.abc import Callable
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.server_options import FILE
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import Duration, Settings
+
+if TYPE_CHECKING:
+    from plasmacloud.operations.backup.destinations import BackupDestination
 
 _PROGRESS_EVERY_S = 5.0
 
@@ -25,6 +30,18 @@ OF = click.option(
     metavar="WHAT",
     help="vms/NAME, buckets/NAME, metrics/TENANT, images/POOL, machines/NAME or election.  [default: the store]",
 )
+
+
+def open_place(settings: Settings | None, place: str, s3_credentials: Path | None) -> "BackupDestination":
+    """Open a PLACE argument for reading. The cluster of ``settings`` is asked only if the destination is shared."""
+    from plasmacloud.operations.backup.ownership import SharedDestination, open_for_reading
+
+    try:
+        return asyncio.run(open_for_reading(place, s3_credentials))
+    except SharedDestination:
+        if settings is None:
+            raise
+    return settings.run(lambda client: open_for_reading(place, s3_credentials, client))
 
 
 def _check_pattern(_ctx: click.Context, _param: click.Parameter, value: str) -> str:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, METRICS_TOKEN, OF, Progress
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY, METRICS_TOKEN, OF, Progress, open_place
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
@@ -26,14 +26,13 @@ _FIRST_START_S = 120.0
 
 
 def find_backup(
-    where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
+    settings: Settings | None, where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
 ) -> "tuple[BackupDestination, Backup, bytes | None]":
     """Return the location, record and key of the named backup, or of the newest verified one. Raises `PlasmaError`."""
-    from plasmacloud.operations.backup.destinations import open_destination
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.restore import choose
 
-    place = open_destination(where, s3_credentials).below(of)
+    place = open_place(settings, where, s3_credentials).below(of)
     return place, asyncio.run(choose(place, name)), None if key_file is None else read_key(key_file)
 
 
@@ -68,7 +67,7 @@ def restore(
     """
     from plasmacloud.operations.backup import restore as restoring
 
-    _, chosen, _ = found = find_backup(place, "", name, **files)
+    _, chosen, _ = found = find_backup(None, place, "", name, **files)
     done = asyncio.run(restoring.restore(*found, member=member, data_dir=data_dir.absolute(), listen_peer=listen_peer))
     if settings.output != "table":
         emit({"backup": chosen.name, **done}, settings.output)
@@ -106,13 +105,19 @@ def restore_vm(
     another as NAME@PROJECT.
     """
     from plasmacloud.common.authorization.projects import project_of, qualify
+    from plasmacloud.operations.backup.inventory import project_created_ns
     from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, restore_images_of
     from plasmacloud.vmc.service.vms import check_name
 
-    _, chosen, _ = found = find_backup(place, f"vms/{check_name(vm)}", name, **files)
+    _, chosen, _ = found = find_backup(settings, place, f"vms/{check_name(vm)}", name, **files)
     wanted, progress = check_name(qualify(new_name or "", project_of(vm)) or vm), Progress()
 
     async def work(client: "Client") -> None:
+        if "@" not in (new_name or "") and chosen.taken_ns < await project_created_ns(client, project_of(vm)):
+            raise ConfigError(
+                f"{chosen.name} is older than the project {project_of(vm)}, so it may belong to another team",
+                hint=f"to give it to this project, pass --as {wanted}",
+            )
         errors.say(f"reading {chosen.name}")
         job = VmRestore(client, settings.tls, errors.say, lambda sent: progress(wanted, sent), pool=pool)
         spec = await job.run(*found, vm, wanted, start=start)
@@ -143,7 +148,7 @@ def restore_bucket(
     from plasmacloud.operations.backup.reading import open_chunks
     from plasmacloud.operations.backup.services.buckets import restore_objects
 
-    _, chosen, _ = found = find_backup(place, f"buckets/{bucket}", name, **files)
+    _, chosen, _ = found = find_backup(settings, place, f"buckets/{bucket}", name, **files)
 
     async def work(client: "Client") -> int:
         async with open_chunks(*found, f"buckets/{bucket}") as reader:
@@ -167,12 +172,11 @@ def restore_all(
 
     Exit code 9 means that something was not restored.
     """
-    from plasmacloud.operations.backup.destinations import open_destination
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.recovery import Recovery
     from plasmacloud.operations.health.verdict import format_elapsed
 
-    where, key = open_destination(place, s3_credentials), None if key_file is None else read_key(key_file)
+    where, key = open_place(settings, place, s3_credentials), None if key_file is None else read_key(key_file)
 
     async def work(client: "Client") -> Recovery:
         await (job := Recovery(client, where, key, settings.tls, errors.say, metrics_token_file)).run()
@@ -217,7 +221,7 @@ def fetch(place: str, name: str | None, of: str, item: str, target: Path, **file
     from plasmacloud.operations.backup.reading import fetched, open_chunks
 
     of = of.strip("/")
-    _, chosen, _ = found = find_backup(place, of, name, **files)
+    _, chosen, _ = found = find_backup(None, place, of, name, **files)
 
     async def work() -> None:
         if chosen.layout:

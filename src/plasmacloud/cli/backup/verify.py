@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ConfigError, PlasmaError, StorageError
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, boot_options
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY, boot_options, open_place
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -46,15 +46,15 @@ def verify(
 
     Exit code 7 means that a backup cannot be restored, or could not be checked.
     """
-    from plasmacloud.operations.backup.destinations import open_destination, stored_sources
+    from plasmacloud.operations.backup.destinations import stored_sources
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.selection import Selection
 
     of, key = of.strip("/"), None if key_file is None else read_key(key_file)
+    top = open_place(settings, place, s3_credentials)
     selection = Selection(named=(), tls=settings.tls, boot=("*",) if boot else (), **boot_settings)
 
     async def work(client: "Client") -> None:
-        top = open_destination(place, s3_credentials)
         single = bool(of or name or boot)
         sources = [of] if single else await stored_sources(top)
         try:
@@ -105,9 +105,18 @@ async def _verify_all(
 
 
 async def _update_status(client: "Client", settings: Settings, top: "BackupDestination", sources: list[str]) -> None:
+    from plasmacloud.operations.backup.inventory import read_incarnations
+    from plasmacloud.operations.backup.ownership import find_home, read_identity
     from plasmacloud.operations.backup.reports import refresh_reports
 
     try:
-        await refresh_reports(client, str(top), {source: await top.below(source).backups() for source in sources}, {})
+        if await find_home(top, cluster := await read_identity(client)) is not top:
+            return
+        current = await read_incarnations(client, settings.tls)
+        listings = {
+            name: [each for each in await top.below(name).backups() if name not in current or current[name].owns(each)]
+            for name in sources
+        }
+        await refresh_reports(client, str(top).removesuffix(f"/clusters/{cluster.id}"), listings, {})
     except PlasmaError as error:
         errors.say(f"`plasma backup status` will show the results only after the next backup: {error}")

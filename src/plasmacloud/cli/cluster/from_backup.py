@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
+import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError
@@ -24,21 +25,28 @@ from plasmacloud.cluster.bootstrap import forget_other_machines, mark_restored
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.roles import PEER_PORT
 from plasmacloud.operations.backup.coverage import name_sources
-from plasmacloud.operations.backup.destinations import open_destination
 from plasmacloud.operations.backup.encryption import read_key
+from plasmacloud.operations.backup.ownership import ClusterIdentity, ensure_identity, open_for_reading, read_owner
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.recovery import declare_disks_lost, forget_directories
 from plasmacloud.operations.backup.restore import choose, restore
 from plasmacloud.operations.backup.services.machines import AUTHORITY, CONFIG, read_machine_files
 
 _STORE_START_S: Final = 120.0
+_ORIGIN: Final = "restored-from.json"
+
+
+class _Origin(msgspec.Struct, frozen=True):
+    """What `adjust_store` needs to know about the backup. It is kept in a file, because init may be interrupted."""
+
+    cluster: ClusterIdentity | None = None
 
 
 class ClusterBackup:
     """A backup destination from which a machine is set up. Methods raise `PlasmaError`."""
 
     def __init__(self, where: str, key_file: Path | None, s3_credentials: Path | None) -> None:
-        self._place = open_destination(where, s3_credentials)
+        self._place = asyncio.run(open_for_reading(where, s3_credentials))
         self._key = None if key_file is None else read_key(key_file)
 
     def own_files(self, machine: str) -> dict[str, bytes]:
@@ -69,6 +77,8 @@ class ClusterBackup:
         """Create the data directory of this machine's store member."""
         chosen = asyncio.run(choose(self._place, name))
         mark_restored(machine)
+        origin = _Origin(ClusterIdentity(id=asyncio.run(read_owner(self._place)), store_id=chosen.identity))
+        write_durably(machine.directory / _ORIGIN, msgspec.json.encode(origin))
         peer, directory = str(Address(machine.address, PEER_PORT)), machine.directory / "store"
         asyncio.run(restore(self._place, chosen, self._key, member=machine.name, data_dir=directory, listen_peer=peer))
         click.echo(f"Restored the store from {chosen.name}.")
@@ -100,6 +110,8 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
     """Run the restored store alone, and remove the records that would mislead the other roles."""
     machine, roles = read_server(config)
     prepare(machine)
+    origin_file = machine.directory / _ORIGIN
+    origin = msgspec.json.decode(origin_file.read_bytes(), type=_Origin) if origin_file.exists() else _Origin()
     argv = next(role.argv for role in roles if role.name == "store")
     store = ManagedProcess("the restored store", list(argv), log_path=machine.run_dir / "restore.log")
 
@@ -108,6 +120,7 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
         async with connect(machine) as client:
             while store.running and time.monotonic() < deadline_s:
                 with contextlib.suppress(ClientError):
+                    await ensure_identity(client, origin.cluster)
                     lost = await declare_disks_lost(client) if disks_lost else ()
                     await forget_directories(client)
                     await forget_other_machines(client, machine)

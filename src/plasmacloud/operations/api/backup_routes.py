@@ -19,7 +19,8 @@ from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, O
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import BackupDestination, open_destination
 from plasmacloud.operations.backup.encryption import read_key
-from plasmacloud.operations.backup.inventory import read_names
+from plasmacloud.operations.backup.inventory import project_created_ns, read_names
+from plasmacloud.operations.backup.ownership import claim_home, find_home, read_identity
 from plasmacloud.operations.backup.records import BY_USER, LOST, Backup
 from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, restore_images_of
 from plasmacloud.operations.backup.services.vms import VmSource
@@ -55,6 +56,13 @@ class Backups:
             return open_destination(place, credentials), None if key_file is None else read_key(key_file)
         except ConfigError as error:
             raise Problem(CONFLICT, f"the server's backup destination is unusable: {error}", hint=error.hint) from None
+
+    async def of_vm(self, client: Client, vm: str) -> tuple[BackupDestination, list[Backup], bytes | None]:
+        """Return a VM's location, backups and key, without the backups of other clusters and of earlier projects."""
+        top, key = self.open()
+        place = (await find_home(top, await read_identity(client))).below(f"vms/{check_name(vm)}")
+        since_ns = await project_created_ns(client, project_of(vm))
+        return place, [each for each in await place.backups() if each.taken_ns >= since_ns], key
 
 
 class VmBackup(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,10 +104,10 @@ class BackupRoutes(Controller):
     tags = ["backups"]  # noqa: RUF012 - Litestar's convention
 
     @get("/", summary="List a VM's backups", responses=refusals(NOT_FOUND, CONFLICT), opt=needs("backup.read"))
-    async def list_backups(self, name: str, backups: Backups) -> list[VmBackup]:
+    async def list_backups(self, name: str, client: Client, backups: Backups) -> list[VmBackup]:
         """Return the backups, newest first. The VM need not exist any more."""
-        top, _ = backups.open()
-        return [_answer(name, backup) for backup in await top.below(f"vms/{check_name(name)}").backups()]
+        _, stored, _ = await backups.of_vm(client, name)
+        return [_answer(name, backup) for backup in stored]
 
     @post("/", summary="Back up a VM", responses=_REFUSALS, opt=needs("backup.create"))
     async def create_backup(self, name: str, client: Client, pools: PoolAccess, backups: Backups) -> VmBackup:
@@ -109,10 +117,13 @@ class BackupRoutes(Controller):
         if source.below in await read_names(client, LOST):
             raise Problem(CONFLICT, f"{name} is waiting to be restored, so its backup would be empty")
         top, key = backups.open()
-        await top.prepare(client, machine)
-        place = top.below(source.below)
+        home, cluster = await claim_home(client, top, machine)
+        place = home.below(source.below)
         return _answer(
-            name, await take_backup(client, place, source, machine=machine, key=key, trial=True, keep=0, series=BY_USER)
+            name,
+            await take_backup(
+                client, place, source, machine=machine, key=key, trial=True, keep=0, series=BY_USER, cluster=cluster
+            ),
         )
 
     @post(
@@ -141,9 +152,8 @@ class BackupRoutes(Controller):
             require(scope, "vm.export", name)  # The copy shows all of its data, possibly to other users.
         if data.start:
             require(scope, "vm.start", new)
-        top, key = backups.open()
-        place = top.below(f"vms/{check_name(name)}")
-        chosen = next((each for each in await place.backups() if each.name == backup), None)
+        place, stored, key = await backups.of_vm(client, name)
+        chosen = next((each for each in stored if each.name == backup), None)
         if chosen is None:
             raise Problem(NOT_FOUND, f"{name} has no backup {backup!r}")
         remarks: list[str] = []

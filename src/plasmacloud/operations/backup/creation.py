@@ -14,6 +14,7 @@ from typing import Any, BinaryIO, Final, cast
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
@@ -43,21 +44,25 @@ async def take_backup(
     trial: bool,
     keep: int | Retention,
     series: str = BY_COMMAND,
+    cluster: str = "",
+    reserve_bytes: int = 0,
     progress: Callable[[int], None] = lambda _: None,
 ) -> Backup:
     """Take a backup, then prune old ones. Raises `PlasmaError`.
 
     ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
-    called with the number of bytes read from an incremental source.
+    called with the number of bytes read from an incremental source. A backup that leaves less than ``reserve_bytes``
+    free is discarded.
     """
     taken_ns = time.time_ns()
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
         facts = None
         if isinstance(subject, ChunkedSource):
-            facts = await _save_chunks(client, place, subject, name, draft, key, progress)
+            facts = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes)
         if facts is None:
             assert isinstance(subject, BackupSource)
             facts = await _save_file(client, subject, draft, key)
+            await _check_reserve(place, reserve_bytes)
         backup = Backup(
             name=name,
             taken_ns=taken_ns,
@@ -65,6 +70,7 @@ async def take_backup(
             release=__version__,
             sealed=key is not None,
             series=series,
+            cluster=cluster,
             **facts,
         )
         await place.finish(backup, draft)
@@ -97,6 +103,7 @@ async def _save_chunks(
     draft: Path,
     key: bytes | None,
     progress: Callable[[int], None],
+    reserve_bytes: int,
 ) -> dict[str, Any] | None:
     """Store the chunks and write the manifest to ``draft``. Return None if the source cannot be read in chunks."""
     earlier = await place.backups()
@@ -110,6 +117,7 @@ async def _save_chunks(
             if (manifest := await subject.save_chunks(client, writer)) is not None:
                 await references.record(blobs, name, manifest)
                 stored = await asyncio.to_thread(lambda: _copy(io.BytesIO(encode_manifest(manifest)), draft, key))
+                await _check_reserve(place, reserve_bytes)
                 facts = stored | {
                     "size_bytes": stored["size_bytes"] + writer.stored_bytes,
                     "layout": LAYOUT,
@@ -127,6 +135,16 @@ async def _save_chunks(
                 with contextlib.suppress(PlasmaError):
                     await references.remove_unfinished(blobs, committed)
         return facts
+
+
+async def _check_reserve(place: BackupDestination, reserve_bytes: int) -> None:
+    async with place.blobs() as blobs:
+        free_bytes = await blobs.free_bytes()
+    if free_bytes is not None and free_bytes < reserve_bytes:
+        raise StorageError(
+            f"the backup does not fit beside the {format_size(reserve_bytes)} that the store's next backups need",
+            hint="enlarge the destination, or leave this source out with `plasma backup exclude`",
+        )
 
 
 async def _base(place: BackupDestination, last: Backup, key: bytes | None, source: str) -> Manifest | None:

@@ -92,7 +92,12 @@ class FolderDestination:
     @contextlib.asynccontextmanager
     async def taking(self, client: Client, kind: str, now_ns: int) -> AsyncIterator[tuple[str, Path]]:
         with self._folder.taking():
-            yield self._folder.draft(now_ns, kind)
+            name, draft = self._folder.draft(now_ns, kind)
+            try:
+                yield name, draft
+            finally:
+                with contextlib.suppress(OSError):  # A draft that did not fit would keep the disk full.
+                    draft.unlink()
 
     async def finish(self, backup: Backup, draft: Path) -> None:
         await asyncio.to_thread(self._folder.finish, backup, draft)

@@ -1,15 +1,59 @@
 """Reads from the store what there is to back up."""
 
+from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
+from typing import NamedTuple
+
+import msgspec
 
 from plasmacloud.base.tls import ClientTls, TlsFiles
-from plasmacloud.client import Client, ClientError
+from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.flaredb.records import TENANTS
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.backup.coverage import Coverage, sources_of
-from plasmacloud.operations.backup.records import EXCLUDED, LOST, REPORTS, read_report
+from plasmacloud.operations.backup.records import EXCLUDED, LOST, REPORTS, Backup, read_report
 from plasmacloud.vmc.service.vms import read_inventory
+
+
+class Incarnation(NamedTuple):
+    """The VM or bucket that has a name now. ``identity`` is as in `Backup.identity`."""
+
+    identity: str
+    created_ns: int
+
+    def owns(self, backup: Backup) -> bool:
+        """Return whether this is its backup. A restored VM keeps its identity, but needs a backup of its own."""
+        return backup.identity in ("", self.identity) and backup.taken_ns >= self.created_ns
+
+
+class _Project(msgspec.Struct):
+    created_s: float = 0.0
+
+
+async def read_incarnations(client: Client, tls: TlsFiles | None) -> dict[str, Incarnation]:
+    """Return the VMs and buckets by a name such as ``vms/web1``."""
+    specs = [vm.spec for vm in (await read_inventory(client)).vms.values() if vm.spec is not None]
+    buckets = await bucket_times(client, tls)
+    return {
+        **{f"vms/{spec.name}": Incarnation(spec.uuid, spec.created_ns) for spec in specs},
+        **{f"buckets/{name}": Incarnation(str(at_ns // 10**6), at_ns) for name, at_ns in buckets.items()},
+    }
+
+
+async def project_created_ns(client: Client, project: str) -> int:
+    """Return when a project was created, or 0 if that is unknown. Older backups belong to an earlier project."""
+    stored = None if project == DEFAULT_PROJECT else (await client.get(PROJECTS + project)).first
+    return 0 if stored is None else int(msgspec.json.decode(stored.value, type=_Project).created_s * 1e9)
+
+
+async def drop_inherited_exclusions(client: Client, incarnations: Mapping[str, Incarnation]) -> None:
+    """Delete the exclusions of VMs and buckets whose names have been given to new ones."""
+    for stored in await client.get(EXCLUDED, prefix=True):
+        current = incarnations.get(stored.key.decode().removeprefix(EXCLUDED))
+        if current is not None and stored.value.decode() not in ("", current.identity):
+            await client.txn(Txn().when(mod_revision(stored.key) == stored.mod_revision).then(delete(stored.key)))
 
 
 async def read_sources(client: Client, tls: TlsFiles | None = None) -> dict[str, int]:

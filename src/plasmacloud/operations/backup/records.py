@@ -13,7 +13,10 @@ FORMAT: Final = 1
 REPORTS: Final = "/plasmacloud/backup/v1/reports/"
 """The key prefix of backup reports; the machine name follows."""
 EXCLUDED: Final = "/plasmacloud/backup/v1/excluded/"
-"""The key prefix of the sources that opted out of backups; a name such as ``vms/web1`` follows."""
+"""The key prefix of the sources that opted out of backups; a name such as ``vms/web1`` follows.
+
+The value is the source's identity, or is empty if the exclusion applies to any source of that name.
+"""
 LOST: Final = "/plasmacloud/backup/v1/lost/"
 """The key prefix of the sources that a disaster recovery has yet to restore."""
 FOLDERS: Final = "/plasmacloud/backup/v1/folders/"
@@ -68,6 +71,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """The number of objects that were left out because they are encrypted with a client's key."""
     read_all_ns: int = 0
     """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad."""
+    cluster: str = ""
+    """The ID of the cluster that took the backup. Releases up to 0.3.0 left this empty."""
     series: str = ""
     """What took the backup. Retention counts each series separately. Releases up to 0.3.0 left this empty."""
     incomplete: str = ""

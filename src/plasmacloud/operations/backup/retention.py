@@ -62,3 +62,9 @@ def _select(newest_first: list[Backup], rules: Retention) -> list[Backup]:
             newest.setdefault(datetime.fromtimestamp(each.taken_ns // 10**9, UTC).strftime(period), each)
         kept += list(newest.values())[:count]
     return kept
+
+
+def space_to_reserve(backups: Sequence[Backup], rules: Retention) -> int:
+    """Return the bytes that a source with these full backups, newest first, needs to keep taking them."""
+    to_come = max(0, rules.last + rules.daily + rules.weekly + rules.monthly - len(backups))
+    return backups[0].size_bytes * (2 + min(to_come, Retention().last)) if backups else 0

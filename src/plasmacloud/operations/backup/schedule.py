@@ -12,22 +12,32 @@ from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
+from plasmacloud.operations.backup import scope
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import SealBroken
 from plasmacloud.operations.backup.folder import Busy
 from plasmacloud.operations.backup.integrity import due_for_scrub, scrub_backup
-from plasmacloud.operations.backup.inventory import bucket_times
+from plasmacloud.operations.backup.inventory import (
+    Incarnation,
+    bucket_times,
+    drop_inherited_exclusions,
+    read_incarnations,
+)
+from plasmacloud.operations.backup.ownership import claim_home
 from plasmacloud.operations.backup.reading import confirm_key
 from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
 from plasmacloud.operations.backup.reports import refresh_reports, with_listings
-from plasmacloud.operations.backup.retention import Retention
+from plasmacloud.operations.backup.retention import Retention, space_to_reserve
 from plasmacloud.operations.backup.sources import Source, StoreSource
 
 _AGAIN_S: Final = 600.0
 _LEAST_S: Final = 10.0
 _CLOCK_S: Final = 60.0
 _RETENTION: Final = "retention.json"
+
+Announce = Callable[[BackupDestination, Source, Backup], None]
+"""Receives each new backup with its location and source."""
 
 log = get_logger("backup")
 
@@ -50,6 +60,9 @@ class _Run:
 
     def __init__(self, *, ignores_busy: bool) -> None:
         self.listings: dict[str, list[Backup]] = {}
+        self.cluster = ""
+        self.store_only = False
+        self.incarnations: dict[str, Incarnation] = {}
         self.taken: set[str] = set()
         self.errors: dict[str, str] = {}
         self.problems: list[PlasmaError] = []
@@ -75,7 +88,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     ``place`` opens the destination, which happens again for each source because S3 credentials may expire. ``subjects``
     returns what to back up in addition to the store. ``key`` encrypts the backups. ``keep`` holds the fields of
-    `Retention` that were given. The destination remembers them for runs that give none.
+    `Retention` that were given. The destination remembers them for runs that give none. ``automatic`` means that no
+    sources were selected, and ``widen`` that the operator has explicitly asked for all of them; see `scope`.
     """
 
     place: Callable[[], BackupDestination]
@@ -87,6 +101,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     every_s: float = 0.0
     trial: bool = True
     automatic: bool = False
+    widen: bool = False
+    notice: Callable[[str], object] = lambda _text: None
     progress: Callable[[Source, int], None] = lambda _source, _read_bytes: None
 
     @property
@@ -97,7 +113,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     async def run(self, client: Client) -> None:
         """Take backups as they become due, until cancelled."""
 
-        def tell(subject: Source, backup: Backup) -> None:
+        def tell(_place: BackupDestination, subject: Source, backup: Backup) -> None:
             log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
 
         while True:
@@ -109,45 +125,51 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 log.error("backup failed", reason=str(problem))
             await asyncio.sleep(max(_LEAST_S, min(_AGAIN_S, self.every_s / 10)))
 
-    async def take_due(self, client: Client, tell: Callable[[Source, Backup], None]) -> list[PlasmaError]:
+    async def take_due(self, client: Client, tell: Announce) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
-        subjects: list[Source] = [StoreSource()]
-        run, top = _Run(ignores_busy=bool(self.every_s)), self.place()
-        with run.isolating(""):
-            subjects += await self.subjects(client)
-        for subject in subjects:
-            try:
-                top = await self._open(client)  # for each source, because a mount can vanish at any time
-            except PlasmaError as error:
-                run.problems.insert(0, error)
-                break
-            with run.isolating(subject.below):
-                await self._visit(client, top, subject, run, tell)
-        await self._report(client, str(top), run)
-        for source, backups in run.listings.items() if self.trial else ():
-            if source in run.taken and due_for_scrub(backups, time.time_ns()):
+        run, folder = _Run(ignores_busy=bool(self.every_s)), str(self.place())
+        try:
+            for subject in await self._select(client, run):
+                home = await self._open(client, run)  # for each source, because a mount can vanish at any time
+                with run.isolating(subject.below):
+                    await self._visit(client, home, subject, run, tell)
+        except PlasmaError as error:
+            run.problems.insert(0, error)
+        await self._report(client, folder, run)
+        for source in sorted(run.taken) if self.trial else ():
+            if due_for_scrub(run.listings[source], time.time_ns()):
                 with run.isolating(source):
                     await self._scrub(client, source, run)
-                await self._report(client, str(top), run)
+                await self._report(client, folder, run)
         return run.problems
 
-    async def _open(self, client: Client) -> BackupDestination:
-        top = self.place()
-        await top.prepare(client, self.machine)
-        return top
+    async def _select(self, client: Client, run: _Run) -> list[Source]:
+        home, subjects = await self._open(client, run), list[Source]([StoreSource()])
+        with run.isolating(""):
+            run.store_only = await scope.stays_store_only(home, widen=self.widen) and self.automatic
+            if run.store_only:
+                self.notice(scope.NOTICE)
+            run.incarnations = await read_incarnations(client, self.tls)
+            await drop_inherited_exclusions(client, run.incarnations)
+            subjects += await self.subjects(client)
+        return [each for each in subjects if not (run.store_only and each.below.startswith(scope.DATA_SOURCES))]
+
+    async def _open(self, client: Client, run: _Run) -> BackupDestination:
+        home, run.cluster = await claim_home(client, self.place(), self.machine)
+        return home
 
     async def _list(self, top: BackupDestination, source: str, run: _Run) -> list[Backup]:
-        run.listings[source] = await top.below(source).backups()
+        current = run.incarnations.get(source)
+        backups = [each for each in await top.below(source).backups() if each.cluster in ("", run.cluster)]
+        run.listings[source] = [each for each in backups if current is None or current.owns(each)]
         return run.listings[source]
 
-    async def _visit(
-        self, client: Client, top: BackupDestination, subject: Source, run: _Run, tell: Callable[[Source, Backup], None]
-    ) -> None:
+    async def _visit(self, client: Client, top: BackupDestination, subject: Source, run: _Run, tell: Announce) -> None:
         own = [each for each in await self._list(top, subject.below, run) if each.series in ("", self.series)]
         if self.every_s and due_in_s(own, self.every_s, time.time()):
             newest = own[0]
         else:
-            tell(subject, newest := await self._take(client, top, subject))
+            tell(top.below(subject.below), subject, newest := await self._take(client, top, subject, run))
             run.taken.add(subject.below)
             await self._list(top, subject.below, run)
         if newest.failed:
@@ -155,7 +177,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         run.errors[subject.below] = ""
 
     async def _scrub(self, client: Client, source: str, run: _Run) -> None:
-        top, intact = await self._open(client), set[str]()
+        top, intact = await self._open(client, run), set[str]()
         readable = []
         for backup in await self._list(top, source, run):
             with contextlib.suppress(SealBroken):  # The key has been changed since.
@@ -166,7 +188,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             await scrub_backup(top.below(source), source, backup, self.key, intact)
         await self._list(top, source, run)
 
-    async def _take(self, client: Client, top: BackupDestination, subject: Source) -> Backup:
+    async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
+        rules = await self._retention(top)
         return await take_backup(
             client,
             top.below(subject.below),
@@ -174,7 +197,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             machine=self.machine,
             key=self.key,
             trial=self.trial,
-            keep=await self._retention(top),
+            keep=rules,
+            cluster=run.cluster,
+            reserve_bytes=space_to_reserve(run.listings.get("", ()), rules) if subject.below else 0,
             series=self.series,
             progress=lambda read_bytes: self.progress(subject, read_bytes),
         )
@@ -204,7 +229,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 with_listings(before, run.listings, run.errors),
                 every_s=self.every_s,
                 buckets=await bucket_times(client, self.tls),
-                automatic=self.automatic and bool(self.every_s),
+                automatic=self.automatic and bool(self.every_s) and not run.store_only,
                 problem="; ".join(map(str, run.problems[:3])),
             )
             await client.put(REPORTS + self.machine, msgspec.json.encode(report))

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import os
+import secrets
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -23,6 +25,12 @@ class Blobs(Protocol):
 
     async def write(self, name: str, data: bytes) -> None:
         """Write a file atomically and durably."""
+
+    async def create(self, name: str, data: bytes) -> None:
+        """Write a file unless it exists. Of concurrent callers, the first one wins if the storage can tell."""
+
+    async def free_bytes(self) -> int | None:
+        """Return the free space, or None if it is unknown."""
 
     async def delete(self, name: str) -> None:
         """Delete a file if it exists."""
@@ -55,6 +63,23 @@ class FolderBlobs:
             write_durably(path, data)
 
         await self._in_thread("write", name, write)
+
+    async def create(self, name: str, data: bytes) -> None:
+        def publish(path: Path) -> None:
+            try:
+                path.hardlink_to(self._root / draft)
+            except OSError:
+                if not path.exists():  # The file system has no hard links.
+                    (self._root / draft).rename(path)
+            (self._root / draft).unlink(missing_ok=True)
+            sync_directory(path.parent)
+
+        await self.write(draft := f"{name}.{secrets.token_hex(4)}", data)
+        await self._in_thread("write", name, publish)
+
+    async def free_bytes(self) -> int | None:
+        usage = await self._in_thread("measure", "", shutil.disk_usage)
+        return usage.free if usage.total else None
 
     async def delete(self, name: str) -> None:
         def delete(path: Path) -> None:
@@ -99,6 +124,16 @@ class BucketBlobs:
 
     async def write(self, name: str, data: bytes) -> None:
         await self._s3.ask("PUT", self._root.below(name), data)
+
+    async def create(self, name: str, data: bytes) -> None:
+        try:
+            await self._s3.ask("PUT", self._root.below(name), data, {"if-none-match": "*"})
+        except S3Failed:  # The object exists, or this S3 has no conditional writes.
+            if await self.read(name) is None:
+                await self.write(name, data)
+
+    async def free_bytes(self) -> int | None:
+        return None
 
     async def delete(self, name: str) -> None:
         await self._s3.ask("DELETE", self._root.below(name))

@@ -1,0 +1,129 @@
+"""Clusters and sources that use one destination do not harm each other."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.records import PROJECTS
+from plasmacloud.operations.api.backup_routes import Backups, BackupTarget
+from plasmacloud.operations.backup.chunks.blobs import FolderBlobs
+from plasmacloud.operations.backup.chunks.manifest import Manifest, StoredFile
+from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.folder import Folder
+from plasmacloud.operations.backup.inventory import Incarnation, drop_inherited_exclusions, read_names
+from plasmacloud.operations.backup.ownership import CLUSTER
+from plasmacloud.operations.backup.records import EXCLUDED
+from plasmacloud.operations.backup.schedule import Schedule
+from support.cli import Cli
+from support.store import ChainFire
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    with ChainFire(tmp_path_factory.mktemp("store")) as store:
+        yield store
+
+
+class Files:
+    """A source with one file. It stands in for the store too, whose real backup starts processes."""
+
+    def __init__(self, below="", data=b"data"):
+        self.kind, self.below, self.data = "vm" if below else "store", below, data
+
+    async def save_chunks(self, client, writer):
+        return await writer.finish(Manifest(source=self.below), {"": StoredFile(4, await writer.add(0, self.data))})
+
+    async def try_use(self, client, reader):
+        pass
+
+
+@pytest.fixture(autouse=True)
+def _cheap_store_backups(monkeypatch):
+    monkeypatch.setattr("plasmacloud.operations.backup.schedule.StoreSource", Files)
+
+
+def call(store, work):
+    async def main():
+        async with Client(store.endpoints, timeout=60) as client:
+            return await work(client)
+
+    return asyncio.run(main())
+
+
+def back_up(store, folder, *sources, **settings):
+    """Return the names of the sources that were backed up, and the errors."""
+
+    async def subjects(_client):
+        return sources
+
+    taken, place = [], FolderDestination(folder)
+    schedule = Schedule(place=lambda: place, subjects=subjects, machine="n1", key=None, keep={"last": 1}, **settings)
+    problems = call(store, lambda client: schedule.take_due(client, lambda _, source, __: taken.append(source.below)))
+    return taken, list(map(str, problems))
+
+
+def contents(folder):
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def test_a_second_cluster_takes_and_reads_its_own_backups(store, tmp_path):
+    plasma = Cli("--endpoints", store.address)
+    back_up(store, tmp_path, Files("vms/a"), every_s=3600)
+    before, first = contents(tmp_path), plasma.json("backup", "list", tmp_path)
+    plasma.ok("kv", "del", CLUSTER)  # This makes it another cluster whose store has the same ID.
+    assert back_up(store, tmp_path, Files("vms/a"), every_s=3600) == (["", "vms/a"], [])
+    assert before.items() <= contents(tmp_path).items()
+    assert plasma.json("backup", "list", tmp_path)[0]["cluster"] != first[0]["cluster"]
+    assert plasma.json("backup", "list", tmp_path / "clusters/first") == first
+    assert "backups of 2 clusters" in plasma.fails("backup", "fetch", tmp_path, "--to", tmp_path / "file")
+
+
+@pytest.mark.parametrize("own", [True, False])
+def test_only_the_cluster_that_began_an_unmarked_destination_continues_it(store, tmp_path, own):
+    back_up(store, tmp_path)
+    store_id = call(store, lambda client: client.get("any")).header.cluster_id
+    Folder(tmp_path).describe(replace(Folder(tmp_path).backups()[0], cluster="", identity=f"{store_id * own:x}"))
+    (tmp_path / "owner").unlink()
+    back_up(store, tmp_path)
+    assert ((tmp_path / "owner").exists(), (tmp_path / "clusters").exists()) == (own, not own)
+
+
+def test_a_source_that_crashes_does_not_stop_the_others(store, tmp_path):
+    taken, (problem,) = back_up(store, tmp_path, Files("vms/a", None), Files("vms/b"))
+    assert taken == ["", "vms/b"]
+    assert problem.startswith("vms/a: unexpected error")
+
+
+def test_a_source_may_not_use_the_space_that_the_store_needs(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(FolderBlobs, "free_bytes", lambda _: asyncio.sleep(0, 100))
+    taken, (problem,) = back_up(store, tmp_path, Files("vms/a"))
+    assert (taken, "does not fit" in problem) == ([""], True)
+    assert not any(contents(tmp_path / "vms").values())
+
+
+def test_a_store_only_destination_of_0_2_0_stays_so_until_it_is_widened(store, tmp_path):
+    back_up(store, tmp_path)
+    Folder(tmp_path).describe(replace(Folder(tmp_path).backups()[0], release="0.2.0", series=""))
+    notices = []
+    for widen, expected in ((False, [""]), (False, [""]), (True, ["", "vms/a"]), (False, ["", "vms/a"])):
+        taken, _ = back_up(store, tmp_path, Files("vms/a"), automatic=True, widen=widen, notice=notices.append)
+        assert taken == expected
+    assert len(notices) == 2
+
+
+def test_a_new_project_or_vm_inherits_neither_backups_nor_exclusions(store, tmp_path):
+    back_up(store, tmp_path, Files("vms/db@shop"))
+
+    async def check(client):
+        backups = Backups(BackupTarget(str(tmp_path)))
+        _, (backup,), _ = await backups.of_vm(client, "db@shop")
+        await client.put(PROJECTS + "shop", f'{{"name": "shop", "created_s": {backup.taken_ns / 1e9 + 1}}}')
+        assert (await backups.of_vm(client, "db@shop"))[1] == []
+        await client.put(EXCLUDED + "vms/db@shop", "old")
+        for identity, expected in (("old", ["vms/db@shop"]), ("new", [])):
+            await drop_inherited_exclusions(client, {"vms/db@shop": Incarnation(identity, 0)})
+            assert await read_names(client, EXCLUDED) == expected
+
+    call(store, check)
