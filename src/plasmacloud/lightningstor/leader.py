@@ -7,8 +7,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from plasmacloud.base.tasks import run_until_first_ends
-from plasmacloud.client import Leadership, Txn, missing, put
+from plasmacloud.client import Client, Leadership, Txn, missing, put
 from plasmacloud.control.duties import agreed_ms, repeat
+from plasmacloud.control.silence import until_resumed
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.data.garbage import advance_epoch, empty_trash
@@ -39,14 +40,21 @@ class LeaderConfig(NamedTuple):
 
 
 class LeaderJobs:
-    """Runs the jobs whenever this server is the leader."""
+    """Runs the jobs whenever this server is the leader. ``main`` is a client of the cluster's main store."""
 
     def __init__(
-        self, catalog: Catalog, blobs: Blobs, peers: DiskPeers, guard: StoreGuard, keys: Keyring, config: LeaderConfig
+        self,
+        catalog: Catalog,
+        blobs: Blobs,
+        peers: DiskPeers,
+        guard: StoreGuard,
+        keys: Keyring,
+        config: LeaderConfig,
+        main: Client,
     ) -> None:
         self._catalog, self._blobs, self._peers, self._guard = catalog, blobs, peers, guard
         self._keys, self._config = keys, config
-        self._client = catalog.client
+        self._client, self._main = catalog.client, main
         self._expired_ms = 0
 
     async def lead(self, leadership: Leadership) -> None:
@@ -83,6 +91,13 @@ class LeaderJobs:
 
             await repeat(what, checked, every_s)
 
+        async def unless_silent(what: str, step: Callable[[], Awaitable[object]], every_s: float) -> None:
+            async def once_resumed() -> None:
+                await until_resumed(self._main)
+                await guarded(what, step, every_s)
+
+            await repeat(what, once_resumed, every_s)
+
         sync = CatalogSync(client, self._guard.copies, state)
         healer = Healer(
             client,
@@ -101,9 +116,9 @@ class LeaderJobs:
                 "emptying the trash", lambda: empty_trash(client, peers, config.trash_s), min(10.0, config.trash_s)
             ),
             guarded("advancing the epoch", lambda: advance_epoch(client), 600.0),
-            guarded("expiry", lambda: self._expire(state), 10.0),
-            guarded("replication", BucketReplicator(self._catalog, self._blobs, self._keys).step, 1.0),
-            guarded("sending notifications", WebhookSender(client).step, _LOOK_S),
+            unless_silent("expiry", lambda: self._expire(state), 10.0),
+            unless_silent("replication", BucketReplicator(self._catalog, self._blobs, self._keys).step, 1.0),
+            unless_silent("sending notifications", WebhookSender(client).step, _LOOK_S),
         )
 
     async def _enable(self) -> None:

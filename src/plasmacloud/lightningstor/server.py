@@ -156,7 +156,7 @@ async def _serve_store(stack: contextlib.AsyncExitStack, main: Client, client: C
         serve_http(bind(config.access.listen), gateway.handle, refuse_head, config.access.tls)
     )
     log.info("serving S3", url=config.access.url, disks=len(disks))
-    await run_until_first_ends(server.run(), *([] if client is main else [server.report_to(main)]))
+    await run_until_first_ends(server.run(main), *([] if client is main else [server.report_to(main)]))
 
 
 class _RunningServer:
@@ -201,9 +201,11 @@ class _RunningServer:
                 await self._client.put(records.DISKS + disk.id, msgspec.json.encode(disk))
         return (await self._client.put(records.HEAL_WANTED)).header.revision  # for what its last run left undone
 
-    async def run(self) -> None:
+    async def run(self, main: Client) -> None:
         """Run the background work until the metadata store is replaced."""
-        jobs = LeaderJobs(self.catalog, self.blobs, self._peers, self._guard, self._config.keys, self._config.jobs)
+        jobs = LeaderJobs(
+            self.catalog, self.blobs, self._peers, self._guard, self._config.keys, self._config.jobs, main
+        )
         await run_until_first_ends(
             announce(self._client, records.SERVERS + self._config.name, self._describe, every_s=_LOOK_S),
             run_as_leader(self._client, records.ELECTION, self._config.name, jobs.lead),

@@ -162,6 +162,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "restore-vm": Lazy("plasmacloud.cli.backup.restore:restore_vm", "Restore a backup as a new VM."),
         "restore-bucket": Lazy("plasmacloud.cli.backup.restore:restore_bucket", "Restore the objects of a bucket."),
         "restore-all": Lazy("plasmacloud.cli.backup.restore:restore_all", "Restore all data after a disaster."),
+        "resume": Lazy("plasmacloud.cli.backup.resume:resume", "End the silence of a restored cluster."),
         "fetch": Lazy("plasmacloud.cli.backup.restore:fetch", "Write a backup's contents to a file."),
     },
     epilog=examples(

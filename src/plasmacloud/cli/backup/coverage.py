@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.cli.backup.resume import remind_of_silence
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -28,6 +29,7 @@ def status(settings: Settings) -> int:
     from plasmacloud.operations.health.verdict import format_elapsed
 
     async def work(client: "Client") -> list[dict[str, Any]]:
+        await remind_of_silence(client)
         sources, reports = await read_sources(client, settings.tls), (await read_snapshot(client)).backups
         states = dict.fromkeys(sources, "ok")
         states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")

@@ -10,6 +10,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY, METRICS_TOKEN, OF, Progress, open_place
+from plasmacloud.cli.backup.resume import remind_of_silence
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
@@ -73,6 +74,10 @@ def restore(
         emit({"backup": chosen.name, **done}, settings.output)
         return
     click.echo(f"{data_dir}: member {member} of a new store, with {done['total_keys']} records from {chosen.name}")
+    if chosen.cluster:
+        errors.say("its services will send nothing outside and take no backups until you run: plasma backup resume")
+    else:
+        errors.say("this backup is from an earlier release, so its services will replicate and take backups at once")
     errors.say("start it with:")
     click.echo(f"  {done['start']} --listen-client HOST:PORT")
 
@@ -180,6 +185,7 @@ def restore_all(
 
     async def work(client: "Client") -> Recovery:
         await (job := Recovery(client, where, key, settings.tls, errors.say, metrics_token_file)).run()
+        await remind_of_silence(client)
         return job
 
     done = settings.run(work)

@@ -24,6 +24,7 @@ from plasmacloud.client import ClientError
 from plasmacloud.cluster.bootstrap import forget_other_machines, mark_restored
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.roles import PEER_PORT
+from plasmacloud.control.silence import PAUSED, RESUME_COMMAND, silence
 from plasmacloud.operations.backup.coverage import name_sources
 from plasmacloud.operations.backup.encryption import read_key
 from plasmacloud.operations.backup.ownership import ClusterIdentity, ensure_identity, open_for_reading, read_owner
@@ -120,6 +121,7 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
         async with connect(machine) as client:
             while store.running and time.monotonic() < deadline_s:
                 with contextlib.suppress(ClientError):
+                    await silence(client)
                     await ensure_identity(client, origin.cluster)
                     lost = await declare_disks_lost(client) if disks_lost else ()
                     await forget_directories(client)
@@ -133,5 +135,6 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
         lost = asyncio.run(adjust())
     finally:
         store.stop(30.0)
+    errors.say(f"The cluster is silent: {PAUSED} are paused until you run `{RESUME_COMMAND}`.")
     if lost:
         errors.say(f"After the other machines have joined, `plasma backup restore-all` restores {name_sources(lost)}.")

@@ -18,6 +18,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client
 from plasmacloud.control.duties import repeat
+from plasmacloud.control.silence import is_silent
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import slot_of
 from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
@@ -90,6 +91,8 @@ class SampleForwarder:
         applied, began_s = replica.group.raft.applied, time.time()
         if cursor.index < applied:
             self._behind_since.setdefault(member, cursor.at_s)
+            if await is_silent(self._client):
+                return
             async with MetricsRemote(msgspec.json.decode(account.value, type=RemoteAccount), external=True) as other:
                 async for page in self._unsent(name, region, replica, cursor.index, applied):
                     for request in split_into_requests(page):

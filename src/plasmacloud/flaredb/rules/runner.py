@@ -15,6 +15,7 @@ from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.control.duties import repeat
+from plasmacloud.control.silence import until_resumed
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed
 from plasmacloud.flaredb.labels import make_key
@@ -80,7 +81,7 @@ class RuleRunner:
             await run_until_first_ends(
                 repeat("loading rules", self._load, 0.5),
                 repeat("publishing the state of rules", self._publish, 1.0),
-                *(repeat("delivering alerts", each.run, 1.0) for each in self._queues),
+                *(repeat("delivering alerts", functools.partial(self._deliver, each), 1.0) for each in self._queues),
             )
         finally:
             await cancel_all(*(task for each in self._tenants.values() for task in each.tasks.values()))
@@ -161,6 +162,10 @@ class RuleRunner:
             for receiver in dict.fromkeys(each.url.netloc for each in self._queues):
                 family.add_metric([receiver], sum(value(each) for each in self._queues if each.url.netloc == receiver))
             yield family
+
+    async def _deliver(self, queue: AlertQueue) -> None:
+        await until_resumed(self._client)
+        await queue.run()
 
     async def _load(self) -> None:
         """Follow the changes of tenants and rule files."""

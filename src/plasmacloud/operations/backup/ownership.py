@@ -14,6 +14,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, ClientError, Txn, missing, put
+from plasmacloud.control.silence import RESUME_COMMAND, is_silent
 from plasmacloud.operations.backup.destinations import BackupDestination, open_destination
 
 CLUSTER: Final = "/plasmacloud/backup/v1/cluster"
@@ -75,6 +76,11 @@ async def find_home(top: BackupDestination, cluster: ClusterIdentity) -> BackupD
 
 async def claim_home(client: Client, top: BackupDestination, machine: str) -> tuple[BackupDestination, str]:
     """Return the location to which this cluster may write, and the cluster's ID. Raises `PlasmaError`."""
+    if await is_silent(client):
+        raise ConfigError(
+            "no backup was taken, because this cluster was restored from a backup and has not been resumed",
+            hint=f"unless this is a rehearsal, run: {RESUME_COMMAND}",
+        )
     await top.prepare(client, machine)
     cluster = await ensure_identity(client)
     async with top.blobs() as blobs:

@@ -30,7 +30,8 @@ from plasmacloud.operations.backup.restore import choose
 from plasmacloud.operations.backup.services.buckets import restore_objects
 from plasmacloud.operations.backup.services.election_and_metrics import MetricsSource
 from plasmacloud.operations.backup.services.images import restore_images
-from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, wait_for
+from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore
+from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records as vm_records
 from plasmacloud.vmc.service.vms import read_inventory
 

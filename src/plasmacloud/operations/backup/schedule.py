@@ -12,6 +12,7 @@ from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
+from plasmacloud.control.silence import until_resumed
 from plasmacloud.operations.backup import scope
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import BackupDestination
@@ -118,6 +119,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
         while True:
             try:
+                await until_resumed(client)
                 problems = await self.take_due(client, tell)
             except PlasmaError as error:
                 problems = [error]

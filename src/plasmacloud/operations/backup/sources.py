@@ -6,14 +6,17 @@ from typing import Any, BinaryIO, Final, Protocol, runtime_checkable
 from plasmacloud.base.errors import StorageError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.transfer.snapshot_file import receive_snapshot
+from plasmacloud.control.silence import marked_for_backup
 from plasmacloud.operations.backup.chunks.manifest import Manifest
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.plasma_command import run_plasma_json
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.operations.backup.verification import try_restore
+from plasmacloud.operations.backup.waiting import wait_for
 
 _CHECK_S: Final = 600.0
+_CATCH_UP_S: Final = 10.0
 
 
 @runtime_checkable
@@ -60,7 +63,7 @@ class StoreSource:
         for endpoint in await _followers_first(client):
             try:
                 file.truncate(file.seek(0))
-                await receive_snapshot(client, endpoint, file)
+                await _receive_marked(client, endpoint, file)
             except (ClientError, StorageError) as error:
                 problem = error
                 continue
@@ -73,6 +76,16 @@ class StoreSource:
 
     async def try_restore(self, backup: Backup, file: Path) -> None:
         await try_restore(file, backup.size_bytes, backup.revision, file.parent)
+
+
+async def _receive_marked(client: Client, endpoint: str, file: BinaryIO) -> None:
+    async def has_caught_up() -> bool:
+        return (await client.status(endpoint)).header.revision >= revision
+
+    async with marked_for_backup(client) as revision:
+        if not await wait_for(has_caught_up, _CATCH_UP_S):
+            raise StorageError(f"the store member at {endpoint} lags too far behind to be backed up")
+        await receive_snapshot(client, endpoint, file)
 
 
 async def _followers_first(client: Client) -> list[str]:

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.control.silence import PAUSED, RESUME_COMMAND
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.risks import Kind, Risk
@@ -68,6 +69,9 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
 
 
 def _of_suspension(snapshot: Snapshot) -> Iterator[Advice]:
+    if snapshot.silent:
+        says = f"is silent since its restore: {PAUSED} are paused; resume it unless this is a rehearsal"
+        yield Advice(subject="the cluster", says=says, command=RESUME_COMMAND, cures=True, runbook="cluster-silent")
     if snapshot.failover_suspended:
         says = "is suspended: resume it when the maintenance is over"
         yield Advice(

@@ -9,6 +9,7 @@ import msgspec
 from plasmacloud.cluster.records import DRILLS, MACHINES, DrillRecord
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
 from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.control.silence import SILENT
 from plasmacloud.flaredb.records import PREFIX as METRICS
 from plasmacloud.flaredb.records import RegionMap
 from plasmacloud.lightningstor.layout import DiskLayout
@@ -38,6 +39,7 @@ PREFIXES: Final = (
     REPORTS,
     EXCLUDED,
     LOST,
+    SILENT,
     DRILLS,
     MACHINES,
     OBJECTS,
@@ -70,6 +72,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     now_ns: int
     lost_since_ns: Mapping[str, int] = {}
     failover_suspended: bool = False
+    silent: bool = False
     backups: tuple[Report, ...] = ()
     coverage: Coverage = Coverage()
     drills: tuple[DrillRecord, ...] = ()
@@ -130,6 +133,7 @@ class SnapshotReader:
             metrics=RegionMap(of_data),
             networks=NetworkState(view),
             failover_suspended=SUSPENSION_KEY in view,
+            silent=SILENT in view,
             machines=sum(key.startswith(MACHINES) for key in view),
             backups=tuple(backups),
             coverage=Coverage.of(view),

@@ -19,6 +19,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError, Leadership, Txn, put
 from plasmacloud.common.http_api.http_client import Url, fetch
+from plasmacloud.control.silence import is_silent, until_resumed
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.overview import build_overview
@@ -81,6 +82,7 @@ async def run_notifier(
             tasks.create_task(_beat(heartbeat, looked))
         while True:
             try:
+                await until_resumed(client)
                 async with client.election(_ELECTION).lead(identity) as leadership, follow(client) as follower:
                     log.info("became the active notifier", identity=identity)
                     await leadership.during(_notify(client, tls, leadership, follower, outboxes, looked))
@@ -98,15 +100,16 @@ def _send(notices: Sequence[Notice], outboxes: Sequence[_Outbox]) -> None:
 
 async def _watch_store(client: Client, outboxes: Sequence[_Outbox]) -> None:
     """Report when linearizable reads, which need a quorum, stop and start working."""
-    outage = StoreOutage(socket.gethostname())
+    outage, silent = StoreOutage(socket.gethostname()), False
     while True:
         asked_s = time.monotonic()
         try:
-            await client.get(TOLD, count_only=True)
+            silent = await is_silent(client)
             answers = True
         except ClientError:
             answers = False
-        _send(outage.look(asked_s, time.monotonic(), answers=answers), outboxes)
+        if not silent:
+            _send(outage.look(asked_s, time.monotonic(), answers=answers), outboxes)
         await asyncio.sleep(_EVERY_S)
 
 

@@ -40,6 +40,7 @@ async def drive_recovery(rig: ClusterRig) -> None:
     await rig.plasma("h1", "backup", "restore-all", place, *key)
     await until_ticking(rig, "db")
     rig.measure("rto_ms", began_s)
+    await rig.plasma("h1", "backup", "resume", "--yes")
 
     await rig.until_protected()
     after = await _describe(rig)

@@ -15,8 +15,9 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.coverage import BOOT_CHECK_PREFIX
-from plasmacloud.operations.backup.services.vm_restore import delete_images, import_volumes, isolated, wait_for
+from plasmacloud.operations.backup.services.vm_restore import delete_images, import_volumes, isolated
 from plasmacloud.operations.backup.services.vms import SavedVm, VmSource
+from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.console_location import locate_vm

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +24,7 @@ from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.operations.backup.services.images import RESTORE_PREFIX
 from plasmacloud.operations.backup.services.vms import SavedVm, take_settings
+from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.network_names import mac_address, new_uuid
@@ -35,7 +36,6 @@ from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere, until_known
 from plasmacloud.vmc.storage.images.protocol import PART_BYTES, ImportImage
 
-_LOOK_S: Final = 0.2
 _OLD_DISK_S: Final = 15.0
 
 
@@ -236,16 +236,6 @@ async def finish_restore(client: Client, spec: VmSpec, tls: TlsFiles | None, wit
     if not spec.running or not await wait_for(runs, within_s):
         return False
     await delete_images(client, spec, tls)
-    return True
-
-
-async def wait_for(condition: Callable[[], Awaitable[bool]], within_s: float) -> bool:
-    """Poll until a condition holds. Return False on timeout."""
-    deadline_s = time.monotonic() + within_s
-    while not await condition():
-        if time.monotonic() > deadline_s:
-            return False
-        await asyncio.sleep(_LOOK_S)
     return True
 
 

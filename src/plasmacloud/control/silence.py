@@ -1,0 +1,79 @@
+"""The silence of a restored cluster: it does not act on the outside world until the operator resumes it.
+
+A restored store has the addresses and credentials of the original's replicas, receivers and backup destinations, but
+older data, and the original may still be running. Every job that sends something out therefore asks `is_silent` first.
+
+`plasma cluster init --from-backup` calls `silence`. To cover every other way of restoring, a backup's snapshot is taken
+while the store holds a record with the store's own ID. A restored store has another ID, so it recognizes itself.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from typing import Final
+
+from plasmacloud.client import Client, ClientError, Txn, delete, exists, put
+from plasmacloud.client.errors import RequestRefused
+from plasmacloud.rpc.status import StatusCode
+
+_PREFIX: Final = "/plasmacloud/backup/v1/silence/"
+SILENT: Final = _PREFIX + "on"
+RESUME_COMMAND: Final = "plasma backup resume"
+PAUSED: Final = "replication, forwarding, webhooks, alerts, notifications, lifecycle expiry and backups"
+_SNAPSHOTS: Final = _PREFIX + "snapshots/"
+_ABANDONED_NS: Final = 3600 * 10**9
+_POLL_S: Final = 2.0
+
+
+async def is_silent(client: Client) -> bool:
+    """Return whether the cluster was restored and has not been resumed. Raises `ClientError`."""
+    try:
+        answer = await client.get(_PREFIX, prefix=True)
+    except RequestRefused as error:
+        if error.code != StatusCode.PERMISSION_DENIED:
+            raise
+        return False  # A store user that is limited to its service's keys must keep working after an upgrade.
+    if any(record.key == SILENT.encode() for record in answer.kvs):
+        return True
+    for record in answer.kvs:
+        if record.value != b"%x" % answer.header.cluster_id:
+            with contextlib.suppress(ClientError):  # Status watches only this key.
+                await client.txn(Txn().when(exists(record.key)).then(put(SILENT)))
+            return True
+    return False
+
+
+async def until_resumed(client: Client) -> None:
+    """Hold a background job for as long as the cluster is silent. Raises `ClientError`."""
+    while True:
+        if not await is_silent(client):
+            return
+        await asyncio.sleep(_POLL_S)
+
+
+async def silence(client: Client) -> None:
+    await client.put(SILENT)
+
+
+async def resume(client: Client) -> None:
+    await client.delete(_PREFIX, prefix=True)
+
+
+@contextlib.asynccontextmanager
+async def marked_for_backup(client: Client) -> AsyncIterator[int]:
+    """Yield a revision. A snapshot that is taken in this block and includes that revision restores as a silent store.
+
+    A store that is full refuses the record, but must still be backed up. The revision is then 0.
+    """
+    now_ns, revision = time.time_ns(), 0
+    key = f"{_SNAPSHOTS}{now_ns:020}"
+    abandoned = delete(_SNAPSHOTS, range_end=f"{_SNAPSHOTS}{now_ns - _ABANDONED_NS:020}")
+    try:
+        with contextlib.suppress(RequestRefused):
+            store_id = (await client.get(key)).header.cluster_id
+            revision = (await client.txn(Txn().then(abandoned, put(key, f"{store_id:x}")))).header.revision
+        yield revision
+    finally:
+        with contextlib.suppress(ClientError):
+            await client.delete(key)
