@@ -14,7 +14,7 @@ from plasmacloud.base.keys import prefix_end
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import KeyValue, Txn, delete, mod_revision, put
 from plasmacloud.common.s3_protocol.accounts import S3Path
-from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER, Keyring, read_data
@@ -85,7 +85,9 @@ class BucketReplicator:
         found = (await self._client.get(records.head_key(name, key))).first
         head = None if found is None else records.decode_version(found.value)
         path = S3Path(remote.bucket, remote.prefix).below(key)
-        if head is not None and head.sealed_key.startswith(BY_CUSTOMER):
+        if entry.value == records.IF_ABSENT and not await _is_absent(other, path):
+            log.debug("a restored object is not replicated, because the replica may be newer", bucket=name, key=key)
+        elif head is not None and head.sealed_key.startswith(BY_CUSTOMER):
             log.warning("an object is not replicated, because only its customer has the key", bucket=name, key=key)
         elif head is not None and not head.marker:
             blobs = [part.blob for part in await self._catalog.parts_of(head)]
@@ -94,6 +96,17 @@ class BucketReplicator:
             if data_key := head.sealed_key and self._keys.unseal(head.sealed_key):
                 headers["x-amz-server-side-encryption"] = "AES256"
             await other.upload(path, read_data(self._blobs, blobs, 0, head.size, data_key), head.size, headers)
-        elif remote.deletes:
+        elif remote.deletes and entry.value != records.IF_ABSENT:
             await other.ask("DELETE", path)
         await self._client.txn(Txn().when(mod_revision(entry.key) == entry.mod_revision).then(delete(entry.key)))
+
+
+async def _is_absent(other: S3Client, path: S3Path) -> bool:
+    """Return whether an object certainly does not exist. A key that may only write cannot tell."""
+    try:
+        await other.ask("HEAD", path)
+    except S3Failed as error:
+        if error.code not in ("403", "404"):
+            raise
+        return error.code == "404"
+    return False

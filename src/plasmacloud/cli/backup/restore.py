@@ -1,6 +1,7 @@
 """The commands that read backups: `plasma backup restore` and its variants, and `fetch`."""
 
 import asyncio
+import functools
 import shutil
 import time
 from pathlib import Path
@@ -34,7 +35,11 @@ def find_backup(
     from plasmacloud.operations.backup.restore import choose
 
     place = open_place(settings, where, s3_credentials).below(of)
-    return place, asyncio.run(choose(place, name)), None if key_file is None else read_key(key_file)
+    return (
+        place,
+        asyncio.run(choose(place, name, partial=of.startswith(("buckets/", "images/")))),
+        None if key_file is None else read_key(key_file),
+    )
 
 
 @click.command(
@@ -145,21 +150,34 @@ def restore_vm(
 @cluster_command
 def restore_bucket(
     settings: Settings, place: str, bucket: str, name: str | None, new_name: str | None, **files: Path | None
-) -> None:
-    """Upload the objects of BACKUP, or of the newest verified backup, that the bucket lacks.
+) -> int:
+    """Restore the object versions of BACKUP, or of the newest backup, that the bucket lacks.
 
-    A missing bucket is created with its owner and settings. Existing objects are never overwritten.
+    A missing bucket is created with its owner and settings. Existing objects are never overwritten, so you can repeat
+    the command, also with an older backup.
+
+    Exit code 7 means that the listed objects could not be restored.
     """
     from plasmacloud.operations.backup.reading import open_chunks
-    from plasmacloud.operations.backup.services.buckets import restore_objects
+    from plasmacloud.operations.backup.services.bucket_restore import restore_objects
+    from plasmacloud.operations.backup.services.outcome import Outcome
 
     _, chosen, _ = found = find_backup(settings, place, f"buckets/{bucket}", name, **files)
+    target = new_name or bucket
 
-    async def work(client: "Client") -> int:
+    async def work(client: "Client") -> Outcome:
         async with open_chunks(*found, f"buckets/{bucket}") as reader:
-            return await restore_objects(client, reader, new_name or bucket, settings.tls)
+            progress = functools.partial(Progress(), target)
+            return await restore_objects(client, reader, target, settings.tls, errors.say, progress)
 
-    click.echo(f"restored {settings.run(work)} objects of {new_name or bucket} from {chosen.name}")
+    outcome = settings.run(work)
+    if settings.output != "table":
+        emit({"backup": chosen.name, "restored": outcome.restored, "missing": outcome.missing}, settings.output)
+    else:
+        click.echo(f"restored {outcome.restored} objects of {target} from {chosen.name}")
+        for item, reason in sorted(outcome.missing.items()):
+            click.echo(f"NOT restored: {item!r}: {reason}")
+    return ExitCode.STORAGE if outcome.missing else ExitCode.OK
 
 
 @click.command(epilog=examples("plasma backup restore-all /mnt/nas/plasma --key-file backup.key"))

@@ -14,11 +14,13 @@ class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
     """An access key with its S3 ``policies`` by name.
 
     If ``iam_since_s`` is set, the key belongs to the IAM user created at that time, and has that user's roles.
+    ``for_backup`` marks the leased key of a running backup or restore, to which no policy or quota applies.
     """
 
     id: str
     secret: str
     user: str
+    for_backup: bool = False
     policies: dict[str, str] = {}
     iam_since_s: float | None = None
 

@@ -100,8 +100,7 @@ class S3Client:
         self, method: str, path: S3Path, body: bytes = b"", headers: Mapping[str, str] | None = None, **query: str
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send a request and yield the successful response with its body unread."""
-        target = quote(f"/{path.bucket}/{path.key}" if path.key else f"/{path.bucket}")
-        target += f"?{urlencode(query, quote_via=quote)}" if query else ""
+        target = _target(path, query)
         try:
             async with await self._persist(method, path, target, body, headers or {}) as answer:
                 yield answer
@@ -140,6 +139,23 @@ class S3Client:
             with contextlib.suppress(S3Failed):
                 await self.ask("DELETE", path, uploadId=upload)
             raise
+
+    async def put_stream(
+        self, path: S3Path, data: AsyncIterator[bytes], size: int, headers: Mapping[str, str], **query: str
+    ) -> None:
+        """Send one PUT of any size in bounded memory. A large body is neither signed nor retried."""
+        if size <= _PART_BYTES:
+            await self.ask("PUT", path, b"".join([piece async for piece in data]), headers, **query)
+            return
+        headers = {**headers, "content-length": str(size), "x-amz-content-sha256": "UNSIGNED-PAYLOAD"}
+        try:
+            async with await self._send("PUT", _target(path, query), b"", headers, data) as answer:
+                if answer.status >= 300:
+                    raise _refusal(path, await answer.content.read(_READ_BYTES), answer.status)
+        except (aiohttp.ClientError, TimeoutError) as error:
+            if isinstance(error.__cause__, PlasmaError):  # aiohttp wraps the errors of ``data``.
+                raise error.__cause__ from None
+            raise S3Failed(f"{path} at {self._origin}: {str(error) or 'no answer in time'}") from error
 
     async def upload_file(self, path: S3Path, file: Path) -> None:
         """Upload a local file. Raises `StorageError` if it cannot be read."""
@@ -188,7 +204,14 @@ class S3Client:
             await asyncio.sleep(_backoff_s(attempt))
             attempt += 1
 
-    async def _send(self, method: str, target: str, body: bytes, given: Mapping[str, str]) -> aiohttp.ClientResponse:
+    async def _send(
+        self,
+        method: str,
+        target: str,
+        body: bytes,
+        given: Mapping[str, str],
+        stream: AsyncIterator[bytes] | None = None,
+    ) -> aiohttp.ClientResponse:
         account, now = self._account, time.strftime(TIME_FORMAT, time.gmtime())
         digest = given.get("x-amz-content-sha256") or hashlib.sha256(body).hexdigest()
         headers = {**given, "host": self._host, "x-amz-date": now, "x-amz-content-sha256": digest}
@@ -198,8 +221,8 @@ class S3Client:
             headers["x-amz-security-token"] = account.session_token
         signer = Signer(account.secret_key, now, f"{now[:8]}/{account.region}/s3/aws4_request")
         headers["authorization"] = signer.authorization(account.access_key, method, target, headers)
-        url, data = URL(self._origin + target, encoded=True), io.BytesIO(body) if body else None
-        async with asyncio.timeout(self._timeout_s * (1 + len(body) // _READ_BYTES)):
+        url, data = URL(self._origin + target, encoded=True), io.BytesIO(body) if body else stream
+        async with asyncio.timeout(self._timeout_s * (1 + int(given.get("content-length", len(body))) // _READ_BYTES)):
             return await self._session.request(
                 method, url, data=data, headers=headers, allow_redirects=False, proxy=self._proxy
             )
@@ -220,6 +243,11 @@ async def cut(data: AsyncIterator[bytes | memoryview], size: int) -> AsyncIterat
             held = [memoryview(b"".join(held))]
     if missing < size:
         yield b"".join(held)
+
+
+def _target(path: S3Path, query: Mapping[str, str]) -> str:
+    target = quote(f"/{path.bucket}/{path.key}" if path.key else f"/{path.bucket}")
+    return f"{target}?{urlencode(query, quote_via=quote)}" if query else target
 
 
 def _is_transient(status: int, code: str) -> bool:

@@ -32,7 +32,10 @@ def may(request: S3Request, action: str, bucket: Bucket | None, key: str, versio
     ``bucket`` is None if it does not exist. ``version`` is the existing version that the action is about.
     """
     caller, session, name = request.caller, request.session, request.bucket_name if bucket is None else bucket.name
-    is_root, restricted = caller is not None and request.by_root, session is not None and bool(session.policy)
+    is_root, restricted = (
+        caller is not None and (request.by_root or caller.for_backup),
+        session is not None and bool(session.policy),
+    )
     if is_root and not restricted:
         return True
     owner, resource = request.user if bucket is None else bucket.owner, f"{ARN}{name}/{key}" if key else f"{ARN}{name}"

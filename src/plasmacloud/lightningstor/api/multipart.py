@@ -193,9 +193,13 @@ def _assemble(request: S3Request, upload: Upload, parts: list[Part]) -> Version:
         raise S3Error("BadDigest", f"the object does not match its {algorithm}")
     if request.headers.get("x-amz-mp-object-size") not in (None, str(size)):
         raise S3Error("InvalidRequest", f"x-amz-mp-object-size does not match the parts' {size} bytes")
-    md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts)), usedforsecurity=False).hexdigest()
     upload_id = request.query["uploadId"]
-    return replace(upload.draft, size=size, etag=f"{md5}-{len(parts)}", checksum=checksum, upload_id=upload_id)
+    return replace(upload.draft, size=size, etag=multipart_etag(parts), checksum=checksum, upload_id=upload_id)
+
+
+def multipart_etag(parts: list[Part]) -> str:
+    md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts)), usedforsecurity=False).hexdigest()
+    return f"{md5}-{len(parts)}"
 
 
 def _part_fields(part: Part, algorithm: str) -> dict[str, str]:

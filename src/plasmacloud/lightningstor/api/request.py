@@ -146,6 +146,7 @@ class S3Request:
         def unless_abandoned(change: ObjectChange) -> Awaitable[T]:
             if time.monotonic() - self.http.stream.ended_s > _ABANDONED_S:
                 raise S3Error("RequestTimeout", "the client has closed its connection")
+            change.restores = self.caller is not None and self.caller.for_backup
             return decide(change)
 
         return self.catalog.change(self.bucket, key, unless_abandoned, seen)

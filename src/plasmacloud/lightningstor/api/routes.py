@@ -13,11 +13,13 @@ from plasmacloud.lightningstor.api import (
     object_settings,
     object_writes,
     post_form,
+    restores,
     sts,
 )
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
+from plasmacloud.lightningstor.metadata import restoring
 
 
 class S3Route(NamedTuple):
@@ -74,6 +76,8 @@ _ROUTES: Final = {
     "POST /bucket/key?uploadId": S3Route("PutObject", multipart.complete_upload, guarded=False),
     "DELETE /bucket/key?uploadId": S3Route("AbortMultipartUpload", multipart.abort_upload),
     "GET /bucket/key?uploadId": S3Route("ListMultipartUploadParts", multipart.list_parts),
+    f"POST /bucket/key?{restoring.SUBRESOURCE}": S3Route("PutObject", restores.begin_restore, guarded=False),
+    f"PUT /bucket/key?{restoring.SUBRESOURCE}": S3Route("PutObject", restores.restore_version, guarded=False),
 }
 SUBRESOURCES: Final = frozenset({name.partition("?")[2] for name in _ROUTES if "?" in name} | {"torrent"})
 _PARAMETERS: Final = frozenset(

@@ -208,7 +208,7 @@ class Committer:
             change.ops = ops
         if change.deletes or not change.ops:
             return
-        if _has_quota(change.bucket):
+        if _has_quota(change.bucket) and not change.restores:
             growth = BucketUsage(change.size, change.versions, b"", change.metadata)
             check_quota(change.bucket, total_usage([basis.used, together.growth, self._owed]), growth)
         if any(epoch_of(blob.id) < basis.oldest_epoch for blob in change.adopted):

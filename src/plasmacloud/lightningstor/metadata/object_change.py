@@ -43,13 +43,13 @@ class ObjectChange:
 
     ``size``, ``versions`` and ``metadata`` are the bucket's growth. ``presumed`` lists records that must be unchanged
     at commit. ``gone`` lists the catalog entries that get a tombstone. A change that ``deletes`` something is exempt
-    from all limits. ``base`` is `CatalogState.base`.
+    from all limits, and one that ``restores`` a backup from quotas. ``base`` is `CatalogState.base`.
     """
 
     def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState, base: int = 0) -> None:
         self.bucket, self.key, self.revision, self.head = bucket, key, head.revision, head.version
         self.size = self.versions = self.metadata = 0
-        self.deletes = False
+        self.deletes = self.restores = False
         self.gone: list[bytes] = []
         self.stamp = base + head.revision
         self.adopted: list[Blob] = []
@@ -106,11 +106,30 @@ class ObjectChange:
         if head is not None and head is not replaced:
             self.ops.append(put(self._older(head.place), pack(replace(head, replaced_ms=at_ms))))
         place = f"{_LAST_PLACE - self.stamp:016x}"
+        if head is not None and head.place <= place:  # The head was restored from a store with higher revisions.
+            place = f"{int(head.place, 16) - 1:016x}"
         version = replace(draft, place=place, null=null, null_place=null_place, modified_ms=at_ms)
         self.versions += not version.marker
         self.metadata += weight(self.key, version)
         self._set_head(version)
         return version
+
+    def insert(self, version: Version) -> None:
+        """Add a version with its own times and place, which must be free. It becomes current if it sorts first."""
+        head = self.head
+        self.versions += not version.marker
+        self.metadata += weight(self.key, version)
+        if head is None or version.place < head.place:
+            if head is not None:
+                self.ops.append(put(self._older(head.place), pack(replace(head, replaced_ms=version.modified_ms))))
+            null_place = "" if head is None else head.place if head.null else head.null_place
+            self._set_head(replace(version, null_place=null_place, replaced_ms=0))
+        else:
+            older = replace(version, replaced_ms=version.replaced_ms or head.modified_ms)
+            self.ops.append(put(self._older(version.place), pack(older)))
+            self.ops.append(
+                put(self._head_key, pack(replace(head, null_place=version.place) if version.null else head))
+            )
 
     def update(self, before: Version, version: Version) -> None:
         """Store new tags, grants or lock settings for a version returned by `find`."""
@@ -171,7 +190,9 @@ class ObjectChange:
     def _set_head(self, version: Version | None) -> None:
         self.ops.append(delete(self._head_key) if version is None else put(self._head_key, pack(version)))
         if self.bucket.remote is not None and version != self.head:
-            self.ops.append(put(records.outbox_key(self.bucket.name, self.key)))
+            self.ops.append(
+                put(records.outbox_key(self.bucket.name, self.key), records.IF_ABSENT if self.restores else b"")
+            )
 
     def _older(self, place: str) -> bytes:
         return older_key(self.bucket.name, self.key, place)

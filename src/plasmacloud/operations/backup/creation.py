@@ -18,7 +18,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
-from plasmacloud.operations.backup.chunks.manifest import LAYOUT, Manifest, encode_manifest
+from plasmacloud.operations.backup.chunks.manifest import Manifest, encode_manifest
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import seal
@@ -120,7 +120,7 @@ async def _save_chunks(
                 await _check_reserve(place, reserve_bytes)
                 facts = stored | {
                     "size_bytes": stored["size_bytes"] + writer.stored_bytes,
-                    "layout": LAYOUT,
+                    "layout": manifest.layout,
                     "identity": manifest.identity,
                     "keys": len(manifest.files),
                     "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
@@ -149,7 +149,7 @@ async def _check_reserve(place: BackupDestination, reserve_bytes: int) -> None:
 
 async def _base(place: BackupDestination, last: Backup, key: bytes | None, source: str) -> Manifest | None:
     """Return the manifest to build on, unless the last backup is unreadable or has another format or key."""
-    if last.layout != LAYOUT or last.sealed != (key is not None):
+    if not last.layout or last.sealed != (key is not None):
         return None
     if last.failed and not last.partial and not last.read_all_ns:  # Earlier releases did not record which chunk is bad.
         return None

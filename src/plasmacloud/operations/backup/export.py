@@ -22,7 +22,7 @@ async def export_item(reader: ChunkReader, item: str, output: BinaryIO) -> None:
     files, is_vm = reader.manifest.files, reader.manifest.source.startswith("vms/")
     item = ROOT if is_vm and item == ROOT_DISK else item
     if item not in files:
-        known = name_sources([name or ROOT_DISK for name in files]) or "nothing"
+        known = name_sources([name or ROOT_DISK for name in files if "\0" not in name]) or "nothing"
         raise ConfigError(f"the backup has no item {item!r}", hint=f"choose one with --item; it has {known}")
     if not is_vm:
         await _write_sparse(reader, item, output)

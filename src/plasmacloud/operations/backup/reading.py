@@ -15,7 +15,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.operations.backup.chunks.damage import record_damage
-from plasmacloud.operations.backup.chunks.manifest import LAYOUT, decode_manifest
+from plasmacloud.operations.backup.chunks.manifest import LAYOUT, VERSIONS_LAYOUT, decode_manifest
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import SealBroken, unseal
@@ -46,7 +46,7 @@ async def open_chunks(
 ) -> AsyncIterator[ChunkReader]:
     """Open an incremental backup of ``source``, such as ``vms/web1``, and record any damage. Raises `PlasmaError`."""
     check_key(backup, key)
-    if backup.layout != LAYOUT:
+    if backup.layout not in (LAYOUT, VERSIONS_LAYOUT):
         raise StorageError(f"{backup.name} was written by a newer release of plasmacloud")
     await _read_file(place, backup, key, plain := io.BytesIO())
     manifest = await asyncio.to_thread(decode_manifest, plain.getvalue())

@@ -27,7 +27,7 @@ from plasmacloud.operations.backup.inventory import object_metadata, read_names,
 from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS
 from plasmacloud.operations.backup.restore import choose
-from plasmacloud.operations.backup.services.buckets import restore_objects
+from plasmacloud.operations.backup.services.bucket_restore import restore_objects
 from plasmacloud.operations.backup.services.election_and_metrics import MetricsSource
 from plasmacloud.operations.backup.services.images import restore_images
 from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore
@@ -130,7 +130,9 @@ class Recovery:
                 if kind == "images":
                     await restore_images(client, reader, name, self._tls, self._say)
                 else:
-                    await restore_objects(client, reader, name, self._tls)
+                    outcome = await restore_objects(client, reader, name, self._tls, self._say)
+                    if outcome.missing:
+                        raise PlasmaError(f"{len(outcome.missing)} objects are missing")
         return backup.taken_ns
 
     async def _is_serving(self, kind: str) -> bool:

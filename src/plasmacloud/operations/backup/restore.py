@@ -15,15 +15,18 @@ REVISION_BUMP: Final = 1_000_000_000
 _LONGEST_S: Final = 3600.0
 
 
-async def choose(place: BackupDestination, name: str | None) -> Backup:
-    """Return the named backup, or by default the newest verified one. Raises `ConfigError`."""
+async def choose(place: BackupDestination, name: str | None, *, partial: bool = False) -> Backup:
+    """Return the named backup, or by default the newest verified one. Raises `ConfigError`.
+
+    With ``partial``, a backup also qualifies if only some of its data is intact.
+    """
     found = await place.backups()
     if name is not None:
         for each in found:
             if each.name == name:
                 return each
         raise ConfigError(f"there is no backup {name} in {place}", hint="see `plasma backup list`")
-    proven = next((each for each in found if each.proven), None)
+    proven = next((each for each in found if each.proven or (partial and each.partial)), None)
     if proven is None:
         hint = (
             "to restore an unverified backup, name one from `plasma backup list`"

@@ -14,6 +14,8 @@ from plasmacloud.operations.backup.chunks.extents import Extent
 
 LAYOUT: Final = "chunks-1"
 """The value of `Backup.layout` for a backup whose data file is a manifest."""
+VERSIONS_LAYOUT: Final = "chunks-2"
+"""The same for a bucket with all its versions, which release 0.3.0 must refuse instead of misreading it."""
 CHUNK_BYTES: Final = 4 << 20
 _MOST_EXTENTS: Final = 2_000_000
 
@@ -27,12 +29,17 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredFile(msgspec.Struct, frozen=True, array_like=True):
-    """A volume, an image or an object. ``version`` changes whenever the content does, if the source can tell."""
+    """A volume, an image or an object. ``version`` changes whenever the content does, if the source can tell.
+
+    An object has its metadata in ``record``, and the number and size of each part in ``parts`` if it is multipart.
+    """
 
     size_bytes: int
     extents: list[Extent]
     version: str = ""
     headers: dict[str, str] = {}
+    record: bytes = b""
+    parts: list[tuple[int, int]] = []
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,6 +52,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     source: str
+    layout: str = LAYOUT
     identity: str = ""
     checkpoint: str = ""
     settings: bytes = b""

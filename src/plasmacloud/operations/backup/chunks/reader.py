@@ -13,6 +13,7 @@ import zstandard
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.operations.backup.chunks.blobs import Blobs
+from plasmacloud.operations.backup.chunks.extents import Range
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Chunk, Manifest
 from plasmacloud.operations.backup.encryption import SealBroken, unseal
 
@@ -39,11 +40,14 @@ class ChunkReader:
         self.damaged: dict[str, str] = {}
         self._cache: dict[str, bytes] = {}
 
-    async def read(self, name: str) -> AsyncIterator[bytes]:
-        """Yield the whole content of a file, in order."""
+    async def read(
+        self, name: str, span: Range | None = None, window_bytes: int = _WINDOW_BYTES
+    ) -> AsyncIterator[bytes]:
+        """Yield the content of a file, or of one range of it, in order."""
         file = self.manifest.files[name]
-        for start in range(0, file.size_bytes, _WINDOW_BYTES):
-            end = min(file.size_bytes, start + _WINDOW_BYTES)
+        begin, count = span or (0, file.size_bytes)
+        for start in range(begin, begin + count, window_bytes):
+            end = min(begin + count, start + window_bytes)
             first = bisect.bisect_right(file.extents, start, key=lambda extent: extent[0] + extent[1])
             inside = file.extents[first : bisect.bisect_left(file.extents, end, key=lambda extent: extent[0])]
             window = memoryview(bytearray(end - start))

@@ -1,46 +1,37 @@
-"""Backups of the current objects of a bucket, with their headers, tags and locks, through the public S3 API.
+"""Backups of a bucket: its settings, and all versions and delete markers with their complete metadata.
 
-An object whose ETag and modification time are unchanged is not read again. Noncurrent versions are not backed up.
+The metadata is read from the store each time, because tags, locks and ACLs change without a trace in a listing. Data is
+read through S3, unless the previous backup has it. A current object's file is named after its key, and any other
+version's is named ``KEY\\0VERSION-ID``.
 """
 
 import contextlib
-import secrets
-import ssl
-from collections.abc import AsyncIterator
-from datetime import UTC, datetime
+from collections.abc import AsyncGenerator
 from typing import Final
-from urllib.parse import quote, unquote_plus, urlencode
 
 import msgspec
+from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError, StorageError
-from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
+from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed, cut
-from plasmacloud.common.s3_protocol.documents import parse
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.operations import read_layout
-from plasmacloud.lightningstor.rules.policies import CANNED
-from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
+from plasmacloud.lightningstor.encryption import BY_CUSTOMER
+from plasmacloud.lightningstor.metadata.limits import check_hold
+from plasmacloud.lightningstor.records import Version
+from plasmacloud.lightningstor.rules.values import iso_time
+from plasmacloud.operations.backup.chunks.extents import Extent
+from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, VERSIONS_LAYOUT, Manifest, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.inventory import object_metadata, read_buckets
+from plasmacloud.operations.backup.services.own_s3 import explain_failure, list_versions, own_s3, versions_of_key
 
-_KEY_LEASE_S: Final = 60
-_UNTIL: Final = "x-amz-object-lock-retain-until-date"
-_KEPT: Final = (
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "expires",
-    "x-amz-meta-",
-    "x-amz-object-lock-",
-    "x-amz-storage-class",
-)
+_ATTEMPTS: Final = 10
+_REPLACED: Final = ("NoSuchKey", "NoSuchVersion", "MethodNotAllowed", "PreconditionFailed", "InvalidRequest")
+"""The errors for a version that was deleted or overwritten after the listing."""
 
 
 class BucketSource:
@@ -54,104 +45,100 @@ class BucketSource:
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         async with object_metadata(client, self._tls) as metadata:
-            bucket = (await read_buckets(metadata)).get(self._name)
-        if bucket is None:
-            raise ConfigError(f"there is no bucket {self._name}", hint="see `plasma s3 bucket list`")
-        before = {} if writer.base is None or writer.base.is_fragmented else writer.base.files
-        files, skipped = {}, 0
-        async with _own_s3(client, self._tls) as s3:
-            listed = [each async for each in _list(s3, self._name)]
-            if any(key.endswith(f"{self.below}/unfinished/{writer.name}") for key, _ in listed):
+            if (bucket := (await read_buckets(metadata)).get(self._name)) is None:
+                raise ConfigError(f"there is no bucket {self._name}", hint="see `plasma s3 bucket list`")
+            check_hold(records.decode_state((await metadata.get(records.CATALOG)).first))  # The listing may be partial.
+            listing = await list_versions(metadata, self._name)
+            if any(key.endswith(f"{self.below}/unfinished/{writer.name}") for key in listing):
                 hint = f"run: plasma backup exclude {self.below}"
                 raise ConfigError("this bucket is the destination, so it would be copied into itself", hint=hint)
-            for key, version in listed:
-                path, known = S3Path(self._name, key), before.get(key)
-                try:
-                    if known is None or known.version != version:
-                        files[key] = await _save_object(s3, path, version, writer)
-                    else:
-                        files[key] = known
-                except S3Failed as error:
-                    if error.code == "InvalidRequest":  # it is encrypted with a key that only its client has
-                        skipped += 1
-                    elif error.code != "NoSuchKey":  # it was deleted after the listing
-                        raise
-        settings = msgspec.json.encode(msgspec.structs.replace(bucket, remote=None))
-        head = Manifest(source=self.below, identity=str(bucket.created_ms), settings=settings, skipped=skipped)
-        return await writer.finish(head, files)
+            async with own_s3(metadata, self._tls) as s3:
+                copy = _BucketCopy(metadata, s3, writer)
+                for key, versions in listing.items():
+                    await copy.save_key(S3Path(self._name, key), versions)
+        head = Manifest(
+            source=self.below,
+            layout=VERSIONS_LAYOUT,
+            identity=str(bucket.created_ms),
+            settings=msgspec.json.encode(replace(bucket, remote=None)),
+            skipped=copy.skipped,
+            unreadable=copy.unreadable,
+        )
+        return await writer.finish(head, copy.files)
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
-        """Do nothing: an object is only its bytes."""
+        """Do nothing: each version was compared with its record while it was read, and no setting blocks a restore."""
 
 
-async def restore_objects(client: Client, reader: ChunkReader, name: str, tls: TlsFiles | None) -> int:
-    """Upload the backed-up objects that the bucket lacks, and return their number. Raises `PlasmaError`.
-
-    A missing bucket is created with its backed-up owner and settings. Existing objects are never overwritten.
-    """
-    bucket = msgspec.structs.replace(records.decode_bucket(reader.manifest.settings), name=name)
-    async with object_metadata(client, tls) as metadata:
-        if name not in await read_buckets(metadata):
-            await Catalog(metadata, records.OPERATOR).create_bucket(bucket)
-    async with _own_s3(client, tls) as s3:
-        there = {key async for key, _ in _list(s3, name)}
-        wanted = {key: file for key, file in reader.manifest.files.items() if key not in there}
-        for each, file in sorted(wanted.items(), key=lambda item: [extent[2:] for extent in item[1].extents[:1]]):
-            await s3.upload(S3Path(name, each), reader.read(each), file.size_bytes, _still_valid(file.headers))
-    return len(wanted)
+class _Replaced(Exception):
+    """A version no longer exists."""
 
 
-async def _save_object(s3: S3Client, path: S3Path, version: str, writer: ChunkWriter) -> StoredFile:
-    size_bytes, extents = 0, []
-    async with s3.open("GET", path) as answer:
-        headers = {name.lower(): value for name, value in answer.headers.items()}
-        async for piece in cut(answer.content.iter_any(), CHUNK_BYTES):
-            extents += await writer.add(size_bytes, piece)
-            size_bytes += len(piece)
-    kept = {name: value for name, value in headers.items() if name.startswith(_KEPT)}
-    if headers.get("x-amz-server-side-encryption"):
-        kept["x-amz-server-side-encryption"] = headers["x-amz-server-side-encryption"]
-    if "x-amz-tagging-count" in headers:
-        tags = parse(await s3.ask("GET", path, tagging="")).iterfind("TagSet/Tag")
-        pairs = [(tag.findtext("Key", ""), tag.findtext("Value", "")) for tag in tags]
-        kept["x-amz-tagging"] = urlencode(pairs, quote_via=quote)
-    return StoredFile(size_bytes, extents, version, kept)
+class _BucketCopy:
+    """Collects the fields of one backup's manifest."""
 
+    def __init__(self, metadata: Client, s3: S3Client, writer: ChunkWriter) -> None:
+        self.files: dict[str, StoredFile] = {}
+        self.unreadable: dict[str, str] = {}
+        self.skipped = 0
+        self._metadata, self._s3, self._writer = metadata, s3, writer
+        before = {} if writer.base is None or writer.base.is_fragmented else writer.base.files
+        self._stored = {(name.partition("\0")[0], file.version): file for name, file in before.items()}
 
-def _still_valid(headers: dict[str, str]) -> dict[str, str]:
-    """Drop a retention period that has ended, which S3 would refuse."""
-    if _UNTIL in headers and datetime.fromisoformat(headers[_UNTIL]) <= datetime.now(UTC):
-        return {name: value for name, value in headers.items() if name not in (_UNTIL, "x-amz-object-lock-mode")}
-    return headers
+    async def save_key(self, path: S3Path, versions: list[Version]) -> None:
+        """Store the versions of one key. If one is replaced meanwhile, the key is listed again."""
+        for _ in range(_ATTEMPTS):
+            try:
+                return await self._save_versions(path, versions)
+            except _Replaced:
+                versions = await versions_of_key(self._metadata, path)
+        self.unreadable[path.key] = "the object is overwritten faster than it can be read"
+        return None
 
+    async def _save_versions(self, path: S3Path, versions: list[Version]) -> None:
+        files, unreadable = {}, {}
+        readable = [each for each in versions if not each.sealed_key.startswith(BY_CUSTOMER)]
+        for version in readable:
+            name = path.key if version is versions[0] and not version.marker else f"{path.key}\0{version.id}"
+            content = f'"{version.etag}" {iso_time(version.modified_ms // 1000 * 1000)}'  # as in a listing
+            known = self._stored.get((path.key, content))
+            parts = known.parts if known and known.record else await self._parts(version)
+            extents = known.extents if known else [] if version.marker else await self._read(path, version)
+            if isinstance(extents, str):
+                unreadable[name] = extents
+                continue
+            record = records.pack(replace(version, blob=None, upload_id="", sealed_key=version.sealed_key[:1]))
+            files[name] = self._stored[path.key, content] = StoredFile(
+                version.size, extents, content, {}, record, parts
+            )
+        self.files |= files
+        self.unreadable |= unreadable
+        self.skipped += len(versions) - len(readable)
 
-async def _list(s3: S3Client, bucket: str) -> AsyncIterator[tuple[str, str]]:
-    """Yield each object's key, and a text that changes when it is overwritten."""
-    query = {"list-type": "2", "encoding-type": "url"}
-    while True:
-        page = parse(await s3.ask("GET", S3Path(bucket), b"", None, **query))
-        for entry in page.iterfind("Contents"):
-            yield unquote_plus(entry.findtext("Key", "")), f"{entry.findtext('ETag')} {entry.findtext('LastModified')}"
-        if not (token := page.findtext("NextContinuationToken")):
-            return
-        query["continuation-token"] = token
+    async def _parts(self, version: Version) -> list[tuple[int, int]]:
+        if not version.upload_id:
+            return []
+        if (stored := (await self._metadata.get(records.MANIFESTS + version.upload_id.encode())).first) is None:
+            raise _Replaced
+        return [(part.number, part.blob.size) for part in records.decode_manifest(stored.value)]
 
+    async def _read(self, path: S3Path, version: Version) -> list[Extent] | str:
+        """Store a version's data and return its extents, or return why it cannot be read."""
+        size_bytes, extents = 0, list[Extent]()
+        async with contextlib.aclosing(self._download(path, version)) as pieces:
+            while True:
+                try:  # A failure of the destination, which may be S3 too, must end the backup instead.
+                    piece = await anext(pieces, b"")
+                except S3Failed as error:
+                    if error.code in _REPLACED:
+                        raise _Replaced from None
+                    return await explain_failure(self._s3, path, error)
+                if not piece:
+                    return extents if size_bytes == version.size else "the server sent less data than the object has"
+                extents += await self._writer.add(size_bytes, piece)
+                size_bytes += len(piece)
 
-@contextlib.asynccontextmanager
-async def _own_s3(client: Client, tls: TlsFiles | None) -> AsyncIterator[S3Client]:
-    """Connect to the cluster's S3 service with an access key that expires when this process ends."""
-    key = records.AccessKey(
-        id=f"PL{secrets.token_hex(9).upper()}",
-        secret=secrets.token_hex(20),
-        user="plasma-backup",
-        policies={"readwrite": CANNED["readwrite"]},
-    )
-    context = ssl.create_default_context() if tls is None else ClientTls(tls, protocols=("http/1.1",)).context
-    async with object_metadata(client, tls) as metadata, metadata.lease(_KEY_LEASE_S) as lease:
-        server = next(iter((await read_layout(metadata)).servers.values()), None)
-        if server is None:
-            raise StorageError("no S3 server is running", hint="see `plasma s3 status`")
-        await metadata.put(records.ACCESS_KEYS + key.id.encode(), msgspec.json.encode(key), lease=lease.id)
-        account = S3Account(endpoint=server.url, access_key=key.id, secret_key=key.secret)
-        async with S3Client(account, internal=context) as s3:
-            yield s3
+    async def _download(self, path: S3Path, version: Version) -> AsyncGenerator[bytes, None]:
+        async with self._s3.open("GET", path, b"", {"if-match": f'"{version.etag}"'}, versionId=version.id) as answer:
+            async for piece in cut(answer.content.iter_any(), CHUNK_BYTES):
+                yield piece

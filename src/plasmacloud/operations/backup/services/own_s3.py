@@ -1,0 +1,65 @@
+"""Access to the cluster's own object storage, for backups and restores of buckets."""
+
+import contextlib
+import secrets
+import ssl
+from collections.abc import AsyncIterator
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.operations import read_layout
+from plasmacloud.lightningstor.rules.policies import CANNED
+
+_KEY_LEASE_S: Final = 60
+
+
+async def list_versions(metadata: Client, bucket: str) -> dict[str, list[records.Version]]:
+    """Return the versions of each key at one moment, newest first."""
+    revision = (await metadata.get(records.BUCKETS + bucket.encode())).header.revision
+    versions: dict[str, list[records.Version]] = {}
+    for prefix in (records.head_key(bucket), records.older_key(bucket)):
+        async for stored in metadata.scan(prefix, prefix=True, revision=revision, page=250):
+            key = stored.key.removeprefix(prefix).decode().partition("\0")[0]
+            versions.setdefault(key, []).append(records.decode_version(stored.value))
+    return versions
+
+
+async def versions_of_key(metadata: Client, path: S3Path) -> list[records.Version]:
+    """Return the versions that one key has now, newest first."""
+    head = await metadata.get(records.head_key(*path))
+    older = metadata.scan(records.older_key(*path, ""), prefix=True, revision=head.header.revision, page=250)
+    return [records.decode_version(stored.value) for stored in (*head.kvs, *[each async for each in older])]
+
+
+async def explain_failure(s3: S3Client, path: S3Path, error: S3Failed) -> str:
+    """Return why a request for one object failed, without its name. Raises `S3Failed` if the whole bucket is down."""
+    await s3.ask("HEAD", S3Path(path.bucket))
+    return str(error).removeprefix(str(path)).lstrip(": ")
+
+
+@contextlib.asynccontextmanager
+async def own_s3(metadata: Client, tls: TlsFiles | None) -> AsyncIterator[S3Client]:
+    """Connect to the cluster's S3 service with an access key that expires when this process ends."""
+    key = records.AccessKey(
+        id=f"PL{secrets.token_hex(9).upper()}",
+        secret=secrets.token_hex(20),
+        user="plasma-backup",
+        for_backup=True,
+        policies={"readwrite": CANNED["readwrite"]},
+    )
+    context = ssl.create_default_context() if tls is None else ClientTls(tls, protocols=("http/1.1",)).context
+    async with metadata.lease(_KEY_LEASE_S) as lease:
+        server = next(iter((await read_layout(metadata)).servers.values()), None)
+        if server is None:
+            raise StorageError("no S3 server is running", hint="see `plasma s3 status`")
+        await metadata.put(records.ACCESS_KEYS + key.id.encode(), msgspec.json.encode(key), lease=lease.id)
+        account = S3Account(endpoint=server.url, access_key=key.id, secret_key=key.secret)
+        async with S3Client(account, attempts=3, internal=context) as s3:
+            yield s3

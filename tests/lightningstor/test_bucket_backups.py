@@ -1,0 +1,202 @@
+"""Buckets come back from their backups whole, whatever their settings are, and despite damage."""
+
+import asyncio
+import json
+import os
+from base64 import b64encode
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from s3_cluster import MIB, ROOT, S3Cluster, keys, read
+
+from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.operations.backup.chunks.manifest import Manifest, StoredFile
+from plasmacloud.operations.backup.creation import take_backup
+from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.services.buckets import BucketSource
+from support.wait import wait_until
+
+
+@pytest.fixture(scope="module")
+def objects(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("s3")
+    (directory / "key").write_bytes(b64encode(bytes(32)))
+    with S3Cluster(directory, "--copies", "1", "--encryption-key-file", str(directory / "key")) as cluster:
+        cluster.start("n1")
+        yield cluster
+
+
+@pytest.fixture
+def call(objects):
+    async def connected(work):
+        async with Client([objects.endpoint], timeout=60) as client:
+            return await work(client)
+
+    return lambda work: asyncio.run(connected(work))
+
+
+@pytest.fixture
+def back_up(call, tmp_path):
+    def back_up(bucket, kind=BucketSource):
+        place, source = FolderDestination(tmp_path / "buckets" / bucket), kind(bucket, None)
+        return call(lambda client: take_backup(client, place, source, machine="n1", key=None, trial=True, keep=9))
+
+    return back_up
+
+
+@pytest.fixture
+def restore(objects, tmp_path):
+    def restore(*arguments, code=0):
+        return json.loads(objects.run("backup", "restore-bucket", tmp_path, *arguments, "-o", "json", code=code).stdout)
+
+    return restore
+
+
+def describe(s3, bucket):
+    listing = s3.list_object_versions(Bucket=bucket)
+    for version in listing["Versions"]:
+        names = {"Bucket": bucket, "Key": version["Key"], "VersionId": version["VersionId"]}
+        answer = s3.get_object(**names, ChecksumMode="ENABLED")
+        version |= answer | {"Body": answer["Body"].read(), "ResponseMetadata": None}
+        version |= {"tags": s3.get_object_tagging(**names)["TagSet"], "acl": s3.get_object_acl(**names)["Grants"]}
+    return listing["Versions"], listing.get("DeleteMarkers")
+
+
+def edit_head(call, bucket, key, **changes):
+    async def edit(client):
+        stored = (await client.get(records.head_key(bucket, key))).first
+        await client.put(stored.key, records.pack(replace(records.decode_version(stored.value), **changes)))
+
+    call(edit)
+
+
+def test_all_versions_and_later_changes_come_back_despite_the_settings(s3, bucket, call, back_up, restore):
+    contract, parts = {"Bucket": bucket, "Key": "a contract"}, {"Bucket": bucket, "Key": "parts"}
+    s3.put_object(**contract, Body=b"unversioned")
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    s3.put_object(
+        **contract, Body=b"signed", Tagging="state=draft", Metadata={"by": "ann"}, ServerSideEncryption="AES256"
+    )
+    s3.put_object(Bucket=bucket, Key="deleted", Body=b"", ChecksumAlgorithm="SHA256")
+    parts["UploadId"] = s3.create_multipart_upload(**parts, ServerSideEncryption="AES256")["UploadId"]
+    uploaded = [
+        {"PartNumber": number, "ETag": s3.upload_part(**parts, PartNumber=number, Body=body)["ETag"]}
+        for number, body in ((2, b"x" * 5 * MIB), (7, b"end"))
+    ]
+    s3.complete_multipart_upload(**parts, MultipartUpload={"Parts": uploaded})
+    back_up(bucket)
+    lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}}
+    s3.put_object_lock_configuration(Bucket=bucket, ObjectLockConfiguration=lock)
+    s3.delete_object(Bucket=bucket, Key="deleted")
+    s3.put_object_legal_hold(**contract, LegalHold={"Status": "ON"})
+    s3.put_object_retention(
+        **contract, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": datetime.now(UTC) + timedelta(3650)}
+    )
+    s3.put_object_tagging(**contract, Tagging={"TagSet": [{"Key": "state", "Value": "final"}]})
+    s3.put_object_acl(**contract, ACL="public-read")
+    deny = {"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": f"arn:aws:s3:::{bucket}/*"}
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Version": "2012-10-17", "Statement": [deny]}))
+    call(lambda client: Catalog(client, records.OPERATOR).update_bucket(bucket, lambda it: replace(it, quota_bytes=1)))
+    assert back_up(bucket).read_bytes == 0
+
+    assert [restore(bucket, "--as", "whole")["restored"] for _ in range(2)] == [5, 0]
+    assert describe(s3, "whole") == describe(s3, bucket)
+    assert ":::whole/*" in s3.get_bucket_policy(Bucket="whole")["Policy"]
+    usage = [call(lambda client, name=name: Catalog(client, "").usage(name)) for name in (bucket, "whole")]
+    assert usage[0] == usage[1]
+
+
+def test_newer_writes_stay_current_and_deleted_objects_return(s3, bucket, call, back_up, restore):
+    s3.create_bucket(Bucket="in-use")
+    for name in (bucket, "in-use"):
+        s3.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
+    for key in ("before", "after", "deleted"):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"old")
+        edit_head(call, bucket, key, place="7000000000000000")  # as if from a store with far higher revisions
+    back_up(bucket)
+    s3.put_object(Bucket="in-use", Key="before", Body=b"newer")
+    assert restore(bucket, "--as", "in-use")["restored"] == 3
+    s3.put_object(Bucket="in-use", Key="after", Body=b"newer")
+    s3.delete_object(Bucket="in-use", Key="deleted")
+    assert restore(bucket, "--as", "in-use")["restored"] == 1
+    versions, _ = describe(s3, "in-use")
+    assert [each["Body"] for each in versions] == [b"newer", b"old", b"newer", b"old", b"old", b"old"]
+    assert versions == sorted(versions, key=lambda each: (each["Key"], each["VersionId"]))
+    assert read(s3, "in-use", "deleted") == b"old"
+
+
+@pytest.mark.parametrize("streamed", [False, True])
+def test_a_missing_chunk_costs_only_its_own_objects(
+    objects, s3, bucket, back_up, restore, tmp_path, monkeypatch, streamed
+):
+    if streamed:
+        monkeypatch.setattr("plasmacloud.common.s3_protocol.client._PART_BYTES", 1)
+    for key in "ab":
+        s3.put_object(Bucket=bucket, Key=key, Body=os.urandom(100))
+        back_up(bucket)
+    (chunk := min(tmp_path.glob("buckets/*/chunks/*/*"))).rename(tmp_path / "aside")
+    assert "is missing" in restore(bucket, "--as", f"{bucket}-2", code=7)["missing"]["a"]
+    assert keys(s3, f"{bucket}-2") == ["b"]
+    assert "2 of 2 backups did not pass" in objects.run("backup", "verify", tmp_path, code=7).stderr
+    (tmp_path / "aside").rename(chunk)
+    assert restore(bucket, "--as", f"{bucket}-2")["restored"] == 1
+    assert describe(s3, f"{bucket}-2") == describe(s3, bucket)
+
+
+def test_objects_whose_keys_are_unavailable_are_reported(s3, bucket, call, back_up, restore):
+    for key, sealed_key in (("client", b"C" + bytes(40)), ("master", b"S" + bytes(40)), ("plain", b"")):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"data")
+        edit_head(call, bucket, key, sealed_key=sealed_key)
+    backup = back_up(bucket)
+    assert (backup.proven, backup.skipped, "master key" in backup.problem) == (False, 1, True)
+    assert list(restore(bucket, "--as", "readable", code=7)["missing"]) == ["master"]
+    assert keys(s3, "readable") == ["plain"]
+
+
+def test_a_restore_does_not_overwrite_the_replica(objects, s3, bucket, call, back_up, restore):
+    s3.create_bucket(Bucket="offsite")
+    s3.put_object(Bucket="offsite", Key="ledger", Body=b"Tuesday")
+    for key in ("ledger", "other"):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"Monday")
+    back_up(bucket)
+    account = S3Account(endpoint=objects.url(), access_key=ROOT[0], secret_key=ROOT[1])
+    remote = records.RemoteBucket(account, "offsite", "", deletes=True, seeded=True)
+    empty = records.Bucket(name="replicated", owner="ann", created_ms=1, remote=remote)
+    call(lambda client: Catalog(client, records.OPERATOR).create_bucket(empty))
+    restore(bucket, "--as", "replicated")
+    wait_until(lambda: not call(lambda client: client.get(records.outbox_key("replicated"), prefix=True)).kvs)
+    assert [read(s3, "offsite", key) for key in ("ledger", "other")] == [b"Tuesday", b"Monday"]
+
+
+def test_a_backup_in_the_format_of_0_3_0_is_restored_and_continued(s3, bucket, back_up, restore):
+    s3.put_object(Bucket=bucket, Key="a", Body=b"data")
+    (listed,) = s3.list_objects_v2(Bucket=bucket)["Contents"]
+
+    class OldSource(BucketSource):
+        async def save_chunks(self, client, writer):
+            version = f"{listed['ETag']} {listed['LastModified']:%FT%T.%f}"[:-3] + "Z"
+            file = StoredFile(4, await writer.add(0, b"data"), version, {"content-type": "a/b", "x-amz-tagging": "k=v"})
+            settings = msgspec.json.encode(records.Bucket(name=bucket, owner="ann", created_ms=1))
+            return await writer.finish(Manifest(source=self.below, settings=settings), {"a": file})
+
+    back_up(bucket, OldSource)
+    restore(bucket, "--as", "from-old")
+    (version,), _ = describe(s3, "from-old")
+    assert (version["Body"], version["ContentType"], version["tags"]) == (b"data", "a/b", [{"Key": "k", "Value": "v"}])
+    assert back_up(bucket).read_bytes == 0
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST"])
+def test_an_ordinary_key_cannot_use_the_restore_requests(objects, bucket, method):
+    async def request():
+        async with S3Client(S3Account(endpoint=objects.url(), access_key=ROOT[0], secret_key=ROOT[1])) as s3:
+            await s3.ask(method, S3Path(bucket, "a"), **{"plasma-restore": ""})
+
+    with pytest.raises(S3Failed, match="AccessDenied"):
+        asyncio.run(request())
