@@ -85,14 +85,15 @@ def exclude(settings: Settings, sources: tuple[str, ...]) -> None:
     the same name is backed up again.
     """
     from plasmacloud.operations.backup.inventory import read_incarnations
-    from plasmacloud.operations.backup.records import EXCLUDED, LOST
+    from plasmacloud.operations.backup.lost_disks import unmark_lost
+    from plasmacloud.operations.backup.records import EXCLUDED
 
     async def work(client: "Client") -> None:
         _checked(sources)
         current = await read_incarnations(client, settings.tls)
         for source in sources:
             await client.put(EXCLUDED + source, current[source].identity if source in current else "")
-            await client.delete(LOST + source)
+            await unmark_lost(client, source)
             click.echo(f"{source} is excluded from backups")
 
     settings.run(work)

@@ -35,11 +35,11 @@ def find_backup(
     from plasmacloud.operations.backup.restore import choose
 
     place = open_place(settings, where, s3_credentials).below(of)
-    return (
-        place,
-        asyncio.run(choose(place, name, partial=of.startswith(("buckets/", "images/")))),
-        None if key_file is None else read_key(key_file),
-    )
+    chosen = asyncio.run(choose(place, name, partial=of.startswith(("buckets/", "images/"))))
+    for newer in () if name else asyncio.run(place.backups()):
+        if newer.taken_ns > chosen.taken_ns:
+            errors.say(f"skipping the newer {newer.name}: {newer.problem or 'it was never verified'}")
+    return place, chosen, None if key_file is None else read_key(key_file)
 
 
 @click.command(
@@ -182,12 +182,21 @@ def restore_bucket(
 
 @click.command(epilog=examples("plasma backup restore-all /mnt/nas/plasma --key-file backup.key"))
 @click.argument("place")
+@click.option(
+    "--accept-loss", is_flag=True, help="Give up what still cannot be restored, so that backups cover the rest."
+)
 @KEY
 @CREDENTIALS
 @METRICS_TOKEN
 @cluster_command
 def restore_all(
-    settings: Settings, place: str, key_file: Path | None, s3_credentials: Path | None, metrics_token_file: Path | None
+    settings: Settings,
+    place: str,
+    key_file: Path | None,
+    s3_credentials: Path | None,
+    metrics_token_file: Path | None,
+    *,
+    accept_loss: bool,
 ) -> int:
     """Restore all images, VMs, objects and metrics after `plasma cluster init --from-backup --disks-lost`.
 
@@ -196,6 +205,7 @@ def restore_all(
     Exit code 9 means that something was not restored.
     """
     from plasmacloud.operations.backup.encryption import read_key
+    from plasmacloud.operations.backup.lost_disks import unmark_lost
     from plasmacloud.operations.backup.recovery import Recovery
     from plasmacloud.operations.health.verdict import format_elapsed
 
@@ -203,19 +213,25 @@ def restore_all(
 
     async def work(client: "Client") -> Recovery:
         await (job := Recovery(client, where, key, settings.tls, errors.say, metrics_token_file)).run()
+        for source in job.failed if accept_loss else ():
+            await unmark_lost(client, source)
         await remind_of_silence(client)
         return job
 
     done = settings.run(work)
     if settings.output != "table":
-        emit({"restored": done.restored, "failed": done.failed}, settings.output)
+        emit({"restored": done.restored, "failed": done.failed, "missing": done.missing}, settings.output)
     else:
         for source, taken_ns in done.restored.items():
             click.echo(f"{source}: restored as of {format_elapsed(time.time_ns() - taken_ns)} ago")
         for source, why in done.failed.items():
             click.echo(f"{source}: NOT restored: {why}")
-    if done.failed:
-        errors.say("run this command again, or give up a source with: plasma backup exclude WHAT")
+            for item, reason in sorted(done.missing.get(source, {}).items()):
+                click.echo(f"  {item!r}: {reason}")
+    if done.failed and accept_loss:
+        errors.say("the recovery is finished without the data listed above")
+    elif done.failed:
+        errors.say("run this command again, or pass --accept-loss to give up what is missing")
     elif not done.restored:
         errors.say("nothing is waiting to be restored")
     return ExitCode.INCOMPLETE if done.failed else ExitCode.OK

@@ -27,10 +27,10 @@ from plasmacloud.cluster.roles import PEER_PORT
 from plasmacloud.control.silence import PAUSED, RESUME_COMMAND, silence
 from plasmacloud.operations.backup.coverage import name_sources
 from plasmacloud.operations.backup.encryption import read_key
+from plasmacloud.operations.backup.lost_disks import declare_disks_lost, forget_directories
 from plasmacloud.operations.backup.ownership import ClusterIdentity, ensure_identity, open_for_reading, read_owner
 from plasmacloud.operations.backup.reading import open_chunks
-from plasmacloud.operations.backup.recovery import declare_disks_lost, forget_directories
-from plasmacloud.operations.backup.restore import choose, restore
+from plasmacloud.operations.backup.restore import PointInTime, choose, restore
 from plasmacloud.operations.backup.services.machines import AUTHORITY, CONFIG, read_machine_files
 
 _STORE_START_S: Final = 120.0
@@ -41,6 +41,7 @@ class _Origin(msgspec.Struct, frozen=True):
     """What `adjust_store` needs to know about the backup. It is kept in a file, because init may be interrupted."""
 
     cluster: ClusterIdentity | None = None
+    point: PointInTime | None = None
 
 
 class ClusterBackup:
@@ -78,7 +79,11 @@ class ClusterBackup:
         """Create the data directory of this machine's store member."""
         chosen = asyncio.run(choose(self._place, name))
         mark_restored(machine)
-        origin = _Origin(ClusterIdentity(id=asyncio.run(read_owner(self._place)), store_id=chosen.identity))
+        later = [each.taken_ns for each in asyncio.run(self._place.backups()) if each.taken_ns > chosen.taken_ns]
+        origin = _Origin(
+            ClusterIdentity(id=asyncio.run(read_owner(self._place)), store_id=chosen.identity),
+            PointInTime(chosen.taken_ns, min(later, default=0)) if name else None,
+        )
         write_durably(machine.directory / _ORIGIN, msgspec.json.encode(origin))
         peer, directory = str(Address(machine.address, PEER_PORT)), machine.directory / "store"
         asyncio.run(restore(self._place, chosen, self._key, member=machine.name, data_dir=directory, listen_peer=peer))
@@ -92,6 +97,7 @@ def saved_settings(files: dict[str, bytes]) -> tuple[dict[str, Any], dict[str, d
     tables = {role: dict(flags) for role, flags in values.items() if isinstance(flags, dict)}
     for key in ("bootstrap", "join"):
         tables.get("store", {}).pop(key, None)
+    tables.get("objects", {}).pop("metadata-endpoints", None)  # The restored store has the link, if it is still valid.
     return settings, tables
 
 
@@ -123,7 +129,7 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
                 with contextlib.suppress(ClientError):
                     await silence(client)
                     await ensure_identity(client, origin.cluster)
-                    lost = await declare_disks_lost(client) if disks_lost else ()
+                    lost = await declare_disks_lost(client, origin.point) if disks_lost else ()
                     await forget_directories(client)
                     await forget_other_machines(client, machine)
                     return lost

@@ -45,6 +45,7 @@ async def take_backup(
     keep: int | Retention,
     series: str = BY_COMMAND,
     cluster: str = "",
+    run_ns: int = 0,
     reserve_bytes: int = 0,
     progress: Callable[[int], None] = lambda _: None,
 ) -> Backup:
@@ -71,6 +72,7 @@ async def take_backup(
             sealed=key is not None,
             series=series,
             cluster=cluster,
+            run_ns=run_ns or taken_ns,
             **facts,
         )
         await place.finish(backup, draft)

@@ -189,6 +189,6 @@ async def stored_sources(top: BackupDestination) -> list[str]:
     """Return the names of the sources that may have backups at a destination, beginning with the store."""
     sources = ["", "election"]
     async with top.blobs() as blobs:
-        for kind in ("machines", "vms", "buckets", "metrics", "images"):
+        for kind in ("machines", "vms", "objects", "buckets", "metrics", "images"):
             sources += [f"{kind}/{name}" for name in await blobs.names(kind, folders=True)]
     return sources

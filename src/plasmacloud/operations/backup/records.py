@@ -18,7 +18,7 @@ EXCLUDED: Final = "/plasmacloud/backup/v1/excluded/"
 The value is the source's identity, or is empty if the exclusion applies to any source of that name.
 """
 LOST: Final = "/plasmacloud/backup/v1/lost/"
-"""The key prefix of the sources that a disaster recovery has yet to restore."""
+"""The key prefix of the sources that a disaster recovery has yet to restore. See `lost_disks.LostSource`."""
 FOLDERS: Final = "/plasmacloud/backup/v1/folders/"
 """The key prefix of the remembered identities of backup folders."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
@@ -73,6 +73,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad."""
     cluster: str = ""
     """The ID of the cluster that took the backup. Releases up to 0.3.0 left this empty."""
+    run_ns: int = 0
+    """When the run began that took this backup together with those of other sources, or 0."""
     series: str = ""
     """What took the backup. Retention counts each series separately. Releases up to 0.3.0 left this empty."""
     incomplete: str = ""

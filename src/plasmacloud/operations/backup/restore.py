@@ -1,8 +1,11 @@
-"""Restore the store: create the first member of a new cluster from a backup."""
+"""Chooses the backup to restore, and creates the first member of a new cluster from a backup of the store."""
 
 import secrets
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.operations.backup.destinations import BackupDestination
@@ -13,6 +16,20 @@ from plasmacloud.operations.backup.records import Backup
 REVISION_BUMP: Final = 1_000_000_000
 """The revision bump of a restored store, because clients may have seen revisions newer than the backup."""
 _LONGEST_S: Final = 3600.0
+
+
+class PointInTime(msgspec.Struct, frozen=True):
+    """The time of a store backup that the operator has named, and that of the next one, or 0 if there is none."""
+
+    taken_ns: int
+    next_ns: int = 0
+
+    def select(self, newest_first: Sequence[Backup]) -> list[Backup]:
+        """Return a source's backups up to this point, including the one that the same run took after the store's."""
+        earlier = [each for each in newest_first if (each.run_ns or each.taken_ns) <= self.taken_ns]
+        later = [each for each in newest_first if each not in earlier and not 0 < self.next_ns <= each.taken_ns]
+        # Earlier releases did not record the run, and another machine's run may have taken a source's first backup.
+        return [each for each in later[-1:] if not each.run_ns or not earlier] + earlier
 
 
 async def choose(place: BackupDestination, name: str | None, *, partial: bool = False) -> Backup:

@@ -61,6 +61,7 @@ class _Run:
 
     def __init__(self, *, ignores_busy: bool) -> None:
         self.listings: dict[str, list[Backup]] = {}
+        self.began_ns = time.time_ns()
         self.cluster = ""
         self.store_only = False
         self.incarnations: dict[str, Incarnation] = {}
@@ -201,6 +202,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             trial=self.trial,
             keep=rules,
             cluster=run.cluster,
+            run_ns=run.began_ns,
             reserve_bytes=space_to_reserve(run.listings.get("", ()), rules) if subject.below else 0,
             series=self.series,
             progress=lambda read_bytes: self.progress(subject, read_bytes),

@@ -8,7 +8,7 @@ from typing import Final
 
 from plasmacloud.operations.backup.destinations import BackupDestination, stored_sources
 
-DATA_SOURCES: Final = ("vms/", "buckets/", "metrics/", "images/")
+DATA_SOURCES: Final = ("vms/", "objects/", "buckets/", "metrics/", "images/")
 NOTICE: Final = (
     "only the store is backed up, because release 0.2.0 began this destination; "
     "to add VMs, images, buckets and metrics, pass --all once, or set all = true under [backup]"

@@ -9,6 +9,7 @@ import msgspec
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.cluster.machine_config import DEFAULT_FILE
+from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.operations.backup.inventory import read_names, read_sources
 from plasmacloud.operations.backup.records import EXCLUDED, LOST
 from plasmacloud.operations.backup.services.boot_check import BootedVmSource
@@ -16,6 +17,7 @@ from plasmacloud.operations.backup.services.buckets import BucketSource
 from plasmacloud.operations.backup.services.election_and_metrics import ElectionSource, MetricsSource
 from plasmacloud.operations.backup.services.images import ImageSource
 from plasmacloud.operations.backup.services.machines import MachineSource
+from plasmacloud.operations.backup.services.object_settings import OBJECT_SETTINGS, ObjectSettingsSource
 from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.operations.backup.sources import Source, StoreSource
 from plasmacloud.vmc.model.records import IMAGE_SERVERS
@@ -46,6 +48,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
             there = [name for name in (*await read_sources(client, self.tls), *pools) if name not in excluded]
             for each in ("*",) if self.named is None else self.named:
                 names += fnmatch.filter(there, each) if "*" in each else [each]
+            if any(name.startswith("buckets/") for name in names) and (await client.get(STORE_LINK)).kvs:
+                names.insert(0, OBJECT_SETTINGS)
             names = [name for name in dict.fromkeys(names) if name not in lost]
         first: Iterable[Source | None] = (self.machine, ElectionSource(self.election) if self.election else None)
         return [*(each for each in first if each is not None), *map(self.source, names)]
@@ -61,6 +65,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
             return VmSource(name, self.tls)
         if kind in ("buckets", "images"):
             return BucketSource(name, self.tls) if kind == "buckets" else ImageSource(name, self.tls)
+        if below == OBJECT_SETTINGS:
+            return ObjectSettingsSource(self.tls)
         if kind == "machines":
             return MachineSource(name, DEFAULT_FILE, None)
         return ElectionSource(self.election or "") if kind == "election" else StoreSource()

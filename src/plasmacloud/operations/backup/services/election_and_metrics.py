@@ -4,8 +4,10 @@ They use the formats of `plasma ha backup` and `plasma flaredb export`.
 """
 
 import asyncio
+import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.extras import need_flaredb
@@ -20,7 +22,12 @@ from plasmacloud.operations.backup.records import Backup
 from plasmacloud.postgres import PostgresServer, find_usable
 from plasmacloud.postgres.sessions import SESSION_FAILURES
 
+if TYPE_CHECKING:
+    from plasmacloud.flaredb.storage.samples import SampleBatch
+
 _WORK_S: Final = 120.0
+_EXPIRY_MARGIN_MS: Final = 300_000
+"""Samples that are this close to their expiry could pass it on their way to the server."""
 
 
 class ElectionSource:
@@ -90,14 +97,23 @@ class MetricsSource:
         if count != backup.keys:
             raise StorageError(f"the backup has {count} samples, expected {backup.keys}")
 
-    async def restore(self, client: Client, file: Path) -> int:
-        """Import the samples of a backup into the tenant, and return their number. Raises `PlasmaError`."""
+    async def restore(self, client: Client, file: Path, retention_ms: int = 0) -> int:
+        """Import the samples of a backup that have not expired since, and return their number. Raises `PlasmaError`."""
         need_flaredb()
         from plasmacloud.flaredb.remote import own_store
         from plasmacloud.flaredb.sample_files import import_batches, read_file
 
         async with await own_store(client, *self._where) as remote:
-            count, refusal = await import_batches(remote, read_file(file), lambda _: None)
+            count, refusal = await import_batches(remote, unexpired(read_file(file), retention_ms), lambda _: None)
         if refusal:
             raise StorageError(f"FlareDB refused some samples: {refusal}")
         return count
+
+
+def unexpired(batches: "Iterator[SampleBatch]", retention_ms: int) -> "Iterator[SampleBatch]":
+    """Leave out the samples that a tenant with this retention would refuse."""
+    kept_ms = retention_ms - min(_EXPIRY_MARGIN_MS, retention_ms // 10)
+    for batch in batches:
+        kept = batch.run.take(batch.run.times >= time.time_ns() // 10**6 - kept_ms) if retention_ms else batch.run
+        if len(kept.ids):
+            yield batch._replace(run=kept)

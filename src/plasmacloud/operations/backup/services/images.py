@@ -5,12 +5,14 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.client import cut
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
+from plasmacloud.operations.backup.services.outcome import Outcome
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImportImage
@@ -61,17 +63,21 @@ class ImageSource:
 
 async def restore_images(
     client: Client, reader: ChunkReader, pool: str, tls: TlsFiles | None, say: Callable[[str], None]
-) -> int:
-    """Import the backed-up images into the servers that lack them, and return their number. Raises `PlasmaError`."""
+) -> Outcome:
+    """Import the backed-up images into the servers that lack them, continuing after errors. Raises `PlasmaError`."""
     places = (await image_servers(client, pool, tls))[pool]
-    there, count = await list_everywhere(places), 0
+    there, outcome = await list_everywhere(places), Outcome(missing=dict(reader.manifest.unreadable))
     for name, file in reader.manifest.files.items():
         if lacking := [place for place in places if name not in {each.name for each in there[place.address]}]:
             say(f"restoring the image {name}")
             request = ImportImage(name=name, must_boot=False, raw=file.headers["format"] == "raw")
-            await import_everywhere(lacking, request, reader.read(name), lambda _: None)
-            count += 1
-    return count
+            try:
+                await import_everywhere(lacking, request, reader.read(name), lambda _: None)
+            except PlasmaError as error:
+                outcome.missing[name] = str(error)
+            else:
+                outcome.restored += 1
+    return outcome
 
 
 def _is_kept(image: ImageInfo) -> bool:

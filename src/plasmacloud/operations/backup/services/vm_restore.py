@@ -42,7 +42,8 @@ _OLD_DISK_S: Final = 15.0
 class VmRestore:
     """Restores VMs into one cluster. ``say`` receives remarks, and ``progress`` the bytes uploaded so far.
 
-    A VM returns to the project that its new name states, within that project's limits unless ``exempt`` is set.
+    A VM returns to the project that its new name states, within that project's limits unless ``exempt`` is set. While
+    ``recovering`` from a disaster, it keeps its identity under any name, and its dependencies may be restored later.
     """
 
     def __init__(
@@ -53,11 +54,11 @@ class VmRestore:
         progress: Callable[[int], None] = lambda _: None,
         *,
         pool: str | None = None,
-        keep_missing_dependencies: bool = False,
+        recovering: bool = False,
         exempt: bool = False,
     ) -> None:
         self._exempt = exempt
-        self._keep_missing_dependencies = keep_missing_dependencies
+        self._recovering = recovering
         self._client, self._tls, self._say, self._progress, self._pool = client, tls, say, progress, pool
 
     async def run(
@@ -103,9 +104,9 @@ class VmRestore:
         vms = (await vm_service.read_inventory(self._client)).vms
         taken = [vm.spec.uuid for vm in vms.values() if vm.spec is not None]
         spec = moved_to(_fresh(old, name, running=old.running if start is None else start), old.project)
-        after = tuple(each for each in spec.after if each in vms or self._keep_missing_dependencies)
+        after = tuple(each for each in spec.after if each in vms or self._recovering)
         spec = replace(spec, pool=self._pool or old.pool, after=after)
-        if name != old.name or mac_address(old.uuid) in map(mac_address, taken):
+        if (name != old.name and not self._recovering) or mac_address(old.uuid) in map(mac_address, taken):
             if old.segment or old.devices.nics:
                 self._say(
                     f"{name} gets new MAC addresses; a guest that is configured for the old ones must be adjusted"
