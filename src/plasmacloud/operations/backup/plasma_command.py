@@ -1,16 +1,20 @@
 """Run `plasma` as a subprocess, so that backups are verified with the commands that an operator would use."""
 
-import asyncio
 import os
+import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.process import launch
+from plasmacloud.operations.backup.waiting import wait_for
 
 PLASMA: Final = (sys.executable, "-m", "plasmacloud")
+_REAP_S: Final = 10.0
 
 
 class CommandFailed(PlasmaError):
@@ -25,22 +29,23 @@ def environment() -> dict[str, str]:
 async def run_plasma_json(arguments: Sequence[str], timeout_s: float) -> dict[str, Any]:
     """Run a `plasma` command and return its JSON output. Raises `CommandFailed`."""
     what = f"plasma {' '.join(arguments[:3])}"
-    process = await asyncio.create_subprocess_exec(
-        *PLASMA, *arguments, "-o", "json",
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-        env=environment(),
-    )  # fmt: skip
-    try:
-        async with asyncio.timeout(timeout_s):
-            output, problem = await process.communicate()
-    except TimeoutError:
-        raise CommandFailed(f"{what} did not finish within {timeout_s:.0f} s") from None
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+
+    async def has_exited() -> bool:
+        return process.poll() is not None
+
+    with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
+        argv = [*PLASMA, *arguments, "-o", "json"]
+        process = launch(argv, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=environment())
+        try:
+            if not await wait_for(has_exited, timeout_s):
+                raise CommandFailed(f"{what} did not finish within {timeout_s:.0f} s")
+        finally:
+            if process.poll() is None:
+                process.kill()
+                await wait_for(has_exited, _REAP_S)
+        stdout.seek(0)
+        stderr.seek(0)
+        output, problem = stdout.read(), stderr.read()
     if process.returncode != 0:
         raise CommandFailed(f"{what}: {_message(problem)}")
     return msgspec.json.decode(output, type=dict[str, Any])
