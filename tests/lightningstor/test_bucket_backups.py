@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import time
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta
 
@@ -18,7 +19,7 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.operations.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.operations.backup.creation import take_backup
-from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.destinations import FolderDestination, open_destination
 from plasmacloud.operations.backup.services.buckets import BucketSource
 from support.wait import wait_until
 
@@ -200,3 +201,49 @@ def test_an_ordinary_key_cannot_use_the_restore_requests(objects, bucket, method
 
     with pytest.raises(S3Failed, match="AccessDenied"):
         asyncio.run(request())
+
+
+def test_a_locked_destination_works_with_a_key_that_cannot_delete(objects, s3, bucket, call, tmp_path):
+    def credentials(key, secret):
+        (file := tmp_path / key).write_text(
+            f"endpoint_url = {objects.url()}\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"
+        )
+        return file
+
+    s3.create_bucket(Bucket="vault", ObjectLockEnabledForBucket=True)
+    lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 4}}}
+    s3.put_object_lock_configuration(Bucket="vault", ObjectLockConfiguration=lock)
+    actions = ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:GetObjectRetention", "s3:PutObjectRetention"]
+    policy = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": actions, "Resource": "*"}]}
+    key = records.AccessKey(id="append", secret="secret", user="append", policies={"append": json.dumps(policy)})
+    call(lambda client: client.put(records.ACCESS_KEYS + b"append", msgspec.json.encode(key)))
+    s3.put_object(Bucket="vault", Key="retention.json", Body=b'{"last": 1}')
+    s3.put_object(Bucket=bucket, Key="a", Body=b"data")
+    place, source = (
+        open_destination(f"s3://vault/buckets/{bucket}", credentials("append", "secret")),
+        BucketSource(bucket, None),
+    )
+    for _ in range(2):
+        backup = call(lambda client: take_backup(client, place, source, machine="n1", key=None, trial=True, keep=1))
+        assert (backup.proven, backup.warning) == (True, "")
+    until = {each: s3.head_object(Bucket="vault", Key=each)["ObjectLockRetainUntilDate"] for each in keys(s3, "vault")}
+    assert "/chunks/" in max(until, key=until.get)
+
+    root = ("--s3-credentials", credentials(*ROOT))
+    assert "deleted 1 backups" in objects.run("backup", "prune", "s3://vault", *root).stdout
+    before = datetime.now(UTC)
+    wait_until(lambda: int(time.time()) > before.timestamp(), "the next second, since listings show whole seconds")
+    for each in keys(s3, "vault"):
+        s3.put_object(Bucket="vault", Key=each, Body=b"overwritten")
+        s3.delete_object(Bucket="vault", Key=each)
+    objects.run("backup", "restore-bucket", f"s3://vault?at={before.isoformat()}", bucket, "--as", "rescued", *root)
+    assert read(s3, "rescued", "a") == b"data"
+
+
+def test_an_empty_upload_has_the_checksum_that_amazon_requires_under_object_lock(objects, bucket):
+    async def sent_headers():
+        account = S3Account(endpoint=objects.url(), access_key=ROOT[0], secret_key=ROOT[1])
+        async with S3Client(account) as s3, s3.open("PUT", S3Path(bucket, "empty")) as answer:
+            return answer.request_info.headers
+
+    assert asyncio.run(sent_headers())["content-md5"] == "1B2M2Y8AsgTpgAmY7PhCfg=="

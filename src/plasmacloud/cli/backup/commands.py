@@ -158,6 +158,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
         "include": Lazy("plasmacloud.cli.backup.coverage:include", "Undo an exclusion."),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
+        "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
         "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Restore a backup into a new store."),
         "restore-vm": Lazy("plasmacloud.cli.backup.restore:restore_vm", "Restore a backup as a new VM."),
         "restore-bucket": Lazy("plasmacloud.cli.backup.restore:restore_bucket", "Restore the objects of a bucket."),
@@ -302,7 +303,7 @@ def _verification(backup: "Backup") -> str:
     if backup.trial is None:
         return "not verified"
     skipped = f"; lacks {backup.skipped} objects that need a client's key" if backup.skipped else ""
-    return f"restored in {backup.trial.took_s} s{skipped}"
+    return f"restored in {backup.trial.took_s} s{skipped}{backup.warning and f'; {backup.warning}'}"
 
 
 def _plain(backup: "Backup") -> dict[str, Any]:

@@ -49,6 +49,7 @@ def status(settings: Settings) -> int:
                 "verified_ns": verified.get(name, last_verified_ns(name, 0, reports)),
                 "damaged": (defects := defects_of(name, reports)).damaged,
                 "skipped": defects.skipped,
+                "warning": defects.warning,
                 "error": defects.error,
             }
             for name, state in states.items()
@@ -68,6 +69,8 @@ def status(settings: Settings) -> int:
                 click.echo(f"{row['source']}: {name} cannot be restored completely: {problem}")
             if row["state"] == "failing":
                 click.echo(f"{row['source']}: the last attempt failed: {row['error']}")
+            if row["warning"]:
+                click.echo(f"{row['source']}: {row['warning']}")
             if row["skipped"]:
                 click.echo(
                     f"{row['source']}: object versions left out because they need a client's key: {row['skipped']}"

@@ -170,10 +170,10 @@ class S3Client:
         except OSError as error:
             raise StorageError(f"cannot read {file}: {error.strerror}") from error
 
-    async def download_file(self, path: S3Path, file: Path) -> None:
+    async def download_file(self, path: S3Path, file: Path, **query: str) -> None:
         """Download an object to a local file. Raises `StorageError` if it cannot be written."""
         try:
-            async with self.open("GET", path) as answer:
+            async with self.open("GET", path, b"", None, **query) as answer:
                 with await asyncio.to_thread(file.open, "wb") as target:
                     async for piece in answer.content.iter_any():
                         target.write(piece)
@@ -215,7 +215,7 @@ class S3Client:
         account, now = self._account, time.strftime(TIME_FORMAT, time.gmtime())
         digest = given.get("x-amz-content-sha256") or hashlib.sha256(body).hexdigest()
         headers = {**given, "host": self._host, "x-amz-date": now, "x-amz-content-sha256": digest}
-        if body:  # required by buckets with object lock
+        if body or (method == "PUT" and stream is None):  # Object lock requires this, also for an empty object.
             headers["content-md5"] = b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         if account.session_token:
             headers["x-amz-security-token"] = account.session_token

@@ -11,22 +11,26 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
+import msgspec
+
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.chunks import references
-from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.operations.backup.chunks.blobs import DeleteRefused
+from plasmacloud.operations.backup.chunks.damage import read_damage
 from plasmacloud.operations.backup.chunks.manifest import Manifest, encode_manifest
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import seal
 from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.backup.integrity import verify_backup
+from plasmacloud.operations.backup.pruning import prune
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import BY_COMMAND, Backup
-from plasmacloud.operations.backup.retention import Retention, find_prunable
+from plasmacloud.operations.backup.retention import Retention
 from plasmacloud.operations.backup.sources import BackupSource, ChunkedSource, Source
 
 _READ_BYTES: Final = 1 << 20
@@ -81,7 +85,10 @@ async def take_backup(
                 await references.end(blobs, name)
         if trial:
             backup = await verify_backup(place, subject, backup, key, client)
-        await _prune(place, series, keep)
+        if backup.layout:
+            backup = await _protect(place, backup)
+        with contextlib.suppress(DeleteRefused):  # An append-only destination is pruned with other credentials.
+            await prune(place, series, keep)
     return backup
 
 
@@ -139,6 +146,18 @@ async def _save_chunks(
         return facts
 
 
+async def _protect(place: BackupDestination, backup: Backup) -> Backup:
+    """Extend the object locks that a backup depends on. It is usable without them, so a failure is only recorded."""
+    try:
+        await place.protect(backup)
+    except PlasmaError as error:
+        backup = msgspec.structs.replace(
+            backup, warning=f"the object locks of its older data were not extended: {error}"
+        )
+        await place.describe(backup)
+    return backup
+
+
 async def _check_reserve(place: BackupDestination, reserve_bytes: int) -> None:
     async with place.blobs() as blobs:
         free_bytes = await blobs.free_bytes()
@@ -161,20 +180,6 @@ async def _base(place: BackupDestination, last: Backup, key: bytes | None, sourc
     except StorageError as error:
         log.warning("cannot read the previous backup; taking a full one", backup=last.name, reason=str(error))
         return None
-
-
-async def _prune(place: BackupDestination, series: str, keep: int | Retention) -> None:
-    found = await place.backups()
-    expired = find_prunable(found, series, keep, time.time_ns())
-    chunked = [each.name for each in expired if each.layout]
-    async with place.blobs() as blobs:
-        others = [each.name for each in found if each.layout]
-        unused = await references.find_unused(blobs, chunked, others) if chunked else set()
-        for old in expired:
-            await place.remove(old)
-            log.info("removed old backup", backup=old.name)
-        await references.release(blobs, chunked, unused)
-        await record_damage(blobs, cleared=unused)
 
 
 def _copy(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:

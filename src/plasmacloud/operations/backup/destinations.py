@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import tempfile
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Protocol
 
@@ -14,9 +15,11 @@ from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LockHeld
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path, find_account, is_s3, parse_path
-from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.operations.backup.chunks.blobs import Blobs, BucketBlobs, FolderBlobs
 from plasmacloud.operations.backup.chunks.damage import with_damage
+from plasmacloud.operations.backup.chunks.object_locks import extend_locks
+from plasmacloud.operations.backup.chunks.past_blobs import READ_ONLY, PastBlobs
 from plasmacloud.operations.backup.folder import Busy, Folder, decode_backup
 from plasmacloud.operations.backup.mounts import claim_folder
 from plasmacloud.operations.backup.records import NAME, Backup, name_at
@@ -53,14 +56,22 @@ class BackupDestination(Protocol):
     async def remove(self, backup: Backup) -> None:
         """Delete a backup, metadata first."""
 
+    async def protect(self, backup: Backup) -> None:
+        """If the destination has made a new backup immutable, do the same for the older data that it uses."""
+
     def opened(self, backup: Backup) -> contextlib.AbstractAsyncContextManager[Path]:
         """Yield a backup's data as a local file, which does not exist if the data is missing."""
 
 
 def open_destination(text: str, credentials: Path | None = None) -> BackupDestination:
-    """Open a destination given as a path or as ``s3://BUCKET/PREFIX``. Raises `ConfigError`."""
+    """Open a destination given as a path or as ``s3://BUCKET/PREFIX[?at=TIME]``. Raises `ConfigError`."""
     if is_s3(text):
-        return BucketDestination(find_account(credentials), parse_path(text))
+        text, in_past, time = text.partition("?at=")
+        try:
+            at = datetime.fromisoformat(time).astimezone(UTC) if in_past else None
+        except ValueError:
+            raise ConfigError(f"{time!r} is not a time", hint="write it like ?at=2026-12-23T06:00Z") from None
+        return BucketDestination(find_account(credentials), parse_path(text), at)
     if "://" in text:
         raise ConfigError(f"{text!r} is neither a directory nor s3://BUCKET/PREFIX", hint="mount it as a directory")
     return FolderDestination(Path(expand_path(text)))
@@ -108,6 +119,9 @@ class FolderDestination:
     async def remove(self, backup: Backup) -> None:
         self._folder.remove(backup)
 
+    async def protect(self, backup: Backup) -> None:
+        """Do nothing: a folder has no locks."""
+
     @contextlib.asynccontextmanager
     async def opened(self, backup: Backup) -> AsyncIterator[Path]:
         yield self._folder.data(backup)
@@ -116,7 +130,8 @@ class FolderDestination:
 class BucketDestination:
     """A backup destination in S3. Its lock is kept in the store, because not every S3 has conditional writes."""
 
-    def __init__(self, account: S3Account, path: S3Path) -> None:
+    def __init__(self, account: S3Account, path: S3Path, at: datetime | None = None) -> None:
+        self._at = at
         self._account = account
         self._path = path
 
@@ -124,7 +139,7 @@ class BucketDestination:
         return str(self._path).rstrip("/")
 
     def below(self, name: str) -> BackupDestination:
-        return BucketDestination(self._account, self._path.below(name))
+        return BucketDestination(self._account, self._path.below(name), self._at)
 
     async def backups(self, *, strict: bool = False) -> list[Backup]:
         backups = []
@@ -136,12 +151,14 @@ class BucketDestination:
             return await with_damage(blobs, sorted(filter(None, backups), key=lambda each: each.taken_ns, reverse=True))
 
     async def prepare(self, client: Client, machine: str) -> None:
-        """Do nothing: a bucket is never created, so a missing one is an error already."""
+        """Refuse a view of the past. A bucket is never created, so a missing one is an error already."""
+        if self._at is not None:
+            raise ConfigError(READ_ONLY)
 
     @contextlib.asynccontextmanager
-    async def blobs(self) -> AsyncIterator[Blobs]:
+    async def blobs(self) -> AsyncIterator[BucketBlobs]:
         async with S3Client(self._account) as s3:
-            yield BucketBlobs(s3, self._path)
+            yield BucketBlobs(s3, self._path) if self._at is None else PastBlobs(s3, self._path, self._at)
 
     @contextlib.asynccontextmanager
     async def taking(self, client: Client, kind: str, now_ns: int) -> AsyncIterator[tuple[str, Path]]:
@@ -164,24 +181,24 @@ class BucketDestination:
         await self.describe(backup)
 
     async def describe(self, backup: Backup) -> None:
-        async with S3Client(self._account) as s3:
-            await s3.ask("PUT", self._path.below(f"{backup.name}.json"), msgspec.json.encode(backup))
+        async with self.blobs() as blobs:
+            await blobs.write(f"{backup.name}.json", msgspec.json.encode(backup))
 
     async def remove(self, backup: Backup) -> None:
-        async with S3Client(self._account) as s3:
+        async with self.blobs() as blobs:
             for ending in (".json", ".backup"):
-                await s3.ask("DELETE", self._path.below(backup.name + ending))
+                await blobs.delete(backup.name + ending)
+
+    async def protect(self, backup: Backup) -> None:
+        async with S3Client(self._account) as s3:
+            await extend_locks(s3, self._path, backup.name)
 
     @contextlib.asynccontextmanager
     async def opened(self, backup: Backup) -> AsyncIterator[Path]:
         with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
             file = Path(scratch) / f"{backup.name}.backup"
-            async with S3Client(self._account) as s3:
-                try:
-                    await s3.download_file(self._path.below(file.name), file)
-                except S3Failed as error:
-                    if error.code != "NoSuchKey":
-                        raise
+            async with self.blobs() as blobs:
+                await blobs.download(file.name, file)
             yield file
 
 

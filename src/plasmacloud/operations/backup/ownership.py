@@ -97,8 +97,9 @@ async def open_for_reading(text: str, credentials: Path | None, client: Client |
 
     Raises `SharedDestination` if several clusters have backups there and none of them is known to be this one.
     """
-    if text.rstrip("/").endswith(_FIRST):
-        return open_destination(text.rstrip("/").removesuffix(_FIRST), credentials)
+    path, separator, time = text.partition("?at=")
+    if path.rstrip("/").endswith(_FIRST):
+        return open_destination(path.rstrip("/").removesuffix(_FIRST) + separator + time, credentials)
     top = open_destination(text, credentials)
     if not (further := await _further_clusters(top)):
         return top

@@ -77,6 +77,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """When the run began that took this backup together with those of other sources, or 0."""
     series: str = ""
     """What took the backup. Retention counts each series separately. Releases up to 0.3.0 left this empty."""
+    warning: str = ""
+    """A problem that does not keep the backup from being restored."""
     incomplete: str = ""
     """Says what the source failed to deliver, if anything."""
     damaged_chunks: int = 0
@@ -111,12 +113,13 @@ class Defects(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a source's backups lack.
 
     ``damaged`` has the problem of each backup that cannot be restored, and ``damaged_ns`` is the time of the newest of
-    them. ``skipped`` is `Backup.skipped` of the newest backup. ``error`` says why the last attempt to back up failed.
+    them. ``skipped`` and ``warning`` are those of the newest backup. ``error`` says why the last attempt failed.
     """
 
     damaged: dict[str, str] = {}
     damaged_ns: int = 0
     skipped: int = 0
+    warning: str = ""
     error: str = ""
 
 

@@ -26,6 +26,7 @@ from plasmacloud.operations.backup.inventory import (
     read_incarnations,
 )
 from plasmacloud.operations.backup.ownership import claim_home
+from plasmacloud.operations.backup.pruning import RETENTION, read_retention
 from plasmacloud.operations.backup.reading import confirm_key
 from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
 from plasmacloud.operations.backup.reports import refresh_reports, with_listings
@@ -35,7 +36,6 @@ from plasmacloud.operations.backup.sources import Source, StoreSource
 _AGAIN_S: Final = 600.0
 _LEAST_S: Final = 10.0
 _CLOCK_S: Final = 60.0
-_RETENTION: Final = "retention.json"
 
 Announce = Callable[[BackupDestination, Source, Backup], None]
 """Receives each new backup with its location and source."""
@@ -210,17 +210,14 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _retention(self, top: BackupDestination) -> Retention:
         """Return the rules in force, so that a manual run without any does not prune what the schedule keeps."""
+        if not self.keep:
+            return await read_retention(top)
+        rules = Retention(**self.keep)
         async with top.blobs() as blobs:
-            stored = await blobs.read(_RETENTION)
-            if self.keep:
-                rules = Retention(**self.keep)
-                if stored != msgspec.json.encode(rules) and (stored is None or self.every_s):
-                    await blobs.write(_RETENTION, msgspec.json.encode(rules))
-                return rules
-        try:
-            return Retention() if stored is None else msgspec.json.decode(stored, type=Retention)
-        except msgspec.MsgspecError as error:
-            raise StorageError(f"{top}/{_RETENTION} is corrupt: {error}", hint="delete it") from None
+            stored = await blobs.read(RETENTION)
+            if stored != msgspec.json.encode(rules) and (stored is None or self.every_s):
+                await blobs.write(RETENTION, msgspec.json.encode(rules))
+        return rules
 
     async def _report(self, client: Client, folder: str, run: _Run) -> None:
         """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""

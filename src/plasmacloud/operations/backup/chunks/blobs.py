@@ -17,6 +17,10 @@ from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 T = TypeVar("T")
 
 
+class DeleteRefused(StorageError):
+    """The destination's credentials may add files, but not delete them."""
+
+
 class Blobs(Protocol):
     """Files with relative names such as ``chunks/a/1``. All methods raise `PlasmaError`."""
 
@@ -33,7 +37,7 @@ class Blobs(Protocol):
         """Return the free space, or None if it is unknown."""
 
     async def delete(self, name: str) -> None:
-        """Delete a file if it exists."""
+        """Delete a file if it exists. Raises `DeleteRefused` at an append-only destination."""
 
     async def names(self, folder: str, *, folders: bool = False) -> list[str]:
         """Return the names of the files, or of the subfolders, directly in a folder."""
@@ -114,6 +118,14 @@ class BucketBlobs:
         self._s3 = s3
         self._root = root
 
+    async def download(self, name: str, file: Path) -> None:
+        """Copy a file of any size to the local disk, if it exists."""
+        try:
+            await self._s3.download_file(self._root.below(name), file)
+        except S3Failed as error:
+            if error.code != "NoSuchKey":
+                raise
+
     async def read(self, name: str) -> bytes | None:
         try:
             return await self._s3.ask("GET", self._root.below(name))
@@ -136,7 +148,12 @@ class BucketBlobs:
         return None
 
     async def delete(self, name: str) -> None:
-        await self._s3.ask("DELETE", self._root.below(name))
+        try:
+            await self._s3.ask("DELETE", self._root.below(name))
+        except S3Failed as error:
+            if error.code not in ("AccessDenied", "403"):
+                raise
+            raise DeleteRefused(str(error)) from error
 
     async def names(self, folder: str, *, folders: bool = False) -> list[str]:
         return await self._s3.names(self._root.below(folder), folders=folders)

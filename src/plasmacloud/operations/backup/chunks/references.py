@@ -5,6 +5,7 @@ it and no other backup does. A missing or unreadable list therefore stops the de
 caller holds the destination's lock.
 """
 
+import contextlib
 from collections.abc import Collection, Iterable
 from typing import Final
 
@@ -12,7 +13,7 @@ import msgspec
 import zstandard
 
 from plasmacloud.base.errors import StorageError
-from plasmacloud.operations.backup.chunks.blobs import Blobs
+from plasmacloud.operations.backup.chunks.blobs import Blobs, DeleteRefused
 from plasmacloud.operations.backup.chunks.manifest import Manifest
 from plasmacloud.operations.backup.records import CHUNK_NAME, NAME
 
@@ -31,17 +32,26 @@ async def record(blobs: Blobs, name: str, manifest: Manifest) -> None:
 
 
 async def end(blobs: Blobs, name: str) -> None:
-    await blobs.delete(f"{_UNFINISHED}/{name}")
+    with contextlib.suppress(DeleteRefused):
+        await blobs.delete(f"{_UNFINISHED}/{name}")
 
 
 async def remove_unfinished(blobs: Blobs, committed: Collection[str]) -> None:
-    """Delete the chunks of backups that were interrupted."""
-    for name in filter(NAME.fullmatch, await blobs.names(_UNFINISHED)):
-        if name not in committed:
-            await blobs.delete(f"refs/{name}")
-            for number in await blobs.names(f"chunks/{name}"):
-                await blobs.delete(f"chunks/{name}/{number}")
-        await end(blobs, name)
+    """Delete the chunks of backups that were interrupted.
+
+    An append-only destination keeps the markers of finished backups too, so chunks that others use are spared.
+    """
+    with contextlib.suppress(DeleteRefused):
+        for name in filter(NAME.fullmatch, await blobs.names(_UNFINISHED)):
+            if name not in committed:
+                await blobs.delete(f"refs/{name}")
+                unused = {f"{name}/{number}" for number in await blobs.names(f"chunks/{name}")}
+                for other in filter(NAME.fullmatch, await blobs.names("refs") if unused else ()):
+                    used = await read_list(blobs, other)
+                    unused = set() if used is None else unused - used
+                for chunk in unused:
+                    await blobs.delete(f"chunks/{chunk}")
+            await blobs.delete(f"{_UNFINISHED}/{name}")
 
 
 async def find_unused(blobs: Blobs, pruned: Collection[str], kept: Iterable[str]) -> set[str]:
