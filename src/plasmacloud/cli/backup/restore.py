@@ -24,18 +24,23 @@ if TYPE_CHECKING:
     from plasmacloud.operations.backup.destinations import BackupDestination
     from plasmacloud.operations.backup.records import Backup
 
-_FIRST_START_S = 120.0
-
 
 def find_backup(
-    settings: Settings | None, where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
+    settings: Settings | None,
+    where: str,
+    of: str,
+    name: str | None,
+    key_file: Path | None,
+    s3_credentials: Path | None,
+    *,
+    damaged: bool = False,
 ) -> "tuple[BackupDestination, Backup, bytes | None]":
     """Return the location, record and key of the named backup, or of the newest verified one. Raises `PlasmaError`."""
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.restore import choose
 
     place = open_place(settings, where, s3_credentials).below(of)
-    chosen = asyncio.run(choose(place, name, partial=of.startswith(("buckets/", "images/"))))
+    chosen = asyncio.run(choose(place, name, partial=damaged or of.startswith(("buckets/", "images/"))))
     for newer in () if name else asyncio.run(place.backups()):
         if newer.taken_ns > chosen.taken_ns:
             errors.say(f"skipping the newer {newer.name}: {newer.problem or 'it was never verified'}")
@@ -73,7 +78,7 @@ def restore(
     """
     from plasmacloud.operations.backup import restore as restoring
 
-    _, chosen, _ = found = find_backup(None, place, "", name, **files)
+    _, chosen, _ = found = find_backup(None, place, "", name, files["key_file"], files["s3_credentials"])
     done = asyncio.run(restoring.restore(*found, member=member, data_dir=data_dir.absolute(), listen_peer=listen_peer))
     if settings.output != "table":
         emit({"backup": chosen.name, **done}, settings.output)
@@ -85,59 +90,6 @@ def restore(
         errors.say("this backup is from an earlier release, so its services will replicate and take backups at once")
     errors.say("start it with:")
     click.echo(f"  {done['start']} --listen-client HOST:PORT")
-
-
-@click.command(epilog=examples("plasma backup restore-vm /mnt/nas/plasma web1 --as web1-of-monday --start"))
-@click.argument("place")
-@click.argument("vm")
-@click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--as", "new_name", metavar="NAME", help="Name of the new VM.  [default: the original name, if unused]")
-@click.option("--pool", help="Pool for the new VM's disks.  [default: the original pool]")
-@click.option("--start", is_flag=True, help="Start the VM after restoring it.")
-@KEY
-@CREDENTIALS
-@cluster_command
-def restore_vm(
-    settings: Settings,
-    place: str,
-    vm: str,
-    name: str | None,
-    *,
-    new_name: str | None,
-    pool: str | None,
-    start: bool,
-    **files: Path | None,
-) -> None:
-    """Restore BACKUP, or the newest verified backup, as a new VM. Existing VMs are never overwritten.
-
-    The VM gets the backed-up settings, volumes, security groups and cloud-init instance ID. Under its original name it
-    also keeps its MAC addresses, and its IP address if that is still free. It stays in its project, unless --as names
-    another as NAME@PROJECT.
-    """
-    from plasmacloud.common.authorization.projects import project_of, qualify
-    from plasmacloud.operations.backup.inventory import project_created_ns
-    from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, restore_images_of
-    from plasmacloud.vmc.service.vms import check_name
-
-    _, chosen, _ = found = find_backup(settings, place, f"vms/{check_name(vm)}", name, **files)
-    wanted, progress = check_name(qualify(new_name or "", project_of(vm)) or vm), Progress()
-
-    async def work(client: "Client") -> None:
-        if "@" not in (new_name or "") and chosen.taken_ns < await project_created_ns(client, project_of(vm)):
-            raise ConfigError(
-                f"{chosen.name} is older than the project {project_of(vm)}, so it may belong to another team",
-                hint=f"to give it to this project, pass --as {wanted}",
-            )
-        errors.say(f"reading {chosen.name}")
-        job = VmRestore(client, settings.tls, errors.say, lambda sent: progress(wanted, sent), pool=pool)
-        spec = await job.run(*found, vm, wanted, start=start)
-        next_step = "" if start else f"; start it with: plasma vm start {wanted}"
-        click.echo(f"restored {wanted} from {chosen.name}{next_step}")
-        if not await finish_restore(client, spec, settings.tls, _FIRST_START_S):
-            commands = "; ".join(f"plasma image delete {image}" for image in restore_images_of(spec))
-            errors.say(f"after the VM's first start, remove its temporary images with: {commands}")
-
-    settings.run(work)
 
 
 @click.command(epilog=examples("plasma backup restore-bucket /mnt/nas/plasma photos --as photos-of-monday"))
@@ -162,7 +114,9 @@ def restore_bucket(
     from plasmacloud.operations.backup.services.bucket_restore import restore_objects
     from plasmacloud.operations.backup.services.outcome import Outcome
 
-    _, chosen, _ = found = find_backup(settings, place, f"buckets/{bucket}", name, **files)
+    _, chosen, _ = found = find_backup(
+        settings, place, f"buckets/{bucket}", name, files["key_file"], files["s3_credentials"]
+    )
     target = new_name or bucket
 
     async def work(client: "Client") -> Outcome:
@@ -261,7 +215,7 @@ def fetch(place: str, name: str | None, of: str, item: str, target: Path, **file
     from plasmacloud.operations.backup.reading import fetched, open_chunks
 
     of = of.strip("/")
-    _, chosen, _ = found = find_backup(None, place, of, name, **files)
+    _, chosen, _ = found = find_backup(None, place, of, name, files["key_file"], files["s3_credentials"])
 
     async def work() -> None:
         if chosen.layout:

@@ -22,7 +22,8 @@ from plasmacloud.operations.backup.encryption import read_key
 from plasmacloud.operations.backup.inventory import project_created_ns, read_names
 from plasmacloud.operations.backup.ownership import claim_home, find_home, read_identity
 from plasmacloud.operations.backup.records import BY_USER, LOST, Backup
-from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore, restore_images_of
+from plasmacloud.operations.backup.services.restore_images import restore_images_of
+from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore
 from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.service.vm_devices import find_vm

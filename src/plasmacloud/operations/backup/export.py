@@ -1,19 +1,18 @@
 """Writes one volume, object, image or configuration file of an incremental backup to a local file."""
 
 import asyncio
+import io
 import tempfile
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
 from plasmacloud.base.errors import ConfigError, StorageError
-from plasmacloud.operations.backup.chunks.extents import non_zero
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.coverage import name_sources
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import INSTALL_HINT, find_qemu
 
-_HOLE_BYTES: Final = 64 << 10
 _SLOWEST_BYTES_PER_S: Final = 1 << 20
 
 
@@ -49,11 +48,10 @@ async def export_item(reader: ChunkReader, item: str, output: BinaryIO) -> None:
 
 
 async def _write_sparse(reader: ChunkReader, item: str, output: IO[bytes]) -> None:
-    offset = 0
-    async for piece in reader.read(item):
-        for start, length in non_zero(piece, _HOLE_BYTES):
-            output.seek(offset + start)
-            output.write(piece[start : start + length])
-        offset += len(piece)
-    output.truncate(offset)
+    async for ranges, data in reader.read_allocated(item):
+        pieces = io.BytesIO(data)
+        for offset, length in ranges:
+            output.seek(offset)
+            output.write(pieces.read(length))
+    output.truncate(reader.manifest.files[item].size_bytes)
     output.flush()

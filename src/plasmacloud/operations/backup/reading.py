@@ -46,6 +46,8 @@ async def open_chunks(
 ) -> AsyncIterator[ChunkReader]:
     """Open an incremental backup of ``source``, such as ``vms/web1``, and record any damage. Raises `PlasmaError`."""
     check_key(backup, key)
+    if not backup.layout:
+        raise StorageError(f"{backup.name} has the format of release 0.2.0", hint="restore it as a new VM instead")
     if backup.layout not in (LAYOUT, VERSIONS_LAYOUT):
         raise StorageError(f"{backup.name} was written by a newer release of plasmacloud")
     await _read_file(place, backup, key, plain := io.BytesIO())

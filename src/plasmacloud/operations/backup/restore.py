@@ -46,7 +46,7 @@ async def choose(place: BackupDestination, name: str | None, *, partial: bool = 
     proven = next((each for each in found if each.proven or (partial and each.partial)), None)
     if proven is None:
         hint = (
-            "to restore an unverified backup, name one from `plasma backup list`"
+            "to restore an unverified or damaged backup, name one from `plasma backup list`"
             if found
             else "it contains no backups at all: check the location"
         )

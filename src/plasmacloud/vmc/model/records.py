@@ -180,6 +180,7 @@ class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     tls: bool = False  # whether it uses TLS
     server: str = ""  # `DiskServer.name`; empty in release 0.2.0
+    imports_snapshots: bool = False  # whether it understands `ImportSnapshot`
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True):

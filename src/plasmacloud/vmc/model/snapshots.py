@@ -65,6 +65,15 @@ def is_snapshot_of(image: str, vm_uuid: str) -> bool:
     return image.startswith(f"snapshot:{_origin(vm_uuid)}")
 
 
+def imported_snapshot_id(server: str) -> str:
+    """Return a new ID for a snapshot that is uploaded to ``server``, so that a disk is created from it there."""
+    return new_snapshot_id(server)
+
+
+def was_imported_to(image: str, server: str) -> bool:
+    return is_snapshot_of(image, server)
+
+
 def _origin(vm_uuid: str) -> str:
     return hashlib.sha256(vm_uuid.encode()).hexdigest()[:8]
 

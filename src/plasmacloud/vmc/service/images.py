@@ -18,6 +18,7 @@ from plasmacloud.vmc.storage.images.connection import ask as ask
 from plasmacloud.vmc.storage.images.ova import Appliance, OvaReader, is_archive
 from plasmacloud.vmc.storage.images.protocol import (
     GAVE_WAY,
+    HOLE,
     NOT_HERE,
     PART_BYTES,
     Answer,
@@ -48,7 +49,12 @@ async def image_servers(
     found: dict[str, list[ImageEndpoint]] = {}
     for kv in await client.get(IMAGE_SERVERS + (f"{pool}/" if pool else ""), prefix=True):
         server = decode_record(kv.value, ImageServer)
-        place = ImageEndpoint(server.address, _context(tls, server.address) if server.tls else None, server.server)
+        place = ImageEndpoint(
+            server.address,
+            _context(tls, server.address) if server.tls else None,
+            server.server,
+            server.imports_snapshots,
+        )
         found.setdefault(server.pool, []).append(place)
     if not found:
         raise ImageRefused(
@@ -97,10 +103,11 @@ async def import_everywhere(
         async def say(message: bytes) -> Answer:
             return (await asyncio.gather(*(server.say(message) for server in servers)))[0]
 
-        await say(msgspec.json.encode(request) + b"\n")
+        holes = all(answer.holes for answer in await asyncio.gather(*(server.ask(request) for server in servers)))
         arrived = 0
         async for part in ByteStream(data).parts():
-            await say(len(part).to_bytes(4) + part)
+            is_hole = holes and part == bytes(len(part))
+            await say((HOLE + len(part)).to_bytes(4) if is_hole else len(part).to_bytes(4) + part)
             arrived += len(part)
             progress(arrived)
         (image,) = (await say((0).to_bytes(4))).images

@@ -24,7 +24,7 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
 )
 from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
-from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image
+from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image, was_imported_to
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
 
 PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, *replica_status.PREFIXES)
@@ -291,6 +291,7 @@ class Placement:
         if parse_snapshot_image(vm.spec.image) is not None:  # A replica of the original can clone it by reflink.
             originals = [it for it in self.places.copies.values() if is_snapshot_of(vm.spec.image, it.uuid)]
             able = [name for name in able if any(name in it.complete for it in originals)] or able
+            able = [name for name in able if was_imported_to(vm.spec.image, name)] or able
         if any(server.protocol < 2 for server in servers.values()):
             able = []  # A server of release 0.2.0 that holds the pool's record would create the disk as well.
         best = [name for name in self._apart(ranked)[: self.wanted(vm.name)] if name in able]

@@ -6,7 +6,9 @@ import contextlib
 import errno
 import hashlib
 import io
-from collections.abc import AsyncIterator, Set
+import itertools
+import operator
+from collections.abc import AsyncIterator, Callable, Set
 from typing import Final
 
 import zstandard
@@ -57,6 +59,26 @@ class ChunkReader:
                 window[low - start : high - start] = data[position + low - offset : position + high - offset]
             for at in range(0, len(window), CHUNK_BYTES):
                 yield bytes(window[at : at + CHUNK_BYTES])
+
+    async def read_allocated(
+        self, name: str, lost: Callable[[Range], None] | None = None
+    ) -> AsyncIterator[tuple[list[Range], bytes]]:
+        """Yield the ranges of a file that hold data, with their joined bytes, one chunk at a time and in no order.
+
+        With ``lost``, the ranges of a damaged chunk are passed to it instead of raising `ChunkDamaged`.
+        """
+        chunk_of = operator.itemgetter(2)
+        for index, group in itertools.groupby(sorted(self.manifest.files[name].extents, key=chunk_of), chunk_of):
+            extents = list(group)
+            try:
+                data = await self._chunk(self.manifest.chunks[index])
+            except ChunkDamaged:
+                if lost is None:
+                    raise
+                for extent in extents:
+                    lost(extent[:2])
+            else:
+                yield [each[:2] for each in extents], b"".join(data[at : at + size] for _, size, _, at in extents)
 
     async def verify(self, trusted: Set[str] = frozenset()) -> None:
         """Read back every chunk, and note all that are `damaged`. The ``trusted`` chunks only have to exist."""

@@ -6,6 +6,7 @@ import hashlib
 import re
 from typing import Final
 
+from msgspec.structs import replace
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
@@ -15,8 +16,10 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.coverage import BOOT_CHECK_PREFIX
-from plasmacloud.operations.backup.services.vm_restore import delete_images, import_volumes, isolated
+from plasmacloud.operations.backup.services.restore_images import delete_images
+from plasmacloud.operations.backup.services.vm_restore import isolated
 from plasmacloud.operations.backup.services.vms import SavedVm, VmSource
+from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
 from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.service import vms as vm_service
@@ -40,9 +43,10 @@ class BootedVmSource(VmSource):
         name = qualify(name, project_of(self._name))  # Only the VM's own project may see a copy of its data.
         async with client.lock(f"/plasmacloud/backup/v1/locks/{name}", ttl_s=60, timeout=3600.0):
             await _remove(client, name)  # a crash may have left it
-            spec = await import_volumes(client, reader, isolated(saved.spec, name), self._tls)
+            spec = replace(isolated(saved.spec, name), image="")
             try:
-                await vm_service.create(client, spec, saved.seed, exempt=True)
+                async with VolumeUpload(client, reader, self._tls).for_new_vm(spec) as (spec, record):
+                    await vm_service.create(client, spec, saved.seed, also=lambda _: record, exempt=True)
                 async with asyncio.timeout(self._timeout_s):
                     await self._watch_console(client, name)
             except TimeoutError:

@@ -1,29 +1,25 @@
-"""Restores a VM: each volume becomes a temporary image, from which a VM with the backed-up settings is created."""
+"""Restores a VM: a new VM gets the backed-up settings, identity, security groups and volumes."""
 
-import asyncio
-import contextlib
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
-from pathlib import Path
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
-from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import Backup
-from plasmacloud.operations.backup.services.images import RESTORE_PREFIX
+from plasmacloud.operations.backup.services.restore_images import delete_images, file_parts, image_name, import_image
 from plasmacloud.operations.backup.services.vms import SavedVm, take_settings
+from plasmacloud.operations.backup.services.volume_upload import Lost, VolumeUpload
 from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import for_clone
@@ -33,8 +29,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import moved_to
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere, until_known
-from plasmacloud.vmc.storage.images.protocol import PART_BYTES, ImportImage
+from plasmacloud.vmc.storage.images.protocol import ImportImage
 
 _OLD_DISK_S: Final = 15.0
 
@@ -56,7 +51,9 @@ class VmRestore:
         pool: str | None = None,
         recovering: bool = False,
         exempt: bool = False,
+        lost: Lost = None,
     ) -> None:
+        self._lost = lost
         self._exempt = exempt
         self._recovering = recovering
         self._client, self._tls, self._say, self._progress, self._pool = client, tls, say, progress, pool
@@ -72,16 +69,24 @@ class VmRestore:
                 saved = SavedVm.of(reader.manifest)
                 spec = await self._new_spec(saved.spec, name, start=start)
                 await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
-                spec = await import_volumes(self._client, reader, spec, self._tls, self._progress)
+                for volume in spec.volumes:
+                    if not volume.deleted and volume.name not in reader.manifest.files:
+                        self._say(f"the backup has no data of the disk {volume.name}, so it is created as a new disk")
+                upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
+                async with upload.for_new_vm(spec) as (spec, record):
+                    await self._join_groups(saved, name)
+                    return await vm_service.create(
+                        self._client, spec, saved.seed, also=lambda _: record, exempt=self._exempt
+                    )
         else:
             async with fetched(place, backup, key) as file:
                 saved = take_settings(file)
                 if saved.spec.name != vm:
                     raise ConfigError(f"{backup.name} is a backup of {saved.spec.name}, not of {vm}")
-                spec = replace(await self._new_spec(saved.spec, name, start=start), image=_image_name(name))
+                spec = replace(await self._new_spec(saved.spec, name, start=start), image=image_name(name))
                 await self._check_limits(spec, {ROOT: spec.disk_bytes})
                 request = ImportImage(name=spec.image, must_boot=False, temporary=True)
-                await _import(self._client, spec.pool, self._tls, request, _parts(file), self._progress)
+                await import_image(self._client, spec.pool, self._tls, request, file_parts(file), self._progress)
         try:
             await self._join_groups(saved, name)
             return await vm_service.create(self._client, spec, saved.seed, exempt=self._exempt)
@@ -154,7 +159,7 @@ def _fresh(old: VmSpec, name: str, *, running: bool) -> VmSpec:
     """Return the settings without the requests that were addressed to the old VM."""
     requests = {"force": False, "paused": False, "starts": 0, "restarts": 0, "migrations": 0, "migrate_to": ""}
     identity = {"name": name, "instance_id": old.instance_id or old.uuid, "created_ns": time.time_ns()}
-    return replace(old, running=running, deleted=False, original_name="", **requests, **identity)
+    return replace(old, running=running, deleted=False, original_name="", rollback="", **requests, **identity)
 
 
 def isolated(old: VmSpec, name: str) -> VmSpec:
@@ -173,60 +178,6 @@ def isolated(old: VmSpec, name: str) -> VmSpec:
     )
 
 
-async def import_volumes(
-    client: Client,
-    reader: ChunkReader,
-    spec: VmSpec,
-    tls: TlsFiles | None,
-    progress: Callable[[int], None] = lambda _: None,
-) -> VmSpec:
-    """Upload each volume as an image, and return ``spec`` with these images. Raises `PlasmaError`."""
-    files, root = reader.manifest.files, _image_name(spec.name)
-    images = {
-        volume: qualify(f"{short_name(root)}.{number}", spec.project) if volume else root
-        for number, volume in enumerate(sorted(files))
-    }
-    known = {each.name: each for each in spec.volumes}
-    volumes = [
-        replace(known.pop(name, records.Volume(name=name)), image=image, size_bytes=files[name].size_bytes)
-        for name, image in images.items()
-        if name != ROOT
-    ]
-    spec = replace(spec, image=root, volumes=tuple(each for each in (*volumes, *known.values()) if not each.deleted))
-    if spec.project != DEFAULT_PROJECT:  # A quota needs the size, which the pool may not have reported yet.
-        spec = replace(spec, disk_bytes=max(spec.disk_bytes, files[ROOT].size_bytes))
-    done_bytes = 0
-
-    def tell(sent_bytes: int) -> None:
-        progress(done_bytes + sent_bytes)
-
-    try:
-        for volume, image in images.items():
-            if image in restore_images_of(spec):
-                request = ImportImage(
-                    name=image, must_boot=False, raw=True, size_bytes=files[volume].size_bytes, temporary=True
-                )
-                await _import(client, spec.pool, tls, request, reader.read(volume), tell)
-                done_bytes += files[volume].size_bytes
-    except BaseException:
-        await delete_images(client, spec, tls)
-        raise
-    return spec
-
-
-def restore_images_of(spec: VmSpec) -> list[str]:
-    """Return the temporary images from which a restored VM's volumes are created."""
-    stem = f"{short_name(spec.image)}."
-    return [spec.image, *(volume.image for volume in spec.volumes if volume.image.startswith(stem))]
-
-
-async def delete_images(client: Client, spec: VmSpec, tls: TlsFiles | None) -> None:
-    """Delete a restored VM's temporary images, as far as that is possible now."""
-    for image in restore_images_of(spec):
-        with contextlib.suppress(PlasmaError):
-            await delete_everywhere((await image_servers(client, spec.pool, tls))[spec.pool], image)
-
-
 async def finish_restore(client: Client, spec: VmSpec, tls: TlsFiles | None, within_s: float) -> bool:
     """Wait until a restored VM runs, and then delete its temporary images. Return False if it does not run in time."""
 
@@ -238,25 +189,3 @@ async def finish_restore(client: Client, spec: VmSpec, tls: TlsFiles | None, wit
         return False
     await delete_images(client, spec, tls)
     return True
-
-
-def _image_name(vm: str) -> str:
-    return qualify(f"{RESTORE_PREFIX}{short_name(vm)}-{secrets.token_hex(3)}", project_of(vm))
-
-
-async def _import(
-    client: Client,
-    pool: str,
-    tls: TlsFiles | None,
-    request: ImportImage,
-    data: AsyncIterator[bytes],
-    progress: Callable[[int], None],
-) -> None:
-    image = await import_everywhere((await image_servers(client, pool, tls))[pool], request, data, progress)
-    await until_known(client, pool, request.name, image)
-
-
-async def _parts(file: Path) -> AsyncIterator[bytes]:
-    with await asyncio.to_thread(file.open, "rb") as source:
-        while part := await asyncio.to_thread(source.read, PART_BYTES):
-            yield part

@@ -39,6 +39,7 @@ class ImageEndpoint(NamedTuple):
     address: str
     context: ssl.SSLContext | None = None
     server: str = ""
+    imports_snapshots: bool = False
 
 
 class ConnectionLost(ImageRefused):

@@ -38,7 +38,7 @@ async def receive_image(catalog: ImageCatalog, qemu: Qemu, wanted: ImportImage, 
     allowance.check(wanted.size_bytes * counts)
     with catalog.draft(wanted.name, VOLUME_ENDING if wanted.raw else "") as draft:
         arriving = _IncomingImage(draft)
-        await session.respond(Answer())
+        await session.respond(Answer(holes=True))
         while data := await session.receive_part():
             _check_space(catalog.directory, max(announced_bytes - arriving.size_bytes, len(data)))
             allowance.check((arriving.size_bytes + len(data)) * counts)

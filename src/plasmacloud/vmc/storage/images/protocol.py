@@ -2,7 +2,8 @@
 
 It is deliberately not HTTP, so that no web page can send a request. Requests and responses are lines of JSON. Once an
 `ImportImage` is accepted, the image follows in parts, each a four-byte length and the data; a length of 0 ends it. The
-server acknowledges each part, so the sender knows its progress and learns of a failure at once.
+server acknowledges each part, so the sender knows its progress and learns of a failure at once. If the server has
+offered ``holes``, a part of zeros is sent as its length plus `HOLE`, without data.
 
 `ReadImage`, `ReadSnapshot` and `ReadDisk` open a set of volumes, which the response describes. The client then sends
 any number of `ListExtents` and `ReadRange`. The response to the latter is followed by the bytes.
@@ -20,6 +21,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.common.authorization.projects import PROJECT_PATTERN
 
 PART_BYTES: Final = 1 << 20
+HOLE: Final = 1 << 31
 LINE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 4 << 20
 """The limit on the length of a `ReadRange`."""
@@ -103,6 +105,24 @@ class TakeSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="take-snapshot
     quiesced: bool = False
 
 
+class ImportSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="import-snapshot"):
+    """Receive the files of a snapshot, as any number of `WriteExtents` and then one without extents.
+
+    The client must write the snapshot's record before it disconnects, or the files are deleted.
+    """
+
+    id: str
+    sizes: dict[str, int]
+    data_bytes: int
+
+
+class WriteExtents(msgspec.Struct, frozen=True, kw_only=True, tag="write"):
+    """Extents of an imported volume. Their bytes follow, at most `READ_BYTES` in all."""
+
+    volume: str = ""
+    extents: tuple[Extent, ...] = ()
+
+
 class CheckRollback(msgspec.Struct, frozen=True, kw_only=True, tag="check-rollback"):
     """Ask whether this server has the space to roll its replica back to a snapshot.
 
@@ -140,7 +160,7 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
 # Clients of other releases compare these two texts, so they must not change.
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
-SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | CheckRollback
+SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | CheckRollback
 Request = ImportImage | DeleteImage | ListImages | SendDisk | ReadImage | SaveImage | SnapshotRequest
 
 
@@ -161,6 +181,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     hint: str = ""
     images: tuple[ImageInfo, ...] = ()
     more: bool = False  # another response to the same request follows
+    holes: bool = False  # the parts of this import may be holes
     done_bytes: int = 0
     total_bytes: int = 0
     sizes: dict[str, int] = {}  # of the open volumes

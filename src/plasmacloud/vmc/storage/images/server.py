@@ -92,7 +92,9 @@ async def receiving_images(
         hint = "check that the address belongs to this machine and that --image-port is free"
         raise ConfigError(f"cannot listen for image imports on {where}: {why}", hint=hint) from error
     address = str(Address(advertise.host, advertise.port or server.sockets[0].getsockname()[1]))
-    record = ImageServer(pool=pool, address=address, tls=tls is not None, server=name)
+    record = ImageServer(
+        pool=pool, address=address, tls=tls is not None, server=name, imports_snapshots=snapshots is not None
+    )
     tasks = [asyncio.create_task(_register(client, record)), asyncio.create_task(catalog.follow())]
     try:
         yield

@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.storage.images.protocol import (
+    HOLE,
     PART_BYTES,
     READ_BYTES,
     Answer,
@@ -45,9 +46,13 @@ class Session:
     async def receive_part(self) -> bytes:
         """Read the next part of an image, which is empty at the end."""
         async with asyncio.timeout(IDLE_S):
-            length = int.from_bytes(await self._reader.readexactly(4))
+            is_hole, length = divmod(int.from_bytes(await self._reader.readexactly(4)), HOLE)
             if length > PART_BYTES:
                 raise ValueError(f"a part of {length} bytes exceeds the limit")
+            return bytes(length) if is_hole else await self._reader.readexactly(length)
+
+    async def receive_bytes(self, length: int) -> bytes:
+        async with asyncio.timeout(IDLE_S):
             return await self._reader.readexactly(length)
 
     async def respond(self, answer: Answer) -> None:

@@ -157,7 +157,7 @@ class SnapshotFollower:
                 await self._client.txn(Txn().when(mod_revision(key) == revision).then(write))
             elif isinstance(step, Fetch) and snapshot is not None:
                 await self._fetch(snapshot)
-            else:
+            elif snapshot is not None or not await self._is_recorded(snapshot_id):
                 await asyncio.to_thread(self._files.remove, snapshot_id)
                 log.info("deleted a snapshot", snapshot=snapshot_id)
         except (PlasmaError, OSError) as error:
@@ -168,6 +168,11 @@ class SnapshotFollower:
         else:
             if self._retry_at.pop(snapshot_id, None) is not None:
                 self._errors.pop(snapshot_id).succeeded()
+
+    async def _is_recorded(self, snapshot_id: str) -> bool:
+        """Ask the store itself, because the mirror may lag behind the record that ends an import."""
+        stored = await self._client.get(SNAPSHOTS, prefix=True, keys_only=True)
+        return any(each.key.endswith(f"/{snapshot_id}".encode()) for each in stored)
 
     async def _fetch(self, snapshot: Snapshot) -> None:
         async def copy(place: ImageEndpoint) -> None:

@@ -31,6 +31,7 @@ from plasmacloud.vmc.storage.images.protocol import (
     Answer,
     CheckRollback,
     ImageRefused,
+    ImportSnapshot,
     ReadDisk,
     ReadSnapshot,
     SnapshotRequest,
@@ -41,6 +42,7 @@ from plasmacloud.vmc.storage.images.session import Session
 from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, reflink
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.snapshots.importing import receive_snapshot
 from plasmacloud.vmc.storage.snapshots.moments import Moment, using
 from plasmacloud.vmc.storage.snapshots.space import rollback_bytes, whole_chunks
 from plasmacloud.vmc.storage.tls import PoolTls
@@ -113,6 +115,8 @@ class SnapshotManager:
             case TakeSnapshot():
                 with self._follower.in_use(request.id):
                     await self._take(request, session)
+            case ImportSnapshot():
+                await receive_snapshot(self._follower, self._files, request, session)
             case ReadSnapshot():
                 with self._follower.in_use(request.id):
                     await session.serve_volumes(FileSource(self._paths(await self._find(request.id))))

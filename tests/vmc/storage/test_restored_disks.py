@@ -1,0 +1,84 @@
+"""A backup is restored into real storage servers: as a further disk, in place, and as a new VM."""
+
+import asyncio
+
+from pool_rig import guest, replicated
+
+from plasmacloud.operations.backup.creation import take_backup
+from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.services.vms import VmSource
+from plasmacloud.vmc.model.records import IMAGE_SERVERS, OWNERS, Owner, Phase, encode_record
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.snapshots.operations import read_spec
+from support.wait import wait_until_async
+
+SIZE, SECTOR = 1 << 30, 1 << 20
+
+
+def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
+    place = tmp_path / "nas"
+
+    def sectors(pattern):
+        """Return the start of the test's sector in each replica of a volume."""
+        contents = []
+        for path in tmp_path.glob(f"**/disks/{pattern}.raw"):
+            with path.open("rb") as file:
+                file.seek(SECTOR * 512)
+                contents.append(file.read(512).rstrip(b"\0"))
+        return contents
+
+    async def until_replicated(pattern, content):
+        async def is_done():
+            return sectors(pattern) == [content] * 2 and not any(
+                [*(directory / "pool").glob("snapshots/*")] for directory in (tmp_path, tmp_path / "second")
+            )
+
+        await wait_until_async(is_done, explain=lambda: sectors(pattern))
+
+    async def main():
+        async with replicated(store, tmp_path, SIZE) as (pool, _):
+            async with guest(pool) as (root, data):
+                await root.write(SECTOR, b"system")
+                await data.write(SECTOR, b"Monday")
+                folder, source = FolderDestination(place / "vms/web"), VmSource("web", None)
+                await take_backup(pool.client, folder, source, machine="n1", key=None, trial=True, keep=1)
+                await data.write(SECTOR, b"Tuesday")
+            in_place = ("backup", "restore-vm", place, "web", "--in-place", "--yes")
+            assert "has not been stopped" in pool.cli.fails(*in_place)
+
+            await vms.change(pool.client, "web", hardware=3)
+            pool.cli.ok("backup", "attach-disk", place, "web", "--disk", "data", "--to", "web")
+            await until_replicated("web-*restored", b"Monday")
+
+            await vms.stop(pool.client, "web")
+            await pool.owner("web", 2, "", Phase.STOPPED)
+            assert sectors("web-*data") == [b"Tuesday"] * 2
+            pool.cli.ok(*in_place)
+            await until_replicated("web-*data", b"Monday")
+
+            max(place.glob("vms/web/chunks/*/*")).unlink()
+            copy = ("backup", "restore-vm", place, "web", "--as", "copy")
+            assert "is missing" in pool.cli.fails(*copy)
+            result = pool.cli(*copy, "--allow-damaged")
+            assert (result.exit_code, f"at offset {SECTOR * 512} of the disk" in result.stdout) == (7, True)
+            spec, _ = await read_spec(pool.client, "copy")
+            owner = Owner(uuid=spec.uuid, generation=1, phase=Phase.FENCING, host="h1")
+            await pool.client.put(OWNERS + "copy", encode_record(owner))
+            await until_replicated("copy-????????", b"system")
+            assert "restore-" not in pool.cli.ok("image", "list")
+
+            server = (await pool.client.get(IMAGE_SERVERS, prefix=True)).first  # Let it look like release 0.3.0.
+            await pool.client.put(server.key, server.value.replace(b'snapshots":true', b'snapshots":false'))
+            await pool.spec("small", uuid="f" * 16, disk_bytes=8 << 20)
+            await pool.client.put(
+                OWNERS + "small", encode_record(Owner(uuid="f" * 16, generation=1, phase=Phase.FENCING, host="h1"))
+            )
+            await pool.export("small", lambda export: export.name)
+            folder, source = FolderDestination(place / "vms/small"), VmSource("small", None)
+            await take_backup(pool.client, folder, source, machine="n1", key=None, trial=True, keep=1)
+            pool.cli.ok("backup", "restore-vm", place, "small", "--as", "old-way")
+            images = {path.read_bytes() for path in tmp_path.glob("**/images/restore-old-way*")}
+            assert len(images) == 1
+            assert images <= {path.read_bytes() for path in tmp_path.glob("**/disks/small-*.raw")}
+
+    asyncio.run(main())
