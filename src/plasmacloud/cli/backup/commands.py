@@ -136,7 +136,9 @@ def _scheduled_secrets(config: Path | None, place: str) -> dict[str, Path]:
         return destination.rstrip("/") if "://" in destination else os.path.realpath(os.path.expanduser(destination))
 
     schedule = read_machine(config, lambda _roles: ())[1].get("backup", {}) if config else {}
-    if "to" not in schedule or canonical(str(schedule["to"])) != canonical(place):
+    named = schedule.get("destination", [])
+    places = [str(each).partition("=")[2] for each in (named if isinstance(named, list) else [named])]
+    if canonical(place) not in map(canonical, filter(None, [str(schedule.get("to", "")), *places])):
         return {}
     return {key.replace("-", "_"): Path(str(schedule[key])).expanduser() for key in _SECRETS if key in schedule}
 
@@ -157,6 +159,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
         "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
         "include": Lazy("plasmacloud.cli.backup.coverage:include", "Undo an exclusion."),
+        "job": Lazy("plasmacloud.cli.backup.job:job", "Manage daily backups of selected VMs."),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
         "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Restore a backup into a new store."),
@@ -231,22 +234,34 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
 @click.option("--to", "place", required=True, metavar="PLACE", help="A directory or s3://BUCKET/PREFIX.")
 @_taking_options
 @click.option("--every", "every_s", type=Duration(), default="6h", show_default=True, metavar="TIME", help="Interval.")
+@click.option(
+    "--destination", "destinations", multiple=True, metavar="NAME=PLACE", help="A further destination for backup jobs."
+)
 @log_options
 @cluster_command
 def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log_format: str, **given: Any) -> None:
-    """Take backups on a schedule, in the foreground. Logs go to stderr.
+    """Take backups on a schedule and run backup jobs, in the foreground. Logs go to stderr.
 
     Run it on several machines, with separate destinations or a shared one. With a shared destination, the first machine
     to find a backup due takes it. `plasma doctor` warns when the latest backup is too old.
     """
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
+    from plasmacloud.base.tasks import run_until_first_ends
+    from plasmacloud.operations.backup.destinations import open_destination
+    from plasmacloud.operations.backup.jobs.runner import JobRunner
 
     configure_logging(log_level, log_format)
     schedule = _schedule(settings, place, given, every_s=every_s, notice=functools.cache(get_logger("backup").warning))
+    destinations = {} if _is_unconfigured(settings, place) else {"": schedule.place}
+    for name, _, where in (each.partition("=") for each in given["destinations"]):
+        if not name or not where:
+            raise click.UsageError("--destination must have the form NAME=PLACE")
+        destinations[name] = functools.partial(open_destination, where, given["s3_credentials"])
 
     async def work(client: "Client") -> None:
-        task = asyncio.create_task(schedule.run(client))
+        jobs = JobRunner(client, schedule, destinations)
+        task = asyncio.create_task(run_until_first_ends(schedule.run(client), jobs.run()))
         stop_on_signals(task.cancel, log=get_logger("backup"))
         await asyncio.wait([task])
         if not task.cancelled():

@@ -49,6 +49,7 @@ def status(settings: Settings) -> int:
                 "verified_ns": verified.get(name, last_verified_ns(name, 0, reports)),
                 "damaged": (defects := defects_of(name, reports)).damaged,
                 "skipped": defects.skipped,
+                "excluded_disks": list(defects.excluded),
                 "warning": defects.warning,
                 "error": defects.error,
             }
@@ -69,6 +70,8 @@ def status(settings: Settings) -> int:
                 click.echo(f"{row['source']}: {name} cannot be restored completely: {problem}")
             if row["state"] == "failing":
                 click.echo(f"{row['source']}: the last attempt failed: {row['error']}")
+            if row["excluded_disks"]:
+                click.echo(f"{row['source']}: disks that a job leaves out: {', '.join(row['excluded_disks'])}")
             if row["warning"]:
                 click.echo(f"{row['source']}: {row['warning']}")
             if row["skipped"]:

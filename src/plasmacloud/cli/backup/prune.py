@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @CREDENTIALS
 @cluster_command
 def prune(settings: Settings, place: str, s3_credentials: Path | None) -> int:
-    """Delete this cluster's expired backups in PLACE, by the rules that PLACE remembers.
+    """Delete this cluster's expired backups in PLACE, by the rules that PLACE remembers and those of the jobs.
 
     Every backup run does this too, unless its credentials cannot delete. Exit code 7 means that a source was not
     pruned.
@@ -28,6 +28,7 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None) -> int:
     import socket
 
     from plasmacloud.operations.backup.destinations import open_destination, stored_sources
+    from plasmacloud.operations.backup.jobs.store import list_jobs
     from plasmacloud.operations.backup.ownership import claim_home
     from plasmacloud.operations.backup.pruning import prune_source, read_retention
     from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE
@@ -36,6 +37,7 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None) -> int:
         top = open_destination(place, s3_credentials)
         home, _ = await claim_home(client, top, socket.gethostname().partition(".")[0])
         rules = dict.fromkeys((BY_SCHEDULE, BY_COMMAND), await read_retention(home))
+        rules |= {job.series: job.settings.retention for job in await list_jobs(client)}
         deleted, code = 0, ExitCode.OK
         for source in await stored_sources(home):
             try:

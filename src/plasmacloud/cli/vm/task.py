@@ -16,15 +16,15 @@ from plasmacloud.cli.vm.progress import WaitTimeout, safe
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
 
-_OF_CLUSTER = ("drain", "rebalance")
-"""The kinds of task whose subject is a host or a pool, and so is in no project."""
+_OF_CLUSTER = ("drain", "rebalance", "backup")
+"""The kinds of task whose subject is a host, a pool or a backup job, and so is in no project."""
 
 
 @click.group(
     cls=LazyGroup, epilog=examples("plasma task list", "plasma task watch drain/h1", "plasma task cancel migrate/web1")
 )
 def task() -> None:
-    """List, watch and cancel long-running tasks: starts, stops, migrations, drains, resyncs, rebalances."""
+    """List, watch and cancel long-running tasks: starts, stops, migrations, drains, resyncs, rebalances, backups."""
 
 
 @task.command("list")
@@ -50,6 +50,8 @@ def list_tasks(settings: CloudSettings) -> None:
 @project_command()
 def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
     """Follow TASK until it ends, whether it succeeds or fails. Ctrl-C does not cancel the task."""
+    import asyncio
+
     from plasmacloud.vmc.model.inventory import InventoryReader
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.tasks import find_tasks
@@ -72,7 +74,18 @@ def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
         if not said:
             raise _no_such_task(name)
 
-    settings.run(work)
+    async def poll(cloud: "Cloud") -> None:
+        shown, deadline_s = "", time.monotonic() + wait_s
+        while progress := next((each.says for each in await cloud.tasks() if each.id == name), ""):
+            if progress != shown:
+                errors.say(safe(shown := progress))
+            if time.monotonic() > deadline_s:
+                raise WaitTimeout(f"{safe(name)} is still running after {wait_s:g} s")
+            await asyncio.sleep(2.0)
+        if not shown:
+            raise _no_such_task(name)
+
+    settings.run(poll if name.startswith("backup/") else work)
     _say(settings, name, "over")
 
 

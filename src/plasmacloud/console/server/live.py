@@ -23,6 +23,7 @@ from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.operations.backup.jobs.model import JOBS
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -31,8 +32,9 @@ from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.events import events_between
+from plasmacloud.vmc.service.tasks import REPORTED
 
-PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS)
+PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS, JOBS, REPORTED)
 """The records that pages show in addition to those of the health assessment."""
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0

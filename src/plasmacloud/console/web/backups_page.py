@@ -1,11 +1,12 @@
 """The backups page: the last scheduled backup of each VM, and the forms that take and restore backups."""
 
-from plasmacloud.base.markup import Child, el
+from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
+from plasmacloud.operations.backup.jobs.model import BackupJob, jobs_in
 
 
 def backups_page(scene: PageContext) -> Page:
@@ -30,13 +31,16 @@ def backups_page(scene: PageContext) -> Page:
         ]
 
     said = f"VMs without a recent scheduled backup: {len(uncovered):,} of {len(created):,}"
-    restore = actions(button(scene, "vm backup restore", "Restore a deleted VM"))
+    restore = actions(
+        button(scene, "vm backup restore", "Restore a deleted VM"), button(scene, "backup job put", "Add a job")
+    )
     return Page(
         title="Backups",
         at="/backups",
         said=said,
         top={
             "verdict": components.heading("Backups", f"{said}. Restore lists all backups, including manual ones."),
+            "jobs": _jobs(scene) if scene.sees_cluster else Markup(),
             "tools": el("div", paging.search_box(scene, "Search VMs"), restore, class_="tools"),
             "backups": paging.paged_table(
                 scene,
@@ -49,3 +53,27 @@ def backups_page(scene: PageContext) -> Page:
             ),
         },
     )
+
+
+def _jobs(scene: PageContext) -> Markup:
+    def row(job: BackupJob) -> list[Child]:
+        settings, values = job.settings, {"job": job.name}
+        for field in settings.__struct_fields__:
+            value = getattr(settings, field)
+            values[field] = "\n".join(value) if isinstance(value, tuple) else str(value)
+        return [
+            job.name,
+            f"{settings.at} UTC",
+            ", ".join(settings.projects) or "all",
+            ", ".join(settings.tags) or "any",
+            components.moment(job.finished_ns, scene.snapshot.now_ns) if job.finished_ns else "never",
+            job.describe(scene.snapshot.now_ns),
+            actions(
+                button(scene, "backup job run", job=job.name),
+                button(scene, "backup job put", "Edit", **values),
+                button(scene, "backup job delete", job=job.name),
+            ),
+        ]
+
+    head: list[Child] = ["job", "daily at", "projects", "tags", "last run", "state", components.ACTIONS]
+    return components.listing("Jobs", head, [row(job) for job in jobs_in(scene.view)], "There are no backup jobs.")

@@ -8,6 +8,7 @@ from plasmacloud.common.audit.writer import Audit
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.operations.api.backup_job_routes import BackupJobRoutes
 from plasmacloud.operations.api.backup_routes import BackupRoutes, Backups, BackupTarget
 from plasmacloud.operations.api.network_routes import TopologyToolRoutes
 from plasmacloud.operations.api.state_routes import STATE_ROUTES
@@ -27,6 +28,12 @@ def make_app(
     backups: BackupTarget | None = None,
 ) -> IdentifiedRequests:
     """Build the application. Without ``backups``, the backup routes refuse and say how to configure a destination."""
-    routes: list[ControllerRouterHandler] = [*STATE_ROUTES, *STATUS_ROUTES, BackupRoutes, TopologyToolRoutes]
+    routes: list[ControllerRouterHandler] = [
+        *STATE_ROUTES,
+        *STATUS_ROUTES,
+        BackupRoutes,
+        BackupJobRoutes,
+        TopologyToolRoutes,
+    ]
     values = {"backups": Backups(backups)}
     return make_vm_api(client, waits, access, verifier, audit, pool_tls, routes=routes, values=values)

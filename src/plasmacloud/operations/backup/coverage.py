@@ -71,6 +71,7 @@ def defects_of(source: str, reports: Iterable[Report]) -> Defects:
         damaged={name: problem for each in reported for name, problem in each.damaged.items()},
         damaged_ns=max((each.damaged_ns for each in reported), default=0),
         skipped=max((each.skipped for each in reported), default=0),
+        excluded=tuple(sorted({disk for each in reported for disk in each.excluded})),
         warning=next((each.warning for each in reported if each.warning), ""),
         error=next((each.error for each in reported if each.error), ""),
     )

@@ -63,7 +63,7 @@ async def take_backup(
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
         facts = None
         if isinstance(subject, ChunkedSource):
-            facts = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes)
+            facts = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
         if facts is None:
             assert isinstance(subject, BackupSource)
             facts = await _save_file(client, subject, draft, key)
@@ -113,10 +113,13 @@ async def _save_chunks(
     key: bytes | None,
     progress: Callable[[int], None],
     reserve_bytes: int,
+    series: str,
 ) -> dict[str, Any] | None:
     """Store the chunks and write the manifest to ``draft``. Return None if the source cannot be read in chunks."""
     earlier = await place.backups()
     committed = {each.name for each in earlier}
+    # Building on a backup that lacks a disk would store all of that disk again.
+    earlier = [each for each in earlier if not each.excluded or each.series == series] or earlier
     base = await _base(place, earlier[0], key, subject.below) if earlier else None
     async with place.blobs() as blobs:
         await references.remove_unfinished(blobs, committed)
@@ -134,6 +137,7 @@ async def _save_chunks(
                     "keys": len(manifest.files),
                     "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
                     "skipped": manifest.skipped,
+                    "excluded": manifest.excluded,
                     "incomplete": manifest.incomplete,
                     "read_bytes": writer.read_bytes,
                     "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,

@@ -77,6 +77,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """When the run began that took this backup together with those of other sources, or 0."""
     series: str = ""
     """What took the backup. Retention counts each series separately. Releases up to 0.3.0 left this empty."""
+    excluded: tuple[str, ...] = ()
+    """The disks that its job leaves out."""
     warning: str = ""
     """A problem that does not keep the backup from being restored."""
     incomplete: str = ""
@@ -113,12 +115,13 @@ class Defects(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a source's backups lack.
 
     ``damaged`` has the problem of each backup that cannot be restored, and ``damaged_ns`` is the time of the newest of
-    them. ``skipped`` and ``warning`` are those of the newest backup. ``error`` says why the last attempt failed.
+    them. ``error`` says why the last attempt to back up failed. The other fields are those of the newest backup.
     """
 
     damaged: dict[str, str] = {}
     damaged_ns: int = 0
     skipped: int = 0
+    excluded: tuple[str, ...] = ()
     warning: str = ""
     error: str = ""
 

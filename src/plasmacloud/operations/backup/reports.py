@@ -22,6 +22,7 @@ def with_listings(report: Report, listings: Listings, errors: Mapping[str, str])
             damaged={each.name: each.problem[:200] for each in failed},
             damaged_ns=failed[0].taken_ns if failed else 0,
             skipped=backups[0].skipped if backups else 0,
+            excluded=backups[0].excluded if backups else (),
             warning=backups[0].warning if backups else "",
             error=errors.get(source, defects.get(source, Defects()).error),
         )

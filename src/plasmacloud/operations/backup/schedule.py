@@ -4,13 +4,14 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, ClientError
 from plasmacloud.control.silence import until_resumed
 from plasmacloud.operations.backup import scope
@@ -25,6 +26,7 @@ from plasmacloud.operations.backup.inventory import (
     drop_inherited_exclusions,
     read_incarnations,
 )
+from plasmacloud.operations.backup.jobs.model import REPORTER
 from plasmacloud.operations.backup.ownership import claim_home
 from plasmacloud.operations.backup.pruning import RETENTION, read_retention
 from plasmacloud.operations.backup.reading import confirm_key
@@ -32,6 +34,7 @@ from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, REPOR
 from plasmacloud.operations.backup.reports import refresh_reports, with_listings
 from plasmacloud.operations.backup.retention import Retention, space_to_reserve
 from plasmacloud.operations.backup.sources import Source, StoreSource
+from plasmacloud.vmc.service.tasks import reporting
 
 _AGAIN_S: Final = 600.0
 _LEAST_S: Final = 10.0
@@ -56,12 +59,26 @@ def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
     return 0.0 if last_s is None else max(0.0, last_s + every_s - now_s)
 
 
+def log_backup(_place: BackupDestination, subject: Source, backup: Backup) -> None:
+    log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
+
+
+class JobRun(NamedTuple):
+    """One run of a backup job. It skips the sources that an interrupted attempt has backed up since ``due_ns``."""
+
+    name: str
+    series: str
+    due_ns: int
+
+
 class _Run:
     """The results of one pass over the sources. ``errors`` is as for `with_listings`."""
 
     def __init__(self, *, ignores_busy: bool) -> None:
         self.listings: dict[str, list[Backup]] = {}
         self.began_ns = time.time_ns()
+        self.position = ""
+        self.read_bytes = 0
         self.cluster = ""
         self.store_only = False
         self.incarnations: dict[str, Incarnation] = {}
@@ -69,6 +86,9 @@ class _Run:
         self.errors: dict[str, str] = {}
         self.problems: list[PlasmaError] = []
         self._ignores_busy = ignores_busy
+
+    def describe(self) -> str:
+        return f"{self.position}: {format_size(self.read_bytes)} read"
 
     @contextlib.contextmanager
     def isolating(self, source: str) -> Iterator[None]:
@@ -104,24 +124,21 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     trial: bool = True
     automatic: bool = False
     widen: bool = False
+    job: JobRun | None = None
     notice: Callable[[str], object] = lambda _text: None
     progress: Callable[[Source, int], None] = lambda _source, _read_bytes: None
 
     @property
     def series(self) -> str:
         """The `Backup.series` of its backups."""
-        return BY_SCHEDULE if self.every_s else BY_COMMAND
+        return self.job.series if self.job else BY_SCHEDULE if self.every_s else BY_COMMAND
 
     async def run(self, client: Client) -> None:
         """Take backups as they become due, until cancelled."""
-
-        def tell(_place: BackupDestination, subject: Source, backup: Backup) -> None:
-            log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
-
         while True:
             try:
                 await until_resumed(client)
-                problems = await self.take_due(client, tell)
+                problems = await self.take_due(client, log_backup)
             except PlasmaError as error:
                 problems = [error]
             for problem in problems:
@@ -130,12 +147,15 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def take_due(self, client: Client, tell: Announce) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
-        run, folder = _Run(ignores_busy=bool(self.every_s)), str(self.place())
+        run, folder = _Run(ignores_busy=self.series == BY_SCHEDULE), str(self.place())
         try:
-            for subject in await self._select(client, run):
-                home = await self._open(client, run)  # for each source, because a mount can vanish at any time
-                with run.isolating(subject.below):
-                    await self._visit(client, home, subject, run, tell)
+            subjects = await self._select(client, run)
+            async with reporting(client, "backup", self.job.name if self.job else self.machine, run.describe):
+                for number, subject in enumerate(subjects, 1):
+                    run.position, run.read_bytes = f"source {number} of {len(subjects)} ({subject.kind})", 0
+                    home = await self._open(client, run)  # for each source, because a mount can vanish at any time
+                    with run.isolating(subject.below):
+                        await self._visit(client, home, subject, run, tell)
         except PlasmaError as error:
             run.problems.insert(0, error)
         await self._report(client, folder, run)
@@ -169,7 +189,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _visit(self, client: Client, top: BackupDestination, subject: Source, run: _Run, tell: Announce) -> None:
         own = [each for each in await self._list(top, subject.below, run) if each.series in ("", self.series)]
-        if self.every_s and due_in_s(own, self.every_s, time.time()):
+        if not self._is_due(own):
             newest = own[0]
         else:
             tell(top.below(subject.below), subject, newest := await self._take(client, top, subject, run))
@@ -178,6 +198,12 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         if newest.failed:
             raise StorageError(f"{newest.name} failed its test restore: {newest.problem}")
         run.errors[subject.below] = ""
+
+    def _is_due(self, own: Sequence[Backup]) -> bool:
+        if self.job is None:
+            return not self.every_s or not due_in_s(own, self.every_s, time.time())
+        taken = [each for each in own if each.series and self.job.due_ns <= each.taken_ns <= time.time_ns()]
+        return not taken or taken[0].trial is None or bool(taken[0].damaged_chunks)
 
     async def _scrub(self, client: Client, source: str, run: _Run) -> None:
         top, intact = await self._open(client, run), set[str]()
@@ -192,7 +218,11 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         await self._list(top, source, run)
 
     async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
-        rules = await self._retention(top)
+        def progress(read_bytes: int) -> None:
+            run.read_bytes = read_bytes
+            self.progress(subject, read_bytes)
+
+        rules = Retention(**self.keep) if self.job else await self._retention(top)
         return await take_backup(
             client,
             top.below(subject.below),
@@ -205,7 +235,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             run_ns=run.began_ns,
             reserve_bytes=space_to_reserve(run.listings.get("", ()), rules) if subject.below else 0,
             series=self.series,
-            progress=lambda read_bytes: self.progress(subject, read_bytes),
+            progress=progress,
         )
 
     async def _retention(self, top: BackupDestination) -> Retention:
@@ -221,11 +251,12 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _report(self, client: Client, folder: str, run: _Run) -> None:
         """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""
+        reporter = REPORTER + self.job.name if self.job else self.machine
         try:
-            before = await read_report(client, self.machine)
+            before = await read_report(client, reporter)
             # The earlier report has the sources that this run did not look at.
             if before is None or before.folder != folder or (self.every_s and not run.problems):
-                before = Report(machine=self.machine, folder=folder)
+                before = Report(machine=reporter, folder=folder)
             report = msgspec.structs.replace(
                 with_listings(before, run.listings, run.errors),
                 every_s=self.every_s,
@@ -233,7 +264,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 automatic=self.automatic and bool(self.every_s) and not run.store_only,
                 problem="; ".join(map(str, run.problems[:3])),
             )
-            await client.put(REPORTS + self.machine, msgspec.json.encode(report))
+            await client.put(REPORTS + reporter, msgspec.json.encode(report))
             await refresh_reports(client, folder, run.listings, run.errors)
         except ClientError as error:
             log.warning("cannot write the backup report to the store", reason=str(error))

@@ -12,6 +12,7 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cluster.openings import describe_openings
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.operations.backup.coverage import Coverage, find_uncovered, name_sources
+from plasmacloud.operations.backup.jobs.model import REPORTER
 from plasmacloud.operations.backup.records import Report
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.vmc.model.records import DiskServer
@@ -93,9 +94,9 @@ def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
     for report in facts.backups:
         if report.problem:
             says = f"cannot back up to {report.folder}: {report.problem}"
-            yield Advice(
-                subject=report.machine, says=says, command=f"plasma backup run {report.folder}", runbook="backup-failed"
-            )
+            job = report.machine.partition(REPORTER)[2]
+            command = f"plasma backup job run {job}" if job else f"plasma backup run {report.folder}"
+            yield Advice(subject=report.machine, says=says, command=command, runbook="backup-failed")
 
 
 def _of_coverage(facts: DoctorInputs) -> Iterator[Advice]:

@@ -2,6 +2,7 @@
 
 from plasmacloud.client import Client, Txn
 from plasmacloud.client.ops import delete
+from plasmacloud.operations.backup.jobs.store import DESTINATIONS
 from plasmacloud.operations.backup.records import FOLDERS, REPORTS
 from plasmacloud.vmc.storage.main import DIRECTORIES
 
@@ -9,4 +10,4 @@ from plasmacloud.vmc.storage.main import DIRECTORIES
 async def forget_directories_of(client: Client, machine: str) -> None:
     """Let a new machine of this name start with empty directories, which would otherwise count as unmounted disks."""
     identities = (delete(f"{prefix}{machine}:", prefix=True) for prefix in (DIRECTORIES, FOLDERS))
-    await client.txn(Txn().then(*identities, delete(REPORTS + machine)))
+    await client.txn(Txn().then(*identities, delete(REPORTS + machine), delete(DESTINATIONS + machine)))

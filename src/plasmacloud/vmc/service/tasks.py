@@ -1,14 +1,20 @@
 """Long-running tasks.
 
 Tasks are not stored, but derived from the difference between desired and observed state. A task therefore cannot be
-lost when its client exits, or be left behind when the work is done.
+lost when its client exits, or be left behind when the work is done. Work that one process does by itself, such as a
+backup, is the exception: that process reports it in a record on a lease.
 """
 
-from collections.abc import Iterator
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import ClientError, KeyValue
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -21,6 +27,9 @@ from plasmacloud.vmc.storage.placement import Placement
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
+REPORTED: Final = "/plasmacloud/vmc/tasks/v1/"
+_REPORT_S: Final = 2.0
+_LEASE_S: Final = 15
 _KINDS: Final = {
     **dict.fromkeys(("new", "waiting", "fencing", "starting"), "start"),
     "migrating": "migrate",
@@ -34,8 +43,8 @@ _MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value)
 class Task(msgspec.Struct, frozen=True, kw_only=True):
     """A running task.
 
-    ``id`` is ``KIND/SUBJECT``. ``subject`` is a host for a drain, a pool for a rebalance, and otherwise a VM.
-    ``says`` describes its progress.
+    ``id`` is ``KIND/SUBJECT``. ``subject`` is a host for a drain, a pool for a rebalance, a job or machine for a
+    backup, and otherwise a VM. ``says`` describes its progress.
     """
 
     id: str
@@ -91,7 +100,34 @@ def _of_pools(inventory: Inventory, disks: ReplicaStatus) -> Iterator[Task]:
 
 async def read_tasks(client: "Client") -> list[Task]:
     """Read the running tasks. Raises `ClientError`."""
-    return find_tasks(await vms.read_inventory(client), await read_replica_status(client))
+    derived = find_tasks(await vms.read_inventory(client), await read_replica_status(client))
+    return reported_tasks(await client.get(REPORTED, prefix=True)) + derived
+
+
+def reported_tasks(stored: Iterable[KeyValue]) -> list[Task]:
+    """Return the tasks that `reporting` has published among these records."""
+    return [msgspec.json.decode(each.value, type=Task) for each in stored if each.key.startswith(REPORTED.encode())]
+
+
+@contextlib.asynccontextmanager
+async def reporting(client: "Client", kind: str, subject: str, describe: Callable[[], str]) -> AsyncIterator[None]:
+    """Show the block as a task, once it has run for a moment. ``describe`` returns its progress."""
+    key = REPORTED + secrets.token_hex(8)
+
+    async def publish() -> None:
+        while True:
+            await asyncio.sleep(_REPORT_S)
+            with contextlib.suppress(ClientError):  # The work continues while the store is away.
+                async with client.lease(_LEASE_S) as lease:
+                    while True:
+                        await client.put(key, msgspec.json.encode(_task(kind, subject, describe())), lease=lease.id)
+                        await asyncio.sleep(_REPORT_S)
+
+    publisher = asyncio.create_task(publish())
+    try:
+        yield
+    finally:
+        await cancel_all(publisher)
 
 
 async def cancel(client: "Client", task: Task) -> None:

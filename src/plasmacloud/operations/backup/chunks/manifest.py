@@ -48,7 +48,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     ``source`` names what was backed up, such as ``vms/web1``, so that an encrypted backup cannot pass for another one.
     ``identity`` is `Backup.identity`. ``checkpoint`` is the point from which the source tracks further changes.
     ``settings`` is JSON whose meaning depends on the source. ``unreadable`` has the reason for each file that the
-    source should have had, but could not deliver.
+    source should have had, but could not deliver. ``excluded`` names the files that were left out on purpose.
     """
 
     source: str
@@ -57,6 +57,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint: str = ""
     settings: bytes = b""
     skipped: int = 0
+    excluded: tuple[str, ...] = ()
     unreadable: dict[str, str] = {}
     files: dict[str, StoredFile] = {}
     chunks: list[Chunk] = []

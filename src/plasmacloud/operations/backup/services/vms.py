@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import TlsFiles
@@ -55,11 +56,12 @@ class SavedVm(msgspec.Struct, frozen=True):
 
 
 class VmSource:
-    """Backs up a VM."""
+    """Backs up a VM, without the data of the ``excluded`` volumes."""
 
     kind = "vm"
 
-    def __init__(self, name: str, tls: TlsFiles | None) -> None:
+    def __init__(self, name: str, tls: TlsFiles | None, excluded: tuple[str, ...] = ()) -> None:
+        self._excluded = excluded
         self.below = f"vms/{vm_service.check_name(name)}"
         self._name = name
         self._tls = tls
@@ -72,8 +74,12 @@ class VmSource:
             try:
                 _, copies = await find_copies(client, saved.spec)
                 async with open_disk(client, saved.spec, self._tls, since=base.checkpoint if base else "") as disk:
-                    check_complete(saved.spec, copies, disk.sizes)
-                    files = {volume: await save_volume(disk, volume, writer, base) for volume in disk.sizes}
+                    check_complete(saved.spec, copies, disk.sizes, self._excluded)
+                    files = {
+                        volume: await save_volume(disk, volume, writer, base)
+                        for volume in disk.sizes
+                        if volume not in self._excluded
+                    }
             except DiskReaderUnsupported:
                 return None
             except ImageRefused:  # a failover interrupts the read; the chunks stored so far are recognized again
@@ -82,8 +88,20 @@ class VmSource:
                 await writer.end_chunk()
                 await asyncio.sleep(pauses_s.pop(0))
                 continue
-            settings = msgspec.json.encode(saved)
-            head = Manifest(source=self.below, identity=saved.spec.uuid, checkpoint=disk.checkpoint, settings=settings)
+            volumes = tuple(
+                records.Volume(name=each.name, size_bytes=copies.volumes[each.name])  # It comes back blank.
+                if each.name in self._excluded and each.name in copies.volumes
+                else each
+                for each in saved.spec.volumes
+            )
+            settings = msgspec.json.encode(replace(saved, spec=replace(saved.spec, volumes=volumes)))
+            head = Manifest(
+                source=self.below,
+                identity=saved.spec.uuid,
+                checkpoint=disk.checkpoint,
+                settings=settings,
+                excluded=self._excluded,
+            )
             return await writer.finish(head, files)
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
@@ -126,11 +144,13 @@ class VmSource:
         )
 
 
-def check_complete(spec: VmSpec, copies: records.Copies, sizes: Mapping[str, int]) -> None:
+def check_complete(
+    spec: VmSpec, copies: records.Copies, sizes: Mapping[str, int], excluded: tuple[str, ...] = ()
+) -> None:
     """Raise `ImageRefused` unless ``sizes`` covers every volume that the pool has recorded for the VM."""
     deleted = {volume.name for volume in spec.volumes if volume.deleted}
     for volume, size_bytes in {ROOT: copies.size_bytes, **copies.volumes}.items():
-        if volume not in deleted and sizes.get(volume, -1) < size_bytes:
+        if volume not in (*deleted, *excluded) and sizes.get(volume, -1) < size_bytes:
             problem = f"has only {sizes[volume]} of {size_bytes} bytes" if volume in sizes else "is missing"
             raise ImageRefused(
                 f"the disk {volume or ROOT_DISK} of {spec.name} {problem} on {copies.server}, so no backup was taken",

@@ -56,4 +56,4 @@ def _visible_risk(risk: Risk, actor: Actor) -> Risk:
 
 def sees_task(actor: Actor, task: Task) -> bool:
     """Return whether the actor may see a task. The progress of drains and rebalances names VMs of all projects."""
-    return sees_cluster(actor) if task.kind in ("drain", "rebalance") else sees_vm(actor, task.subject)
+    return sees_cluster(actor) if task.kind in ("drain", "rebalance", "backup") else sees_vm(actor, task.subject)

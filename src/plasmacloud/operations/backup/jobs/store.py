@@ -1,0 +1,71 @@
+"""Creates, changes and deletes backup jobs. All functions raise `PlasmaError`."""
+
+import re
+import secrets
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
+from plasmacloud.operations.backup.jobs.model import JOBS, REPORTER, BackupJob, JobSettings, jobs_in
+from plasmacloud.operations.backup.records import REPORTS
+
+DESTINATIONS: Final = "/plasmacloud/backup/v1/destinations/"
+"""The key prefix of the names of the destinations that each machine offers to jobs; the machine's name follows."""
+_ATTEMPTS: Final = 20
+
+
+class NoSuchJob(ConfigError):
+    def __init__(self, name: str) -> None:
+        super().__init__(f"there is no backup job {name!r}", hint="see `plasma backup job list`")
+
+
+async def list_jobs(client: Client) -> list[BackupJob]:
+    return jobs_in({each.key.decode(): each for each in await client.get(JOBS, prefix=True)})
+
+
+async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob:
+    """Create a job, or replace its settings."""
+    if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,62}", name):
+        raise ConfigError(f"{name!r} is not a valid job name", hint="use up to 63 lower-case letters, digits and '-'")
+    settings.check()
+    offers = await client.get(DESTINATIONS, prefix=True)
+    if not any(settings.destination in msgspec.json.decode(each.value, type=list[str]) for each in offers):
+        raise ConfigError(
+            f"no machine has the backup destination {settings.destination!r}"
+            if settings.destination
+            else "no machine has a default backup destination",
+            hint='set `to`, or destination = ["NAME=PLACE"], under [backup] in server.toml',
+        )
+    new = BackupJob(name=name, id=secrets.token_hex(8), settings=settings, created_ns=time.time_ns())
+    return await update_job(client, name, lambda job: replace(job, settings=settings), new)
+
+
+async def request_run(client: Client, name: str) -> BackupJob:
+    return await update_job(client, name, lambda job: replace(job, requested_ns=time.time_ns()))
+
+
+async def delete_job(client: Client, name: str) -> None:
+    """Delete a job. Its backups stay."""
+    txn = Txn().when(exists(JOBS + name)).then(delete(JOBS + name), delete(REPORTS + REPORTER + name))
+    if not (await client.txn(txn)).succeeded:
+        raise NoSuchJob(name)
+
+
+async def update_job(
+    client: Client, name: str, update: Callable[[BackupJob], BackupJob], new: BackupJob | None = None
+) -> BackupJob:
+    """Change a job by compare-and-swap, and return it. If it does not exist, ``new`` is stored."""
+    for _ in range(_ATTEMPTS):
+        stored = (await client.get(key := JOBS + name)).first
+        job = new if stored is None else update(msgspec.json.decode(stored.value, type=BackupJob))
+        if job is None:
+            raise NoSuchJob(name)
+        unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
+        if (await client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(job))))).succeeded:
+            return job
+    raise ConfigError(f"the backup job {name} was not changed, because of concurrent changes", hint="try again")

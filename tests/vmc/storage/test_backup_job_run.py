@@ -1,0 +1,53 @@
+"""A backup job is created through the API, and one of two machines runs it as a task."""
+
+import asyncio
+import time
+
+from pool_rig import guest, replicated
+
+from plasmacloud.base.process import free_ports
+from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.jobs.runner import JobRunner
+from plasmacloud.operations.backup.schedule import Schedule
+from plasmacloud.operations.backup.sources import StoreSource
+from plasmacloud.vmc.service.tasks import read_tasks
+from support.cli import Cli, start_process
+from support.wait import wait_until, wait_until_async
+
+
+def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch):
+    place, address, tasks = FolderDestination(tmp_path / "nas"), f"127.0.0.1:{free_ports(1)[0]}", []
+    job = Cli("backup", "job", env={"PLASMA_API": f"http://{address}"})
+
+    async def main():
+        async def wait_for_the_task(*_):
+            tasks.extend(await wait_until_async(backup_tasks))
+
+        async def backup_tasks():
+            return [each.id for each in await read_tasks(pool.client) if each.kind == "backup"]
+
+        monkeypatch.setattr(StoreSource, "try_restore", wait_for_the_task)
+        async with replicated(store, tmp_path) as (pool, _), guest(pool):
+            schedules = [Schedule(place=None, subjects=None, machine=name, key=None) for name in ("n1", "n2")]
+            runners = [JobRunner(pool.client, each, {"nas": lambda: place}) for each in schedules]
+            await runners[0].step()
+            wait_until(lambda: job("list").exit_code == 0, "the API answers", explain=lambda: job("list").output)
+            put = ("put", "nightly", "--at", f"{(time.gmtime().tm_hour + 12) % 24}:00", "--exclude-disk", "data")
+            assert "no machine has" in job.fails(*put, "--destination", tmp_path)
+            job.ok(*put, "--destination", "nas")
+            job.ok("run", "nightly")
+            await asyncio.gather(*(runner.step() for runner in runners))
+            assert job.ok("list").split()[-1] == "ok"
+            assert tasks == ["backup/nightly"]
+            (backup,) = await place.below("vms/web").backups()
+            assert (backup.proven, backup.keys) == (True, 1)
+            assert "leaves out: data" in pool.cli.ok("backup", "status")
+            assert "no data of the disk data" in pool.cli("backup", "restore-vm", place, "web", "--as", "copy").stderr
+            job.ok("delete", "nightly")
+            assert "no backup job" in job.fails("run", "nightly")
+
+    api = start_process("--endpoints", store, "vm", "serve", "--listen", address, log_path=tmp_path / "api.log")
+    try:
+        asyncio.run(main())
+    finally:
+        api.kill()
