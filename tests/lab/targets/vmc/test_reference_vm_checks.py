@@ -9,7 +9,7 @@ from plasmacloud.guests.linux.data_volume import COLD_BYTES, RINGS, RingReport, 
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
-from plasmacloud.lab.targets.vmc.linux.reference.checks import client_outage_ms
+from plasmacloud.lab.targets.vmc.linux.reference.checks import check_resyncs, client_outage_ms
 from plasmacloud.lab.targets.vmc.linux.reference.observations import (
     RESYNCS,
     SNAPSHOTS,
@@ -36,14 +36,14 @@ REPLIES = (Reply(9_950 * MS, 1), Reply(10_002 * MS, 1), Reply(14_100 * MS, 2))
 ORIGINAL, COPY = SnapshotCopy(0, "vm1", "h1", 1234, True), SnapshotCopy(1, "vm1", "h2", 1234, True)
 
 
-def read_resyncs(*transfers):
+def read_resyncs(*transfers, has_spare=True):
     """Return the observations for a log with these (server, size sent), after a fault with replicas on h1 and h2."""
     log = "".join(
         f"2026-01-01T00:00:0{second}.000000Z INFO    pool: finished a replica resync disk=vm1-0a server={server} "
         f'epoch=3 compared="70.0 MiB" sent="{sent}" s=1.5\n'
         for second, (server, sent) in enumerate(transfers)
     )
-    reader, machines = ResyncLog({"vm1-0a": "vm1"}), {"s1": "h1", "s3": "h3"}
+    reader, machines = ResyncLog({"vm1-0a": "vm1"}, has_spare=has_spare), {"s1": "h1", "s2": "h2", "s3": "h3"}
     reader.begin_trial(1, {"vm1": {"h1", "h2"}})
     resyncs = reader.read([log], machines)
     assert reader.read([log], machines) == []
@@ -78,7 +78,7 @@ def test_a_sound_run_passes_and_reports_the_client_the_blocks_and_the_resyncs(tm
     assert (result.distributions["client_ms"], result.distributions["resync_ms"]) == ([4100], [1500])
     assert "its network client was served again after 4.1 s" in headlines([result])[0][0]
     assert check(result, "blocks").measured == "0 lost among 10 of 4.0 KiB and 2 of 1.0 MiB"
-    assert check(result, "resync").measured == "1 incremental (2.0 MiB sent); 0 needlessly full"
+    assert check(result, "resync").measured == "1 incremental (2.0 MiB sent); 1 to an old replica, 0 needlessly full"
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,20 @@ def test_a_missing_observation_is_inconclusive(tmp_path, gap, inconclusive):
 
 def test_full_resyncs_to_a_new_or_replaced_machine_are_reported_and_pass(tmp_path):
     resync = check(judge(tmp_path, resyncs=[("s3", "70.0 MiB"), ("s1", "70.0 MiB")]), "resync")
-    assert (resync.verdict, resync.measured) == (Verdict.PASS, "2 full (140.0 MiB sent); 0 needlessly full")
+    assert (resync.verdict, resync.measured) == (
+        Verdict.PASS,
+        "2 full (140.0 MiB sent); 0 to an old replica, 0 needlessly full",
+    )
+
+
+def test_without_a_spare_machine_every_old_replica_must_be_reused():
+    resyncs = read_resyncs(("s1", "2.0 MiB"), ("s2", "70.0 MiB"), has_spare=False)
+    assert check_resyncs(resyncs).verdict is Verdict.FAIL
+
+
+def test_a_resync_that_compares_the_holes_of_the_volume_fails():
+    (resync,) = read_resyncs(("s3", "70.0 MiB"))
+    assert check_resyncs([replace(resync, compared_bytes=1 << 40)]).verdict is Verdict.FAIL
 
 
 def test_a_block_must_be_present_until_its_slot_may_be_written_again():

@@ -11,6 +11,9 @@ from plasmacloud.lab.targets.vmc.linux.observations import Inspection, Observati
 from plasmacloud.lab.targets.vmc.linux.reference.observations import Reply, Resync, SnapshotCopy
 from plasmacloud.verify.checks import Check, Verdict
 
+_MAX_COMPARED_PER_COLD_BYTE = 100
+"""A resync that compares more than this is reading the holes of the sparse volume."""
+
 
 def client_outage_ms(replies: Sequence[Reply], fault_ns: int, end_ns: int, *, restarted: bool) -> float | None:
     """Return how long the client was not served in a trial, or None if it was not served again.
@@ -78,10 +81,16 @@ def check_resyncs(resyncs: Sequence[Resync]) -> Check:
         for each in resyncs
         if each.had_replica and each.sent_bytes >= each.cold_bytes
     ]
+    problems += [
+        f"trial {each.trial}: the resync of {each.vm} to {each.machine} compared {format_size(each.compared_bytes)}"
+        for each in resyncs
+        if each.compared_bytes > _MAX_COMPARED_PER_COLD_BYTE * each.cold_bytes
+    ]
     parts = []
     for kind, full in (("full", True), ("incremental", False)):
         if group := [each for each in resyncs if each.trial and (each.sent_bytes >= each.cold_bytes) == full]:
             parts.append(f"{len(group)} {kind} ({format_size(sum(each.sent_bytes for each in group))} sent)")
     verdict, findings = bad_if(problems)
-    measured = f"{', '.join(parts)}; {len(problems)} needlessly full" if parts else "no resync after a fault"
+    judged = f"{sum(each.had_replica for each in resyncs)} to an old replica, {len(problems)} needlessly full"
+    measured = f"{', '.join(parts)}; {judged}" if parts else "no resync after a fault"
     return Check("resync", verdict, measured, threshold, findings)

@@ -6,6 +6,7 @@ from pathlib import Path
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests.linux.recipes import SERVICE_PORT
 from plasmacloud.lab.engine.recorder import LOGS
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.linux.reference import client_program
@@ -36,6 +37,15 @@ class NetworkClient:
     def progress(self) -> int:
         """Return a number that grows with every reply."""
         return self._replies.stat().st_size
+
+    def check_running(self) -> None:
+        """Raise `WaitTimeout` if a process has exited, because no reply can then arrive, whatever the VM does."""
+        for process in self._processes:
+            if not process.running:
+                raise WaitTimeout(
+                    f"the client process '{process.name}' exited with status {process.returncode}",
+                    hint=f"see {process.log_path}",
+                )
 
     def kill(self) -> None:
         for process in self._processes:

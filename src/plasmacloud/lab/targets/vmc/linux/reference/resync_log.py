@@ -13,9 +13,13 @@ _FINISHED: Final = re.compile(r"(\S+Z) INFO +\S+: finished a replica resync (.*)
 
 
 class ResyncLog:
-    """Attributes each resync to the latest fault. ``vms`` maps the names of the observed disks to their VMs."""
+    """Attributes each resync to the latest fault. ``vms`` maps the names of the observed disks to their VMs.
 
-    def __init__(self, vms: Mapping[str, str]) -> None:
+    ``has_spare`` says that there are more machines than replicas, so that one machine can replace another.
+    """
+
+    def __init__(self, vms: Mapping[str, str], *, has_spare: bool = True) -> None:
+        self._has_spare = has_spare
         self._vms = vms
         self._trial = 0
         self._holders: dict[str, set[str]] = {}
@@ -48,5 +52,6 @@ class ResyncLog:
                 )
             )
             # Once the disk has all its replicas again, the other machines may delete their outdated ones.
-            self._holders[vm] = self._holders.get(vm, set()) & {machine}
+            if self._has_spare:
+                self._holders[vm] = self._holders.get(vm, set()) & {machine}
         return resyncs

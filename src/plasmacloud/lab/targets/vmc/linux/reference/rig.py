@@ -49,7 +49,8 @@ class ReferenceRig(LinuxRig):
             await self._set_up("vm", "launch", self.image, vm, *devices, "--no-wait")
         self.doing("booting the guests and filling their disks")
         await self.all_settled()
-        self._resyncs = ResyncLog({self.disk_name(vm): vm for vm in self.vms})
+        has_spare = len(self.hosts.storages) > self.hosts.replicas
+        self._resyncs = ResyncLog({self.disk_name(vm): vm for vm in self.vms}, has_spare=has_spare)
         interval_s = _UNTIMED_REQUEST_INTERVAL_S if self.plan.untimed else _REQUEST_INTERVAL_S
         for port, vm in enumerate(self.vms, SERVICE_PORT):
             self._clients.append(NetworkClient(self.hosts, vm, port, self.directory, interval_s))
@@ -82,6 +83,8 @@ class ReferenceRig(LinuxRig):
         before = {client: client.progress() for client in self._clients}
 
         async def served() -> bool:
+            for client in self._clients:
+                client.check_running()
             return all(client.progress() > progress for client, progress in before.items())
 
         if await self.happens(served, timeout=timeout):
