@@ -72,7 +72,7 @@ def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) 
 
 @pytest.mark.extended
 def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_path: Path) -> None:
-    """Only the safety checks have to pass."""
+    """The service must be safe and recover. How promptly it refuses requests depends on the machine."""
     out = tmp_path / "evidence"
     run = run_lab(
         out,
@@ -88,9 +88,9 @@ def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_
     )
     for scenario, names in (("quorum-loss", {"none-acknowledged", "rpo"}), ("pause", {"linearizable-reads", "rpo"})):
         verdicts = run.verdicts(scenario)
-        assert {name: verdicts[name] for name in names | {"linearizable", "fault-landed"}} == dict.fromkeys(
-            names | {"linearizable", "fault-landed"}, "PASS"
-        )
+        assert {
+            name: verdicts[name] for name in names | {"linearizable", "fault-landed", "completed"}
+        } == dict.fromkeys(names | {"linearizable", "fault-landed", "completed"}, "PASS")
 
 
 @pytest.mark.extended
@@ -198,15 +198,7 @@ def test_without_a_leader_any_node_is_killed(tmp_path: Path) -> None:
     begin, end = text.index("[leader]"), text.index("[thresholds]")
     (tmp_path / "target.toml").write_text(text[:begin] + text[end:])
     run = run_lab(
-        tmp_path / "evidence",
-        "--target",
-        tmp_path / "target.toml",
-        "node-kill",
-        "--trials",
-        "3",
-        "--rate",
-        RATE,
-        status=None,
+        tmp_path / "evidence", "--target", tmp_path / "target.toml", "node-kill", "--trials", "3", "--rate", RATE
     )
     result = run.result("node-kill")
     assert (result["lost"], result["trials"]) == (0, 3), run.output
