@@ -18,6 +18,7 @@ from plasmacloud.operations.backup.integrity import check_source, due_for_scrub
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, BY_USER, Report
 from plasmacloud.operations.backup.reports import with_listings
+from plasmacloud.operations.backup.restore import by_preference
 from plasmacloud.operations.backup.schedule import due_in_s
 from plasmacloud.operations.backup.services.vms import check_complete, save_volume
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
@@ -176,3 +177,9 @@ def test_a_lost_or_truncated_volume_fails_the_backup():
     for sizes, problem in (({"": 8}, "data of a is missing"), ({"": 2, "data": 4}, "only 2 of 8")):
         with pytest.raises(ImageRefused, match=problem):
             check_complete(spec, copies, sizes)
+
+
+def test_a_restore_prefers_a_recent_backup_that_has_all_disks(tmp_path):
+    complete = asyncio.run(Vm(tmp_path).back_up())
+    soon, late = (replace(complete, excluded=("data",), taken_ns=complete.taken_ns + days * DAY_NS) for days in (1, 3))
+    assert by_preference([late, soon, complete]) == [late, complete, soon]

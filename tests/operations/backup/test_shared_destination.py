@@ -127,3 +127,11 @@ def test_a_new_project_or_vm_inherits_neither_backups_nor_exclusions(store, tmp_
             assert await read_names(client, EXCLUDED) == expected
 
     call(store, check)
+
+
+def test_a_manual_run_keeps_the_scheduled_backups_of_an_earlier_release(store, tmp_path):
+    back_up(store, tmp_path)
+    Folder(tmp_path).describe(old := replace(Folder(tmp_path).backups()[0], series=""))
+    (tmp_path / "retention.json").write_text('{"last": 8}')
+    back_up(store, tmp_path)
+    assert old in Folder(tmp_path).backups()

@@ -43,7 +43,8 @@ def find_backup(
     chosen = asyncio.run(choose(place, name, partial=damaged or of.startswith(("buckets/", "images/"))))
     for newer in () if name else asyncio.run(place.backups()):
         if newer.taken_ns > chosen.taken_ns:
-            errors.say(f"skipping the newer {newer.name}: {newer.problem or 'it was never verified'}")
+            reason = "its job excludes disks" if newer.proven else newer.problem or "it was never verified"
+            errors.say(f"skipping the newer {newer.name}: {reason}")
     return place, chosen, None if key_file is None else read_key(key_file)
 
 
@@ -178,6 +179,8 @@ def restore_all(
     else:
         for source, taken_ns in done.restored.items():
             click.echo(f"{source}: restored as of {format_elapsed(time.time_ns() - taken_ns)} ago")
+            for item, reason in sorted(done.missing.get(source, {}).items()):
+                click.echo(f"  {item!r}: {reason}")
         for source, why in done.failed.items():
             click.echo(f"{source}: NOT restored: {why}")
             for item, reason in sorted(done.missing.get(source, {}).items()):

@@ -14,7 +14,7 @@ from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.reading import BackupDamaged, confirm_key, fetched, open_chunks, update_metadata
 from plasmacloud.operations.backup.records import Backup, Trial
-from plasmacloud.operations.backup.sources import BackupSource, ChunkedSource, Source
+from plasmacloud.operations.backup.sources import BackupSource, ChunkedSource, Source, StoreSource
 
 _DAY_NS: Final = 86400 * 10**9
 _READ_ALL_EVERY_NS: Final = 7 * _DAY_NS
@@ -98,12 +98,16 @@ async def check_source(
     for backup in backups:
         is_tested = backup.trial is not None and (not backup.trial.problem or backup.read_all_ns)
         try:
-            if is_tested and (subject.below or backup is not backups[0]):
+            if is_tested:
                 result = await scrub_backup(place, subject.below, backup, key if backup.sealed else None, intact)
+                if result.proven and backup is backups[0] and isinstance(subject, StoreSource):
+                    # The same bytes have passed before, so a failure is reported, but not held against the backup.
+                    async with fetched(place, backup, key) as file:
+                        await subject.try_restore(backup, file)
             else:
                 await confirm_key(place, backup, key)
                 result = await verify_backup(place, subject, replace(backup, read_all_ns=0), key, client)
-        except PlasmaError as error:
+        except (PlasmaError, OSError) as error:
             yield backup.name, f"not checked: {error}"
         else:
             yield backup.name, result.problem and f"cannot be restored: {result.problem}"

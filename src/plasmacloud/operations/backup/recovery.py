@@ -22,6 +22,7 @@ from plasmacloud.operations.backup.inventory import object_metadata, read_names
 from plasmacloud.operations.backup.lost_disks import LostSource, mark_lost, read_lost, unmark_lost
 from plasmacloud.operations.backup.reading import BackupDamaged, fetched, open_chunks
 from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.restore import by_preference
 from plasmacloud.operations.backup.services.bucket_restore import restore_objects
 from plasmacloud.operations.backup.services.election_and_metrics import MetricsSource
 from plasmacloud.operations.backup.services.images import restore_images
@@ -84,7 +85,7 @@ class Recovery:
             return
         folder, backups = await self._find_backups(source, lost)
         problem = f"it has no verified backup in {self._place}{' from the chosen time' if lost.point else ''}"
-        for backup in backups:
+        for backup in by_preference(backups):
             if not backup.proven and not (backup.partial and kind in ("buckets", "images")):
                 self._say(f"{source}: skipping {backup.name}: {backup.problem or 'it was never verified'}")
                 continue
@@ -97,9 +98,21 @@ class Recovery:
             except (BackupDamaged, ChunkDamaged) as error:
                 self._say(f"{source}: {(problem := str(error))}")
             else:
-                self.restored[source] = backup.taken_ns
+                self._conclude(source, backup, backups)
                 return
         raise PlasmaError(problem)
+
+    def _conclude(self, source: str, used: Backup, backups: list[Backup]) -> None:
+        """Record a source as restored, or raise `PlasmaError` if items are missing. Both name a backup to try next."""
+        complete = [each.name for each in backups if each.proven and not each.excluded and each.name != used.name]
+        advice = f"; the older backup {complete[0]} may have the missing data" if complete else ""
+        if missing := self.missing.get(source):
+            raise PlasmaError(f"{len(missing)} of its items are missing, and all others are restored{advice}")
+        if used.excluded:
+            self.missing[source] = dict.fromkeys(
+                used.excluded, f"this disk is blank, because a job excludes it{advice}"
+            )
+        self.restored[source] = used.taken_ns
 
     async def _find_backups(self, source: str, lost: LostSource) -> tuple[str, list[Backup]]:
         """Return a source's own backups and their folder, which has another name if a VM was renamed since."""
@@ -144,7 +157,6 @@ class Recovery:
                 outcome = await restore_items(client, reader, name, self._tls, self._say)
             if outcome.missing:
                 self.missing[source] = outcome.missing
-                raise PlasmaError(f"{len(outcome.missing)} of its items are missing; all others are restored")
 
     async def _is_serving(self, kind: str) -> bool:
         if kind in ("objects", "buckets"):

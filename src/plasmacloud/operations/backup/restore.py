@@ -16,6 +16,7 @@ from plasmacloud.operations.backup.records import Backup
 REVISION_BUMP: Final = 1_000_000_000
 """The revision bump of a restored store, because clients may have seen revisions newer than the backup."""
 _LONGEST_S: Final = 3600.0
+_COMPLETE_WITHIN_NS: Final = 2 * 86400 * 10**9
 
 
 class PointInTime(msgspec.Struct, frozen=True):
@@ -32,6 +33,13 @@ class PointInTime(msgspec.Struct, frozen=True):
         return [each for each in later[-1:] if not each.run_ns or not earlier] + earlier
 
 
+def by_preference(newest_first: Sequence[Backup]) -> list[Backup]:
+    """Sort backups for a restore. One with all disks goes before a slightly newer one whose job excludes some."""
+    return sorted(
+        newest_first, key=lambda each: each.taken_ns - _COMPLETE_WITHIN_NS * bool(each.excluded), reverse=True
+    )
+
+
 async def choose(place: BackupDestination, name: str | None, *, partial: bool = False) -> Backup:
     """Return the named backup, or by default the newest verified one. Raises `ConfigError`.
 
@@ -43,7 +51,7 @@ async def choose(place: BackupDestination, name: str | None, *, partial: bool = 
             if each.name == name:
                 return each
         raise ConfigError(f"there is no backup {name} in {place}", hint="see `plasma backup list`")
-    proven = next((each for each in found if each.proven or (partial and each.partial)), None)
+    proven = next((each for each in by_preference(found) if each.proven or (partial and each.partial)), None)
     if proven is None:
         hint = (
             "to restore an unverified or damaged backup, name one from `plasma backup list`"

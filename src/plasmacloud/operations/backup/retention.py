@@ -20,6 +20,10 @@ class Retention(msgspec.Struct, frozen=True, kw_only=True):
     weekly: int = 0
     monthly: int = 0
 
+    def at_least(self, other: "Retention") -> "Retention":
+        """Return rules that keep everything that either keeps."""
+        return Retention(**{rule: max(getattr(self, rule), getattr(other, rule)) for rule in self.__struct_fields__})
+
 
 def find_prunable(backups: Sequence[Backup], series: str, keep: int | Retention, now_ns: int) -> list[Backup]:
     """Return the backups that a run of ``series`` deletes.

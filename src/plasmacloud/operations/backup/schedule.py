@@ -203,7 +203,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         if self.job is None:
             return not self.every_s or not due_in_s(own, self.every_s, time.time())
         taken = [each for each in own if each.series and self.job.due_ns <= each.taken_ns <= time.time_ns()]
-        return not taken or taken[0].trial is None or bool(taken[0].damaged_chunks)
+        return not taken or taken[0].trial is None or bool(taken[0].trial.problem or taken[0].damaged_chunks)
 
     async def _scrub(self, client: Client, source: str, run: _Run) -> None:
         top, intact = await self._open(client, run), set[str]()
@@ -223,6 +223,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             self.progress(subject, read_bytes)
 
         rules = Retention(**self.keep) if self.job else await self._retention(top)
+        if self.series == BY_COMMAND and not all(each.series for each in run.listings[subject.below]):
+            rules = rules.at_least(await read_retention(top))  # An earlier release's backups may be scheduled ones.
         return await take_backup(
             client,
             top.below(subject.below),
