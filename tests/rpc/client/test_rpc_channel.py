@@ -151,7 +151,7 @@ def test_leaving_a_stream_cancels_its_handler() -> None:
 
 
 @pytest.mark.usefixtures("client_expires_first")
-def test_a_passed_deadline_is_an_unknown_outcome_and_reaches_the_handler() -> None:
+def test_a_passed_deadline_is_an_unknown_outcome_and_cancels_the_handler() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         await channel.connect(DEADLINE_S)
         error = await error_of(channel.unary("/test.Echo/Hang", b"", timeout=1.0))
@@ -161,6 +161,17 @@ def test_a_passed_deadline_is_an_unknown_outcome_and_reaches_the_handler() -> No
         assert (error.code, error.executed) == (StatusCode.DEADLINE_EXCEEDED, Execution.NOT_EXECUTED)
         await wait_until_async(lambda: service.cancelled == ["hang"])
         assert await channel.unary(UNARY, b"x", timeout=DEADLINE_S) == b"x"
+
+    with_channel(test)
+
+
+def test_the_server_receives_the_deadline_of_a_call() -> None:
+    async def test(channel: Channel, service: EchoService, server: Server) -> None:
+        calling = asyncio.create_task(channel.unary("/test.Echo/Keep", b"", timeout=100_000))
+        (call,) = await wait_until_async(lambda: service.kept)
+        assert call.deadline - asyncio.get_running_loop().time() == pytest.approx(100_000, rel=0.02)
+        call.reply(b"")
+        await calling
 
     with_channel(test)
 
