@@ -24,6 +24,7 @@ from plasmacloud.common.authorization.records import (
     User,
     check_name,
 )
+from plasmacloud.iam.policy_references import without_entity
 
 _SHORTEST_LOGIN_S, _LONGEST_LOGIN_S = 60.0, 30 * 24 * 3600.0
 
@@ -61,6 +62,15 @@ def _provider(directory: Directory, name: str) -> Provider:
     return directory.providers[name]
 
 
+def detach_policies(directory: Directory, entity_type: str, name: str) -> Plan:
+    """Plan the changes to the policies that name a ``User``, ``Group`` or ``Project`` that is being deleted."""
+    return {
+        records.POLICIES + policy.name: Policy(name=policy.name, text=text)
+        for policy in directory.policies.values()
+        if (text := without_entity(policy.text, entity_type, name)) != policy.text
+    }
+
+
 def add_user(directory: Directory, name: str, *, hashed: str, machine: bool, now_s: float, provider: str = "") -> Plan:
     """Plan a new user. An empty ``hashed`` means no password; ``provider`` is an optional OpenID provider."""
     check_name(name, "user")
@@ -89,7 +99,7 @@ def delete_user(directory: Directory, name: str) -> Plan:
         if name in group.members:
             left = tuple(member for member in group.members if member != name)
             plan[records.GROUPS + group.name] = Group(name=group.name, members=left)
-    return plan
+    return plan | detach_policies(directory, "User", name)
 
 
 def disable_user(directory: Directory, name: str, *, disabled: bool) -> Plan:
@@ -160,17 +170,23 @@ def put_group(directory: Directory, name: str, members: tuple[str, ...]) -> Plan
 
 
 def delete_group(directory: Directory, name: str) -> Plan:
-    """Plan the deletion of a group and its role bindings."""
+    """Plan the deletion of a group and all references, so that a later group of the same name inherits nothing."""
     if name not in directory.groups:
         raise NotFound(f"group {name} does not exist")
     bound: Plan = {key: None for key, binding in directory.bindings.items() if binding.subject == GROUP + name}
-    return {records.GROUPS + name: None, **bound}
+    plan: Plan = {records.GROUPS + name: None, **bound}
+    for provider in directory.providers.values():
+        if name in provider.groups.values():
+            mapped = {claim: group for claim, group in provider.groups.items() if group != name}
+            plan[records.PROVIDERS + provider.name] = msgspec.structs.replace(provider, groups=mapped)
+    return plan | detach_policies(directory, "Group", name)
 
 
-def put_project(_directory: Directory, name: str, description: str) -> Plan:
+def put_project(directory: Directory, name: str, description: str, now_s: float = 0.0) -> Plan:
     """Plan creating a project or updating its description."""
     check_name(name, "project")
-    return {records.PROJECTS + name: Project(name=name, description=description)}
+    project = directory.projects.get(name) or Project(name=name, created_s=now_s)
+    return {records.PROJECTS + name: msgspec.structs.replace(project, description=description)}
 
 
 def delete_project(directory: Directory, name: str) -> Plan:
@@ -178,7 +194,9 @@ def delete_project(directory: Directory, name: str) -> Plan:
     if name not in directory.projects:
         raise NotFound(f"project {name} does not exist")
     bound: Plan = {key: None for key, binding in directory.bindings.items() if binding.project == name}
-    return {records.PROJECTS + name: None, **bound}
+    # The default project stays usable without its record, so the policies that restrict it must stay too.
+    policies = {} if name == records.DEFAULT_PROJECT else detach_policies(directory, "Project", name)
+    return {records.PROJECTS + name: None, **bound, **policies}
 
 
 def bind(directory: Directory, project: str, subject: str, role: Role) -> Plan:

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, delete, get, mod_revision
-from plasmacloud.common.authorization.project_limits import ALLOCATIONS, LIMITS
+from plasmacloud.common.authorization.project_limits import ALLOCATIONS, LIMITS, withdraw_networks
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as networks
@@ -38,7 +38,7 @@ async def release_project(client: Client, project: str) -> Txn:
     It fails if the project has been given a VM, an image or a network resource since it was found empty.
     """
     marker = ALLOCATIONS + project
-    prefixes = (networks.VMS, networks.TOPOLOGY, networks.TRIAL, IMAGES, BUCKETS, TENANTS, marker)
+    prefixes = (networks.VMS, networks.TOPOLOGY, networks.TRIAL, IMAGES, BUCKETS, TENANTS, LIMITS, marker)
     answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes)))
     found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
     view = {kv.key.decode(errors="surrogateescape"): kv for kv in found}
@@ -50,7 +50,9 @@ async def release_project(client: Client, project: str) -> Txn:
         more = f" and {len(owned) - _NAMED} more" if len(owned) > _NAMED else ""
         raise IamError(f"the project {project} still owns {', '.join(owned[:_NAMED])}{more}", hint="delete them first")
     unchanged = mod_revision(marker) == (view[marker].mod_revision if marker in view else 0)
-    return Txn().when(unchanged).then(delete(marker), delete(LIMITS + project), delete(f"{EC2}{project}/", prefix=True))
+    view.pop(LIMITS + project, None)
+    txn = withdraw_networks(view, lambda network: project_of(network) == project)
+    return txn.when(unchanged).then(delete(marker), delete(LIMITS + project), delete(f"{EC2}{project}/", prefix=True))
 
 
 def _owned(view: dict[str, KeyValue], project: str) -> Iterator[str]:

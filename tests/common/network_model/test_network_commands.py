@@ -72,7 +72,8 @@ def enter(store, line, code=0):
 
 def test_networks_read_the_records_that_vms_write():
     assert (records.VMS, records.OWNERS) == (of_vms.VMS, of_vms.OWNERS)
-    assert {*records.VmSummary.__struct_fields__} <= {*of_vms.Owner.__struct_fields__}
+    assert {*records.VmSummary.__struct_fields__} - {"deleted"} <= {*of_vms.Owner.__struct_fields__}
+    assert "deleted" in of_vms.VmSpec.__struct_fields__
 
 
 @pytest.mark.parametrize(

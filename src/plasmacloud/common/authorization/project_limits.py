@@ -10,7 +10,7 @@ unchanged since that read. Two concurrent requests therefore cannot both take th
 of a project compares the same key, so it cannot overlook an object that is being created.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from ipaddress import IPv4Network
 from typing import Annotated, Final
 
@@ -94,3 +94,20 @@ def claim(view: Mapping[str, KeyValue], project: str, *, exclusive: bool) -> Txn
     keys = [key for key in keys_of(project) if exclusive or key != ALLOCATIONS + project]
     txn = Txn().when(*(mod_revision(key) == (view[key].mod_revision if key in view else 0) for key in keys))
     return txn.then(put(ALLOCATIONS + project, b"")) if exclusive or project != DEFAULT_PROJECT else txn
+
+
+def withdraw_networks(view: Mapping[str, KeyValue], is_deleted: Callable[[str], bool]) -> Txn:
+    """Return the transaction that removes deleted networks, given as ``NAME@PROJECT``, from the limits in ``view``."""
+    txn = Txn()
+    for key, stored in view.items():
+        if not key.startswith(LIMITS):
+            continue
+        try:
+            limits = msgspec.json.decode(stored.value, type=ProjectLimits)
+        except (msgspec.MsgspecError, UnicodeError):
+            continue  # Unreadable limits allow nothing.
+        kept = tuple(network for network in limits.networks if "@" not in network or not is_deleted(network))
+        if kept != limits.networks:
+            record = msgspec.json.encode(msgspec.structs.replace(limits, networks=kept))
+            txn = txn.when(mod_revision(key) == stored.mod_revision).then(put(key, record))
+    return txn

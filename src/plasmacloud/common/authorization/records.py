@@ -134,10 +134,14 @@ class Group(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Project(msgspec.Struct, frozen=True, kw_only=True):
-    """A scope for role bindings that groups related resources, such as VMs."""
+    """A scope for role bindings that groups related resources, such as VMs.
+
+    ``created_s`` tells it from an earlier project of the same name. It is 0 for projects of releases up to 0.3.0.
+    """
 
     name: str
     description: str = ""
+    created_s: float = 0.0
 
 
 class Binding(msgspec.Struct, frozen=True, kw_only=True):

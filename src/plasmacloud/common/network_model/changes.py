@@ -13,14 +13,22 @@ import msgspec
 
 from plasmacloud.client import Client, ClientError, OutcomeUnknown, Txn, delete, mod_revision, put, still_unknown
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.project_limits import ProjectError, claim, keys_of, limits_in
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.project_limits import (
+    LIMITS,
+    ProjectError,
+    claim,
+    keys_of,
+    limits_in,
+    withdraw_networks,
+)
+from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
 from plasmacloud.common.network_model.lockout import lockouts
 from plasmacloud.common.network_model.projects import check_share, uplink_addresses, with_full_references
+from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
@@ -66,7 +74,8 @@ async def change(
         if len(msgspec.json.encode(wanted)) > MAX_BYTES:
             raise InvalidNetwork(f"the network topology exceeds the size limit of {MAX_BYTES >> 20} MiB")
         txn = unchanged(state)
-        for part in [*[await _claim(client, state, wanted, project, actor) for project in projects], also or Txn()]:
+        claims = [await _claim(client, state, wanted, project, actor) for project in projects]
+        for part in [*claims, await _withdrawals(client, state.topology, wanted), also or Txn()]:
             txn = txn.when(*part.compares).then(*part.success)
         after = NetworkState(state.view, wanted)
         made = Change(differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)])
@@ -91,6 +100,7 @@ def _edited(state: NetworkState, edit: Callable[[Topology], Topology], actor: Ac
     """Return the whole topology after an authorised edit, and the projects whose resources have changed."""
     seen = state.topology.only(lambda name: actor.may("network.read", name))
     edited, projects = with_full_references(edit(seen)), set[str]()
+    edited = without_members(edited, seen.port.keys() - edited.port.keys() - state.vms.keys())
     for kind in KINDS:
         for name in seen.of(kind) | edited.of(kind):
             if seen.of(kind).get(name) != edited.of(kind).get(name):
@@ -119,6 +129,14 @@ async def _claim(client: Client, state: NetworkState, wanted: Topology, project:
     except ProjectError as error:
         raise NetworkError(str(error), hint=error.hint) from error
     return claim(view, project, exclusive=False)
+
+
+async def _withdrawals(client: Client, before: Topology, after: Topology) -> Txn:
+    """Return the transaction that ends other projects' access to the networks that a change deletes."""
+    if not (deleted := before.network.keys() - after.network.keys()):
+        return Txn()
+    view = (await read_state(client, LIMITS)).view
+    return withdraw_networks(view, lambda network: qualify(network, DEFAULT_PROJECT) in deleted)
 
 
 def _with_projects(topology: Topology, projects: list[str], source: Topology) -> Topology:

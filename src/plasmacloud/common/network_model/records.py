@@ -103,3 +103,4 @@ class VmSummary(msgspec.Struct, frozen=True):
     phase: str = ""
     next_generation: int = 0
     generation: int = 0
+    deleted: bool = False

@@ -118,6 +118,8 @@ class NetworkState:
             for name, it in self.topology.port.items()
         }
         for name, vm in (self.vms | self._placed).items():
+            if name in self.vms and self.vms[name].deleted:
+                continue  # It has left its security groups, so it is disconnected even before it is powered off.
             if (card := nics.parse_nic(vm.segment)) and card.network in self.topology.network:
                 moves = vm.phase == "migrating"
                 hosts = tuple(filter(None, (vm.host, vm.next_host if moves else "")))

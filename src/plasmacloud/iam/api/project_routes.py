@@ -1,5 +1,6 @@
 """Routes for projects, role bindings, policies, authorisation checks and the IAM change log."""
 
+import time
 from typing import Annotated
 
 from litestar import Controller, delete, get, put
@@ -12,6 +13,7 @@ from plasmacloud.common.authorization.guard import GRANTS_ACCESS, IDENTIFIED, ac
 from plasmacloud.common.authorization.records import (
     DEFAULT_PROJECT,
     EVERYWHERE,
+    PROJECTS,
     Binding,
     Change,
     Policy,
@@ -55,9 +57,13 @@ class ProjectRoutes(Controller):
     @put("/{name:str}", status_code=200, summary="Create or update a project", responses=_CHANGES, opt=_CHANGE)
     async def put_project(self, name: str, data: Described, client: Client, caller: Caller) -> Project:
         """Create a project or update its description. Initially only global roles apply to a new project."""
-        what = f"put project {name}"
-        await change(client, caller.name, what, lambda now: plans.put_project(now, name, data.description))
-        return Project(name=name, description=data.description)
+        what, now_s = f"put project {name}", time.time()
+        written = await change(
+            client, caller.name, what, lambda now: plans.put_project(now, name, data.description, now_s)
+        )
+        project = written[PROJECTS + name]
+        assert isinstance(project, Project)
+        return project
 
     @delete("/{name:str}", summary="Delete a project", responses=_CHANGES, opt=_CHANGE)
     async def delete_project(self, name: str, client: Client, caller: Caller) -> None:

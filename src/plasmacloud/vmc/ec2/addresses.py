@@ -1,13 +1,14 @@
 """Maps floating addresses to Elastic IP addresses.
 
-A floating address always names the VM that it leads to, and that VM need not exist. One that is not associated names
-itself.
+A floating address always names the VM that it leads to, and that VM need not exist. One that is not associated has a
+placeholder there, or its own name if release 0.3.0 wrote it.
 """
 
 from typing import Final, Literal
 
 from msgspec.structs import replace
 
+from plasmacloud.common.network_model.references import unassigned
 from plasmacloud.common.network_model.topology import FloatingAddress, Topology
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
@@ -70,7 +71,7 @@ def without_address(topology: Topology, vm: str) -> Topology:
     """Return the topology in which no floating address leads to a VM."""
     for name, floating in topology.floating.items():
         if floating.to == vm:
-            topology = topology.with_one("floating", name, replace(floating, to=name))
+            topology = topology.with_one("floating", name, replace(floating, to=unassigned(name)))
     return topology
 
 
@@ -118,7 +119,7 @@ async def allocate_address(call: Call, asked: AllocateAddress) -> Document:
     call.authorize(name)
     allocation_id = derived_id("eipalloc", name)
     await call.edit_network(
-        lambda topology: topology.with_one("floating", name, FloatingAddress(asked.address, name)),
+        lambda topology: topology.with_one("floating", name, FloatingAddress(asked.address, unassigned(name))),
         call.storing({allocation_id: Record(tags=tags)}),
     )
     return {
@@ -149,7 +150,7 @@ async def associate_address(call: Call, asked: AssociateAddress) -> Document:
 
     def associated(topology: Topology) -> Topology:
         floating = topology.find("floating", name)
-        if not asked.allow_reassociation and floating.to not in (name, vm):
+        if not asked.allow_reassociation and floating.to not in (name, unassigned(name), vm):
             raise Ec2Error("Resource.AlreadyAssociated", f"{asked.allocation_id} is already associated")
         return without_address(topology, vm).with_one("floating", name, replace(floating, to=vm))
 

@@ -1,17 +1,14 @@
 """Starts, stops, reboots, modifies and terminates instances."""
 
-import asyncio
-import contextlib
 import time
 from collections.abc import Sequence
-from typing import Final, Generic, Literal, TypeVar
+from typing import Generic, Literal, TypeVar
 
 from msgspec.structs import replace
 
-from plasmacloud.client import Txn, mod_revision
+from plasmacloud.client import mod_revision
 from plasmacloud.common.authorization.projects import short_name
-from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.vmc.ec2.addresses import without_address
+from plasmacloud.common.network_model.references import without_members
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.instance_types import size_of, type_of
@@ -25,9 +22,6 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.network_names import network_of
 from plasmacloud.vmc.model.records import CloudInit
 from plasmacloud.vmc.service import vms
-
-_POWER_OFF_S: Final = 10.0
-_LOOK_S: Final = 0.1
 
 T = TypeVar("T")
 
@@ -121,17 +115,19 @@ async def reboot_instances(call: Call, asked: Instances) -> Document:
 async def terminate_instances(call: Call, asked: TerminateInstances) -> Document:
     view, ids = call.view, list(dict.fromkeys(asked.instance_id))
     instances = [find("instance", view.instances, name) for name in ids if name not in view.terminated]
-    connected = [it.name for it in instances if _disconnected(view.network.topology, it.name) != view.network.topology]
-    for name in connected:
-        call.require("network.change", name)
+    for instance in instances:
+        if without_members(view.network.topology, {instance.name}) != view.network.topology:
+            call.require("network.change", instance.name)
     call.authorize(*(instance.name for instance in instances))
     alive = [instance for instance in instances if not instance.spec.deleted]
     for instance in alive:
         _refuse_data_loss(call, instance)
     for instance in alive:
-        await _terminate(call, instance)
-    for name in connected:
-        await _disconnect(call, name)
+        if instance is not alive[0]:
+            await call.refresh()  # The previous deletion may have changed this VM's start dependencies.
+        current = call.view.live_instance(instance.id)
+        _refuse_data_loss(call, current)
+        await _terminate(call, current)
     before = {instance.id: instance_state(instance) for instance in instances}
     return {
         "instancesSet": [
@@ -168,30 +164,6 @@ async def _terminate(call: Call, instance: Instance) -> None:
     )
     also = call.replacing({instance.id: record}).when(mod_revision(key) == call.view.revision_of(key))
     await vms.delete(call.client, instance.name, force=True, also=lambda _: also)
-
-
-def _disconnected(topology: Topology, name: str) -> Topology:
-    return without_address(with_member(topology, name, ()), name)
-
-
-async def _disconnect(call: Call, name: str) -> None:
-    """Take a deleted VM out of its groups and release its address, so that a new VM of that name inherits neither.
-
-    A guest without groups is unrestricted, so this waits for the power-off first.
-    """
-    uuid = next(it.spec.uuid for it in call.view.instances.values() if it.name == name)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_POWER_OFF_S):
-            while (stored := (await call.client.get(records.OWNERS + name)).first) is not None:
-                owner = records.decode_record(stored.value, records.Owner)
-                if owner.uuid != uuid or owner.phase not in records.HAS_GUEST:
-                    break
-                await asyncio.sleep(_LOOK_S)
-    successor = (await call.client.get(records.VMS + name)).first
-    if successor is None or records.decode_record(successor.value, records.VmSpec).uuid == uuid:
-        same = mod_revision(records.VMS + name)
-        unchanged = same < (successor.mod_revision if successor is not None else 0) + 1
-        await call.edit_network(lambda topology: _disconnected(topology, name), Txn().when(unchanged))
 
 
 async def modify_instance_attribute(call: Call, asked: ModifyInstanceAttribute) -> Document:

@@ -28,6 +28,7 @@ from plasmacloud.vmc.service.snapshots.operations import (
     snapshot_or_now,
     volume_named,
 )
+from plasmacloud.vmc.service.vms.memberships import read_groups
 from plasmacloud.vmc.storage.images.connection import Connection, RemoteVolumes
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, SaveImage, check_image_name
 from plasmacloud.vmc.storage.images.provisioning import write_image
@@ -84,7 +85,7 @@ async def clone_vm(
     spec, _ = await read_spec(client, vm)
     if (await client.get(VMS + vms.check_name(name))).first is not None:
         raise vms.NameTaken(f"VM {name!r} already exists", hint="choose another name")
-    seed = await stored_seed(client, spec)
+    seed, groups = await stored_seed(client, spec), await read_groups(client, spec)
     async with snapshot_or_now(client, spec, snapshot, f"for the clone {name}", tls, progress) as source:
         template = clone_template(spec, source)
         return await vms.create_like(
@@ -96,6 +97,7 @@ async def clone_vm(
             running=running,
             cloud_init=seed,
             warn=warn,
+            groups=groups,
         )
 
 

@@ -4,11 +4,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from plasmacloud.client import Txn
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
 from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host
+from plasmacloud.vmc.service.vms.memberships import release_references
 from plasmacloud.vmc.service.vms.reads import read_inventory
-from plasmacloud.vmc.service.vms.writes import Also, update_spec
+from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_spec, write_spec
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -88,14 +90,15 @@ def may_run(owner: Owner) -> bool:
 
 
 async def delete(client: "Client", name: str, *, force: bool = False, also: Also = None) -> VmSpec:
-    """Delete a VM and its disk. A running VM requires ``force``. Raises `VmError`."""
+    """Delete a VM, its disk and the references to it. A running VM requires ``force``. Raises `VmError`."""
 
-    def deleted(spec: VmSpec, owner: Owner | None) -> VmSpec:
+    async def deleted(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
         if owner is not None and may_run(owner) and not force:
             raise VmRuns(
                 f"{name} is {owner.phase.value}, and its disk would be deleted with it",
                 hint=f"stop {name} first, or force the deletion",
             )
-        return msgspec.structs.replace(spec, running=False, force=True, deleted=True)
+        spec = msgspec.structs.replace(spec, running=False, force=True, deleted=True)
+        return spec, join_transactions(await release_references(client, name), also(spec) if also else Txn())
 
-    return await update_spec(client, name, deleted, also)
+    return await write_spec(client, name, deleted)

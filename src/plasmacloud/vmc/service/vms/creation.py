@@ -1,7 +1,7 @@
 """Creates VMs from an image, from another VM or from a complete spec."""
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -10,6 +10,8 @@ from plasmacloud.client import OutcomeUnknown, Txn, missing, put, still_unknown
 from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
 from plasmacloud.vmc.model.cloud_init import check_size, digest
@@ -43,6 +45,7 @@ from plasmacloud.vmc.service.vms.errors import (
     NotAllowedInProject,
     UnbootableImage,
 )
+from plasmacloud.vmc.service.vms.memberships import join_groups
 from plasmacloud.vmc.service.vms.reads import decode_or_none, read_allocator, read_inventory
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, Also, join_transactions
 
@@ -136,6 +139,7 @@ async def create_like(
     running: bool,
     cloud_init: CloudInit | None,
     warn: Warn = None,
+    groups: Mapping[str, SecurityGroup] | None = None,
 ) -> VmSpec:
     """Create a VM with the settings of another, but with an identity and addresses of its own. Raises `VmError`."""
     inventory = await read_inventory(client)
@@ -152,7 +156,7 @@ async def create_like(
         if template.health_check and parse_check(template.health_check).address
         else template.health_check,
     )
-    return await create(client, moved_to(spec, template.project), cloud_init, warn=warn)
+    return await create(client, moved_to(spec, template.project), cloud_init, warn=warn, groups=groups)
 
 
 async def create(
@@ -164,11 +168,13 @@ async def create(
     dry_run: bool = False,
     also: Also = None,
     exempt: bool = False,
+    groups: Mapping[str, SecurityGroup] | None = None,
 ) -> VmSpec:
     """Store a complete spec, whose references are full names, as a new VM, and return it. Raises `VmError`.
 
     The root disk's image need not exist, and the caller authorises any snapshot. If the spec has an address on a
     network, the VM keeps it if it is free. ``exempt`` lifts the project's limits, for disaster recovery.
+    The VM joins ``groups`` in the transaction that creates it.
     """
     name, card = check_name(spec.name), parse_nic(spec.segment)
     key, owner = records.VMS + name, records.OWNERS + name
@@ -188,6 +194,8 @@ async def create(
             new_seed = bool(cloud_init and cloud_init.ssh_keys)
             await admit(client, now, None, wanted, warnings.append, new_seed=new_seed, exempt=exempt)
             txn = join_transactions(txn, now.transaction(wanted), also(wanted) if also else Txn())
+            if groups:
+                txn = join_transactions(txn, join_groups(await read_state(client), wanted, groups))
             txn = txn.when(missing(key), missing(owner)).then(put(key, records.encode_record(wanted)))
             if cloud_init is not None:
                 txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))

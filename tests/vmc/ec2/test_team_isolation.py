@@ -1,0 +1,101 @@
+"""Nothing is inherited through a reused name, and a project stays within its limits."""
+
+import pytest
+
+from plasmacloud.common.network_model.changes import change, end_trial
+from plasmacloud.common.network_model.references import unassigned
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import (
+    FloatingAddress,
+    LoadBalancer,
+    Network,
+    Port,
+    Router,
+    SecurityGroup,
+    Topology,
+)
+from plasmacloud.iam.project_contents import release_project
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits, read_quota
+from plasmacloud.vmc.service.vms.memberships import read_groups
+
+LAN = {"lan": Network("10.0.0.0/24")}
+
+
+def add(cloud, project, trial_s=0, **resources):
+    added = Topology(**resources).qualified(project)
+    return cloud.do(lambda client: change(client, lambda now: now.with_all(added), trial_s=trial_s))
+
+
+def remove(cloud, kind, name):
+    cloud.do(lambda client: change(client, lambda now: now.without(kind, name), trial_s=0))
+
+
+def launch(cloud, name, **settings):
+    return cloud.do(lambda client: vms.launch(client, "ticker", name, **settings))
+
+
+def set_limits(cloud, project, **limits):
+    return cloud.do(lambda client: change_limits(client, project, LimitsChange(**limits).applied_to)).limits
+
+
+@pytest.mark.parametrize("confirm", [True, False])
+def test_a_deleted_vm_leaves_no_reference_even_in_an_unconfirmed_change(cloud, confirm):
+    project = cloud.add_project()
+    web = f"web@{project}"
+    add(
+        cloud,
+        project,
+        network=LAN,
+        router={"gw": Router(("lan",), f"192.0.2.{230 + confirm}/24")},
+        group={"ssh": SecurityGroup(("web", "future"), ("tcp/22",))},
+        floating={"web": FloatingAddress(f"192.0.2.{240 + confirm}", "web")},
+        balancer={"front": LoadBalancer("10.0.0.100", 80, ("web",))},
+    )
+    launch(cloud, web, network="lan")
+    follower = launch(cloud, f"app@{project}", after=["web"])
+    assert add(cloud, project, trial_s=600, group={"ssh": SecurityGroup(("web", "future"))}).trial_s
+    cloud.do(lambda client: vms.delete(client, web, force=True))
+    assert web not in cloud.do(read_state).members
+    cloud.do(lambda client: end_trial(client, keep=confirm, project=project))
+    topology = cloud.do(read_state).topology
+    assert topology.group[f"ssh@{project}"].members == (f"future@{project}",)
+    assert topology.balancer[f"front@{project}"].members == ()
+    assert topology.floating[web].to == unassigned(web)
+    assert cloud.do(vms.read_inventory).vms[follower.name].spec.after == ()
+
+
+def test_a_deleted_port_leaves_its_groups(cloud):
+    project = cloud.add_project()
+    add(cloud, project, network=LAN, port={"box": Port("lan", "h1")}, group={"ssh": SecurityGroup(("box",))})
+    remove(cloud, "port", f"box@{project}")
+    assert not cloud.do(read_state).topology.groups_of(f"box@{project}")
+
+
+def test_an_allowance_ends_with_its_network_or_project(cloud):
+    owner, guest = cloud.add_project(), cloud.add_project()
+    add(cloud, owner, network=LAN)
+    set_limits(cloud, guest, allow_networks=(f"lan@{owner}", f"implicit@{owner}"))
+    remove(cloud, "network", f"lan@{owner}")
+    assert cloud.do(lambda client: read_quota(client, guest)).limits.networks == (f"implicit@{owner}", "user")
+    txn = cloud.do(lambda client: release_project(client, owner))
+    cloud.do(lambda client: client.txn(txn))
+    assert cloud.do(lambda client: read_quota(client, guest)).limits.networks == ("user",)
+
+
+def test_a_clone_is_as_protected_as_its_original(cloud):
+    project, other = cloud.add_project(), cloud.add_project()
+    add(cloud, project, network=LAN, group={"ssh": SecurityGroup(("db",), ("tcp/22", "any from lan"), ())})
+    original = launch(cloud, f"db@{project}", network="lan")
+
+    def groups_of_clone(name):
+        groups = cloud.do(lambda client: read_groups(client, original))
+        settings = {"image": "ticker", "volumes": (), "running": False, "cloud_init": None, "groups": groups}
+        cloud.do(lambda client: vms.create_like(client, original, name, **settings))
+        return cloud.do(read_state).topology.groups_of(name)
+
+    assert list(groups_of_clone(f"copy@{project}")) == [f"ssh@{project}"]
+    with pytest.raises(vms.VmError, match="cannot enforce"):
+        groups_of_clone(f"copy@{other}")
+    add(cloud, other, network=LAN, group={"ssh": SecurityGroup(allow=("any",))})
+    assert list(groups_of_clone(f"copy@{other}").values()) == [SecurityGroup((f"copy@{other}",), ("tcp/22",), ())]
