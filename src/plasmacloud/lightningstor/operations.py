@@ -9,8 +9,9 @@ from collections.abc import Callable
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, put
+from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, mod_revision, put
 from plasmacloud.common.authorization.records import USERS, User, check_name
+from plasmacloud.common.s3_protocol.access_keys import SERVICES
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.health import describe_healing
 from plasmacloud.lightningstor.layout import DiskLayout
@@ -141,10 +142,12 @@ async def add_key(
     iam: Client | None = None,
     access_key: str = "",
     secret: str = "",
+    services: tuple[str, ...] = (),
 ) -> AccessKey:
     """Create an access key, with a random ID and secret unless they are given. Raises `PlasmaError`.
 
-    ``iam`` is the store that holds the IAM user whose roles the key gets.
+    ``iam`` is the store that holds the IAM user whose roles the key gets. Without ``services``, the key is valid
+    for all services that can accept it.
     """
     await _check_understood(client, policies)
     since_s = None
@@ -158,7 +161,9 @@ async def add_key(
         user=check_name(user, "user"),
         policies=policies,
         iam_since_s=since_s,
+        services=services or (SERVICES if iam is not None and not policies else ("s3",)),
     )
+    _check_services(key, key.services)
     if not re.fullmatch(r"[\w.@+-]{3,128}", key.id, re.ASCII) or len(key.secret) < 8:
         raise ConfigError(
             "an access key must be 3 to 128 letters, digits and . _ @ + -, and its secret at least 8 characters"
@@ -189,9 +194,7 @@ async def list_keys(client: Client) -> list[AccessKey]:
 
 async def set_policies(client: Client, name: str, policies: dict[str, str] | None) -> list[AccessKey]:
     """Replace the policies of one key, by ID, or all keys of a user. None removes the keys. Raises `ConfigError`."""
-    meant = [key for key in await list_keys(client) if name in (key.id, key.user)]
-    if not meant:
-        raise ConfigError(f"no user or access key is named {name}", hint="see plasma s3 user list")
+    meant = await _keys_named(client, name)
     await _check_understood(client, policies or {})
     for key in meant:
         at = ACCESS_KEYS + key.id.encode()
@@ -201,3 +204,34 @@ async def set_policies(client: Client, name: str, policies: dict[str, str] | Non
             record = msgspec.json.encode(msgspec.structs.replace(key, policies=policies))
             await write_settings(client, [exists(at)], [put(at, record)])
     return meant
+
+
+async def set_services(client: Client, name: str, services: tuple[str, ...]) -> list[AccessKey]:
+    """Replace the services of one key, by ID, or of all keys of a user. Raises `ConfigError`."""
+    keys = await _keys_named(client, name)
+    for key in keys:
+        _check_services(key, services)
+    for key in keys:
+        stored = (await client.get(ACCESS_KEYS + key.id.encode())).first
+        record = msgspec.json.encode(msgspec.structs.replace(key, services=services))
+        if (
+            stored is None
+            or records.decode_access_key(stored.value) != key
+            or not await write_settings(
+                client, [mod_revision(stored.key) == stored.mod_revision], [put(stored.key, record)]
+            )
+        ):
+            raise ConfigError(f"the access key {key.id} was changed by another request", hint="try again")
+    return keys
+
+
+async def _keys_named(client: Client, name: str) -> list[AccessKey]:
+    keys = [key for key in await list_keys(client) if name in (key.id, key.user)]
+    if not keys:
+        raise ConfigError(f"no user or access key is named {name}", hint="see plasma s3 user list")
+    return keys
+
+
+def _check_services(key: AccessKey, services: tuple[str, ...]) -> None:
+    if "ec2" in services and (key.iam_since_s is None or key.policies):
+        raise ConfigError("the EC2 API accepts only keys that were created with --iam and have no S3 policy")

@@ -87,7 +87,7 @@ class Cloud:
             user = f"{role}.{project}"
             binding = iam.Binding(project=project, subject=user, role=role)
             changed |= {iam.USERS + user: iam.User(name=user, epoch="e", created_s=1.0), binding.key: binding}
-            self.add_key(user, user=user, iam_since_s=1.0)
+            self.add_key(user, user=user, iam_since_s=1.0, services=("ec2",))
         self.change_iam(changed)
         self.set_limits(project, **limits)
         return project

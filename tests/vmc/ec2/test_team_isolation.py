@@ -1,6 +1,7 @@
 """Nothing is inherited through a reused name, and a project stays within its limits."""
 
 import pytest
+from botocore.exceptions import ClientError
 
 from plasmacloud.common.network_model.changes import change, end_trial
 from plasmacloud.common.network_model.references import unassigned
@@ -99,3 +100,10 @@ def test_a_clone_is_as_protected_as_its_original(cloud):
         groups_of_clone(f"copy@{other}")
     add(cloud, other, network=LAN, group={"ssh": SecurityGroup(allow=("any",))})
     assert list(groups_of_clone(f"copy@{other}").values()) == [SecurityGroup((f"copy@{other}",), ("tcp/22",), ())]
+
+
+def test_a_key_for_s3_cannot_manage_vms(cloud):
+    project = cloud.add_project()
+    cloud.add_key("for-buckets", user=f"admin.{project}", iam_since_s=1.0, services=("s3",))
+    with pytest.raises(ClientError, match="valid for S3 only"):
+        cloud.ec2(project, "for-buckets").describe_instances()

@@ -20,6 +20,13 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _POLICY = "own, readonly, writeonly, readwrite, or a JSON policy file in the format of AWS and MinIO."
+_SERVICE = click.option(
+    "--service",
+    "services",
+    multiple=True,
+    type=click.Choice(["s3", "ec2"]),
+    help="An API that accepts the key. Repeatable. A new --iam key without a policy is valid for both by default.",
+)
 
 
 @click.group(cls=LazyGroup, epilog=examples('eval "$(plasma s3 user add ann)"', "plasma s3 user list"))
@@ -37,11 +44,19 @@ def user() -> None:
 @click.argument("name")
 @click.option("--policy", "policies", multiple=True, help=f"{_POLICY}  [default: own]")
 @click.option("--iam", is_flag=True, help="NAME is an IAM user; the key gets that user's permissions.")
+@_SERVICE
 @click.option("--access-key", default="", help="Use this access key ID instead of a random one.")
 @click.option("--secret-file", type=FILE, metavar="FILE", help="Read the secret key from FILE; - is standard input.")
 @cluster_command
 def add(
-    settings: Settings, name: str, *, policies: tuple[str, ...], iam: bool, access_key: str, secret_file: Path | None
+    settings: Settings,
+    name: str,
+    *,
+    policies: tuple[str, ...],
+    iam: bool,
+    services: tuple[str, ...],
+    access_key: str,
+    secret_file: Path | None,
 ) -> None:
     """Create an access key for NAME and print it as shell exports. The secret is shown only once.
 
@@ -56,12 +71,14 @@ def add(
     async def work(main: "Client") -> dict[str, str]:
         url = next((server.url for server in (await read_layout(main)).servers.values()), "http://127.0.0.1:9000")
         async with metadata_store(main, connector(settings)) as client:
-            key = await add_key(client, name, texts, iam=main if iam else None, access_key=access_key, secret=secret)
+            key = await add_key(
+                client, name, texts, iam=main if iam else None, access_key=access_key, secret=secret, services=services
+            )
         made = {"endpoint_url": url, "access_key_id": key.id, "secret_access_key": key.secret}
         authority = settings.tls and settings.tls.authority
         return made | ({"ca_bundle": str(authority.absolute())} if authority and url.startswith("https") else {})
 
-    if iam or texts.keys() != {"own"}:
+    if iam or "ec2" in services or texts.keys() != {"own"}:
         not_for_ceph("--iam or a --policy other than `own`", "bucket policies")
     if ceph := ceph_account():
         access_key, secret = on_ceph(ceph, lambda gateway: gateway.add_key(name, access_key, secret))
@@ -81,31 +98,46 @@ def list_users(settings: Settings) -> None:
     """List all access keys, without their secrets."""
     from plasmacloud.lightningstor.operations import list_keys
 
+    services: dict[str, tuple[str, ...]] = {}
     if ceph := ceph_account():
         rows = [(key.user, key.access_key, list[str](), False) for key in on_ceph(ceph, lambda gateway: gateway.keys())]
     else:
-        rows = [
-            (key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in on_metadata(settings, list_keys)
-        ]
+        keys = on_metadata(settings, list_keys)
+        rows = [(key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in keys]
+        services = {key.id: key.services for key in keys if key.services}
     if settings.output != "table":
-        emit([dict(zip(("user", "access_key", "policies", "iam"), row, strict=True)) for row in rows], settings.output)
+        documents = [
+            {"user": name, "access_key": key, "policies": policies, "iam": iam}
+            | ({"services": list(services[key])} if key in services else {})
+            for name, key, policies, iam in rows
+        ]
+        emit(documents, settings.output)
         return
-    shown = [[name, key, ", ".join(["as in IAM"] * iam + policies)] for name, key, policies, iam in rows]
-    table(["USER", "ACCESS KEY", "POLICIES"], shown)
+    shown = [
+        [name, key, ", ".join(["as in IAM"] * iam + policies), ", ".join(services.get(key, ["-"]))]
+        for name, key, policies, iam in rows
+    ]
+    table(["USER", "ACCESS KEY", "POLICIES", "SERVICES"], shown)
 
 
 @user.command("set", epilog=examples("plasma s3 user set loki --policy loki.json --policy readonly"))
 @click.argument("name", metavar="USER|KEY")
-@click.option("--policy", "policies", multiple=True, required=True, help=_POLICY)
+@click.option("--policy", "policies", multiple=True, help=_POLICY)
+@_SERVICE
 @cluster_command
-def set_user(settings: Settings, name: str, policies: tuple[str, ...]) -> None:
-    """Replace the policies of a key, or of all keys of a user."""
-    from plasmacloud.lightningstor.operations import set_policies
+def set_user(settings: Settings, name: str, policies: tuple[str, ...], services: tuple[str, ...]) -> None:
+    """Replace the policies or the services of a key, or of all keys of a user."""
+    from plasmacloud.lightningstor.operations import set_policies, set_services
 
-    not_for_ceph("--policy", "bucket policies")
-    texts = _read_policies(policies)
-    for key in on_metadata(settings, lambda client: set_policies(client, name, texts)):
-        click.echo(f"{key.id} of {key.user}: {', '.join(texts)}")
+    if bool(policies) == bool(services):
+        raise click.UsageError("pass either --policy or --service")
+    not_for_ceph("--policy" if policies else "--service", "bucket policies")
+    if texts := _read_policies(policies):
+        keys = on_metadata(settings, lambda client: set_policies(client, name, texts))
+    else:
+        keys = on_metadata(settings, lambda client: set_services(client, name, services))
+    for key in keys:
+        click.echo(f"{key.id} of {key.user}: {', '.join(texts or services)}")
 
 
 @user.command(epilog=examples("plasma s3 user remove ann"))

@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+SERVICES: Final = ("s3", "ec2")
 ACCESS_KEYS: Final = b"/lightningstor/v1/keys/"
 """The prefix of the keys' records, in the store that holds LightningStor's metadata."""
 STORE_LINK: Final = "/plasmacloud/s3/v1/store"
@@ -15,6 +16,7 @@ class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
 
     If ``iam_since_s`` is set, the key belongs to the IAM user created at that time, and has that user's roles.
     ``for_backup`` marks the leased key of a running backup or restore, to which no policy or quota applies.
+    ``services`` names the APIs that accept it. It is empty in keys of releases up to 0.3.0; see `key_scopes`.
     """
 
     id: str
@@ -23,6 +25,7 @@ class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
     for_backup: bool = False
     policies: dict[str, str] = {}
     iam_since_s: float | None = None
+    services: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"AccessKey({self.id})"

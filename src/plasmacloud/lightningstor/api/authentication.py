@@ -89,6 +89,8 @@ def find_key(request: S3Request, access_key: str, token: str, record: bytes | No
         raise S3Error("InvalidAccessKeyId", "there is no such access key")
     else:
         key = decode_access_key(record)
+        if key.services and "s3" not in key.services:
+            raise S3Error("InvalidAccessKeyId", "this access key is not valid for S3")
     if session is None:
         return key
     return replace(key, id=access_key, secret=sessions.secret_of(token, request.backend.secret, key.secret))

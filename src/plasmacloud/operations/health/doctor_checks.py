@@ -54,6 +54,7 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     sources: Mapping[str, int] = {}
     coverage: Coverage = Coverage()
     shut_down: bool = False
+    unscoped_keys: tuple[str, ...] = ()
 
 
 def run_checks(facts: DoctorInputs) -> list[Advice]:
@@ -67,7 +68,19 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_clocks(facts),
         *_of_certificates(facts),
         *_of_releases(facts),
+        *_of_access_keys(facts),
     ]
+
+
+def _of_access_keys(facts: DoctorInputs) -> Iterator[Advice]:
+    for key in facts.unscoped_keys:
+        yield Advice(
+            subject=f"the access key {key}",
+            says="may be older than the EC2 API, so only S3 accepts it: confirm that, or add --service ec2",
+            command=f"plasma s3 user set {key} --service s3",
+            cures=True,
+            runbook="access-key-without-a-scope",
+        )
 
 
 def _of_access(facts: DoctorInputs) -> Iterator[Advice]:

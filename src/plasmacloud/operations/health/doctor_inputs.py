@@ -8,10 +8,13 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records as cluster_records
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.supervisor.readiness import ask
+from plasmacloud.common.s3_protocol.key_scopes import keys_of_unknown_origin
+from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.backup.inventory import read_coverage, read_sources
 from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
@@ -41,7 +44,17 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         sources=await read_sources(client, tls),
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
+        unscoped_keys=await _unscoped_keys(client, tls),
     )
+
+
+async def _unscoped_keys(client: Client, tls: "TlsFiles | None") -> tuple[str, ...]:
+    try:
+        client_tls = None if tls is None else ClientTls(tls)
+        async with metadata_store(client, lambda endpoints: Client(endpoints, tls=client_tls)) as metadata:
+            return await keys_of_unknown_origin(client, metadata)
+    except (PlasmaError, msgspec.MsgspecError):
+        return ()
 
 
 async def _members(client: Client) -> dict[str, str]:

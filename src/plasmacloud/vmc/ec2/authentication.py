@@ -11,6 +11,7 @@ import msgspec
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.verifier import Caller, Verifier
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS, STORE_LINK, AccessKey
+from plasmacloud.common.s3_protocol.key_scopes import services_of
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, Signer, canonical_request, same
 from plasmacloud.vmc.ec2.errors import Ec2Error
 
@@ -73,7 +74,10 @@ async def read_key(client: Client, connect: Connect | None, key_id: str) -> Acce
     else:
         async with connect(msgspec.json.decode(link.value, type=_StoreLink).endpoints) as separate:
             stored = (await separate.get(name)).first
-    return None if stored is None else msgspec.json.decode(stored.value, type=AccessKey)
+    if stored is None:
+        return None
+    key = msgspec.json.decode(stored.value, type=AccessKey)
+    return msgspec.structs.replace(key, services=await services_of(client, stored))
 
 
 def identify(claim: Claim, key: AccessKey | None, verifier: Verifier) -> Caller:
@@ -86,6 +90,9 @@ def identify(claim: Claim, key: AccessKey | None, verifier: Verifier) -> Caller:
         raise Ec2Error("AuthFailure", f"this access key belongs to no IAM user; {_HINT}")
     if key.policies:  # They restrict the key in terms that mean nothing here, and must not be ignored.
         raise Ec2Error("AuthFailure", f"an access key with an S3 policy is valid for S3 only; {_HINT}")
+    if "ec2" not in key.services:
+        allow = f"an administrator can run: plasma s3 user set {key.id} --service s3 --service ec2"
+        raise Ec2Error("AuthFailure", f"this access key is valid for S3 only; {allow}")
     user = verifier.directory.users.get(key.user)
     if user is None or user.created_s != key.iam_since_s or user.disabled:
         raise Ec2Error("AuthFailure", "the user of this access key is disabled or has been deleted")
