@@ -154,8 +154,12 @@ def test_only_lasting_credentials_grant_access(here: Installation, apps: dict[st
     granting = [each for each in routes if requirement_of(each.handler).grants_access]
     assert len(granting) >= 10
     assert {admit(each, token)[0] for each in routes for token in lasting} == {200}
+    provisioning = [each for each in granting if "provisions" in each.handler.opt]
+    assert {each.handler.handler_name for each in provisioning} == {"add_user", "put_group", "bind"}
     for token in short:
-        assert [each for each in routes if admit(each, token)[0] != 200] == granting
+        admitted = provisioning if token.startswith(secret_tokens.API) else []
+        refused = [each for each in routes if admit(each, token)[0] != 200]
+        assert refused == [each for each in granting if each not in admitted]
 
     text = 'permit(principal == User::"admin-all", action == Action::"credential.create", resource);'
     here.write({records.POLICIES + "may": Policy(name="may", text=text)})

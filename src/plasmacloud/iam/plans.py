@@ -71,6 +71,14 @@ def detach_policies(directory: Directory, entity_type: str, name: str) -> Plan:
     }
 
 
+def is_privileged(directory: Directory, subject: str) -> bool:
+    """Return whether a user or ``group:NAME`` is an administrator of anything, or is named by a policy."""
+    if any(it.subject == subject and it.role is Role.ADMIN for it in directory.bindings.values()):
+        return True
+    entity_type = "Group" if subject.startswith(GROUP) else "User"
+    return bool(detach_policies(directory, entity_type, subject.removeprefix(GROUP)))
+
+
 def add_user(directory: Directory, name: str, *, hashed: str, machine: bool, now_s: float, provider: str = "") -> Plan:
     """Plan a new user. An empty ``hashed`` means no password; ``provider`` is an optional OpenID provider."""
     check_name(name, "user")

@@ -19,6 +19,7 @@ from plasmacloud.common.authorization.access_tokens import AUDIENCE, LIFETIME_S,
 from plasmacloud.common.authorization.directory import Directory, read_directory
 from plasmacloud.common.authorization.records import Password, Session, User
 from plasmacloud.common.authorization.secret_tokens import SecretToken, make_token, parse_token
+from plasmacloud.common.authorization.verifier import MAX_STALE_S
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import LoginRefused
 from plasmacloud.iam.second_factors import GUARDED, CodeRequired, SecondFactors
@@ -170,7 +171,7 @@ class Sessions:
         successor = make_token(secret_tokens.REFRESH, token.id)
         after = rotated(session, token, successor, self._now())
         if after is None:
-            await self._client.delete(key)
+            await self._end(token.id)
             raise LoginRefused("refresh token was already used; the session has ended", hint="plasma login NAME")
         txn = Txn().when(value(key) == stored[0].value).then(put(key, msgspec.json.encode(after), ignore_lease=True))
         if not (await self._client.txn(txn)).succeeded:
@@ -180,8 +181,20 @@ class Sessions:
     async def log_out(self, text: str) -> None:
         """End the session of a refresh token, if it exists. Raises `ClientError`."""
         token = parse_token(text, secret_tokens.REFRESH)
-        if token is not None:
-            await self._client.delete(records.SESSIONS + token.id)
+        if token is not None and await self.is_active(token.id):
+            await self._end(token.id)
+
+    async def is_active(self, session_id: str) -> bool:
+        """Return whether a session has neither expired nor been ended. Raises `ClientError`."""
+        return (await self._client.get(records.SESSIONS + session_id)).first is not None
+
+    async def _end(self, session_id: str) -> None:
+        """Delete a session, and revoke its access tokens for as long as an outage could extend their validity."""
+        try:
+            lease = await self._client.lease_grant(int(MAX_STALE_S) + 2 * LIFETIME_S)
+            await self._client.put(records.ENDED_SESSIONS + session_id, b"", lease=lease.id)
+        finally:  # A full store still accepts the deletion.
+            await self._client.delete(records.SESSIONS + session_id)
 
     async def _read(self, user: str, *secrets: str) -> dict[str, bytes]:
         """Read the records needed to issue a user's token, plus the keys in ``secrets``, at one revision."""
@@ -193,13 +206,18 @@ class Sessions:
     async def _tokens(self, directory: Directory, user: User, refresh: SecretToken, session: Session) -> Tokens:
         return Tokens(
             user=user.name,
-            access_token=await self._sign(directory, user, auth_time=int(session.began_s)),
+            access_token=await self._sign(directory, user, auth_time=int(session.began_s), sid=refresh.id),
             refresh_token=str(refresh),
             refresh_expires_in=max(int((session.ends_s or self._now() + SESSION_S) - self._now()), 0),
         )
 
     async def _sign(
-        self, directory: Directory, user: User, bound_to: Confirmation | None = None, auth_time: int | None = None
+        self,
+        directory: Directory,
+        user: User,
+        bound_to: Confirmation | None = None,
+        auth_time: int | None = None,
+        sid: str = "",
     ) -> str:
         now_s = int(self._now())
         claims = Claims(
@@ -213,5 +231,6 @@ class Sessions:
             epoch=user.epoch,
             cnf=bound_to,
             auth_time=auth_time,
+            sid=sid,
         )
         return await self._signer.sign(claims, directory.keys)

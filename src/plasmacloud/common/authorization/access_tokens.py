@@ -40,6 +40,7 @@ class Claims(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The claims of an access token, with Unix times. ``cnf`` binds the token to a client certificate.
 
     ``auth_time`` is when the user logged in. Tokens from releases up to 0.2.0 do not have it.
+    ``sid`` identifies the login session, in releases after 0.3.0.
     """
 
     iss: str
@@ -52,6 +53,7 @@ class Claims(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     epoch: str
     cnf: Confirmation | None = None
     auth_time: int | None = None
+    sid: str = ""
 
 
 class _Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -33,6 +33,7 @@ INTERACTIVE_S: Final = 12 * 3600.0
 _PROJECT: Final = "project"
 _ANY_PROJECT: Final = "any_project"
 _GRANTS: Final = "grants_access"
+_PROVISIONS: Final = "provisions"
 _UNLESS_CLOSED: Final = "open_unless_closed"
 _UNNAMED: Final = "iam.change"
 _CALLER: Final = "plasma.caller"
@@ -63,6 +64,8 @@ IDENTIFIED: Final = needs("identified")
 """The route ``opt`` value that allows any caller with a valid token."""
 GRANTS_ACCESS: Final = {_GRANTS: True}
 """An additional route ``opt`` value for routes that create credentials or permissions; see `require_lasting`."""
+PROVISIONS: Final = GRANTS_ACCESS | {_PROVISIONS: True}
+"""Like `GRANTS_ACCESS`, but admits API tokens that expire. The handler calls `require_lasting` for strong grants."""
 OPEN_UNLESS_CLOSED: Final = {_UNLESS_CLOSED: True}
 """An additional route ``opt`` value that waives the route's action, except in a closed cluster."""
 
@@ -150,9 +153,9 @@ class IdentityGuard:
                     raise Problem(FORBIDDEN, decision.why)
             return caller
 
-        judge(0.0)
+        by_api_token = judge(0.0).by_api_token
         state[_ADMISSION] = _Admission(self._verifier, judge)
-        if required.grants_access:
+        if required.grants_access and not (by_api_token and _PROVISIONS in handler.opt):
             require_lasting(connection.scope)
 
     def _roster(self) -> MachineRoster:
@@ -232,7 +235,8 @@ def require_lasting(scope: Scope) -> None:
         return
     if caller.by_api_token or caller.certified:
         hint = f"use `plasma login`, or have a policy permit {CREATE_CREDENTIAL} for {caller.name}"
-        raise Problem(FORBIDDEN, "a token that expires cannot grant access that outlives it", hint=hint)
+        problem = f"a token that expires needs the permission {CREATE_CREDENTIAL} to grant this lasting access"
+        raise Problem(FORBIDDEN, problem, hint=hint)
     minutes = round(RECENT_LOGIN_S / 60)
     hint = f"log in again with `plasma login {caller.name}`, or sign out of the console and sign in again"
     raise Problem(LOGIN_TOO_OLD, f"granting access needs a login from the last {minutes} minutes", hint=hint)

@@ -29,6 +29,8 @@ POLICIES: Final = PUBLIC + "policies/"
 KEYS: Final = PUBLIC + "keys/"
 API_TOKENS: Final = PUBLIC + "api-tokens/"
 PROVIDERS: Final = PUBLIC + "providers/"
+ENDED_SESSIONS: Final = PUBLIC + "ended-sessions/"
+"""The prefix of empty records that revoke the access tokens of a session. Each is on a lease that outlasts them."""
 
 LOG: Final = PREFIX + "log/"
 """The prefix of `Change` records, keyed by their number in twelve digits."""

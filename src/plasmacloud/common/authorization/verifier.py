@@ -51,7 +51,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     common name is the caller's name. ``by_api_token`` means that ``token_id`` is that of an API token.
     ``temporary`` marks an API token that expires, a certificate-bound token, or a login that is not recent.
     ``expires_s`` is when the token expires, or 0 if it never does. ``root`` marks a machine of the cluster, which
-    has every permission because it can write to the store.
+    has every permission because it can write to the store. ``session`` is the ID of the login, if it is known.
     """
 
     name: str
@@ -61,6 +61,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     temporary: bool = False
     expires_s: float = 0.0
     root: bool = False
+    session: str = ""
 
 
 class Copy(Protocol):
@@ -136,11 +137,18 @@ class Verifier:
         user = _check_enabled(directory.users.get(claims.sub))
         if user.epoch != claims.epoch:
             raise TokenRefused("the token has been revoked")
+        if claims.sid and records.ENDED_SESSIONS + claims.sid in self._copy.view:
+            raise TokenRefused("the session has ended")
         certified = claims.cnf is not None
         # Both times come from the clocks of identity servers, so this server's own clock does not matter.
         old = claims.auth_time is not None and claims.iat - claims.auth_time > RECENT_LOGIN_S
         return Caller(
-            name=claims.sub, token_id=claims.jti, certified=certified, temporary=certified or old, expires_s=claims.exp
+            name=claims.sub,
+            token_id=claims.jti,
+            certified=certified,
+            temporary=certified or old,
+            expires_s=claims.exp,
+            session=claims.sid,
         )
 
     def decide(self, caller: Caller, action: str, project: str, name: str = "") -> Decision:

@@ -26,7 +26,7 @@ from plasmacloud.common.authorization.verifier import Caller, Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
 from plasmacloud.common.http_api.cross_origin import Connection
-from plasmacloud.common.http_api.problems import answer_store_problem
+from plasmacloud.common.http_api.problems import UNAUTHENTICATED, Problem, answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.iam.api.audit_routes import AuditRoutes
 from plasmacloud.iam.api.discovery_routes import list_servers
@@ -107,6 +107,13 @@ def make_app(
         return caller
 
     sessions = Sessions(client, passwords)
+
+    async def require_active_session(connection: Connection, _handler: BaseRouteHandler) -> None:
+        """Ask the store before a change, because the mirror may not have seen the end of the session yet."""
+        caller, changes = caller_of(connection.scope), connection.scope.get("method") not in ("GET", "HEAD")
+        if changes and caller is not None and caller.session and not await sessions.is_active(caller.session):
+            raise Problem(UNAUTHENTICATED, "the session has ended", hint="plasma login NAME")
+
     app = make_application(
         title="PlasmaCloud IAM",
         description="Users, roles and tokens.",
@@ -146,7 +153,7 @@ def make_app(
         },
         max_body_bytes=MAX_BODY_BYTES,
         providers={"caller": provide_caller},
-        guards=[_normalise_user_names, guard.admit],
+        guards=[_normalise_user_names, guard.admit, require_active_session],
         refusals={IamError: answer_refusal, BadName: answer_refusal, ClientError: answer_store_problem},
         operation_id=name_of_handler,
     )

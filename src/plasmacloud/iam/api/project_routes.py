@@ -9,7 +9,15 @@ from litestar.types import Scope
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.decisions import Decision, decide
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, IDENTIFIED, actor_of, lists, needs
+from plasmacloud.common.authorization.guard import (
+    GRANTS_ACCESS,
+    IDENTIFIED,
+    PROVISIONS,
+    actor_of,
+    lists,
+    needs,
+    require_lasting,
+)
 from plasmacloud.common.authorization.records import (
     DEFAULT_PROJECT,
     EVERYWHERE,
@@ -18,6 +26,7 @@ from plasmacloud.common.authorization.records import (
     Change,
     Policy,
     Project,
+    Role,
     user_name,
 )
 from plasmacloud.common.authorization.verifier import Caller, decide_for
@@ -89,10 +98,14 @@ class BindingRoutes(Controller):
         status_code=200,
         summary="Grant a role",
         responses=_CHANGES,
-        opt=_BIND | GRANTS_ACCESS,
+        opt=_BIND | PROVISIONS,
     )
-    async def bind(self, project: str, subject: str, data: RoleGiven, client: Client, caller: Caller) -> Binding:
+    async def bind(
+        self, project: str, subject: str, data: RoleGiven, client: Client, caller: Caller, scope: Scope
+    ) -> Binding:
         """Grant a role to a user or `group:NAME`, replacing the subject's current role in the project."""
+        if data.role is Role.ADMIN:
+            require_lasting(scope)
         what = f"make {subject} {data.role} of {project}"
         await change(client, caller.name, what, lambda now: plans.bind(now, project, subject, data.role))
         return Binding(project=project, subject=subject, role=data.role)

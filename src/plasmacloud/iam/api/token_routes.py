@@ -83,7 +83,7 @@ async def _make_tokens(data: TokenRequest, sessions: Sessions, request: Request[
 
 @post("/v1/logout", status_code=204, summary="End a login", responses=refusals(STORE), opt=OPEN, tags=["tokens"])
 async def log_out(data: LogoutRequest, sessions: Sessions) -> None:
-    """End a session. Its last access token stays valid until it expires, within minutes."""
+    """End a session. All services reject its access tokens within a second."""
     await sessions.log_out(data.refresh_token)
 
 

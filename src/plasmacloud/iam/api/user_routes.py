@@ -7,8 +7,15 @@ from litestar.types import Scope
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, IDENTIFIED, actor_of, needs, require_lasting
-from plasmacloud.common.authorization.records import EVERYWHERE, Group, user_name
+from plasmacloud.common.authorization.guard import (
+    GRANTS_ACCESS,
+    IDENTIFIED,
+    PROVISIONS,
+    actor_of,
+    needs,
+    require_lasting,
+)
+from plasmacloud.common.authorization.records import EVERYWHERE, GROUP, Group, user_name
 from plasmacloud.common.authorization.verifier import Caller, decide_for
 from plasmacloud.common.http_api.problems import (
     CONFLICT,
@@ -29,7 +36,7 @@ from plasmacloud.iam.sessions import Sessions
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, BUSY, STORE)
 _READ, _CHANGE = needs("iam.read"), needs("iam.change")
-_GRANT = _CHANGE | GRANTS_ACCESS
+_GRANT, _PROVISION = _CHANGE | GRANTS_ACCESS, _CHANGE | PROVISIONS
 
 
 class UserRoutes(Controller):
@@ -44,9 +51,9 @@ class UserRoutes(Controller):
         directory, enrolled = await read_now(client), await sessions.second_factors.enrolled()
         return [_user_answer(directory, name, second_factor=name in enrolled) for name in directory.users]
 
-    @post("/{name:str}", status_code=201, summary="Create a user", responses=_CHANGES, opt=_GRANT)
+    @post("/{name:str}", status_code=201, summary="Create a user", responses=_CHANGES, opt=_PROVISION)
     async def add_user(
-        self, name: str, data: NewUser, client: Client, caller: Caller, passwords: Passwords
+        self, name: str, data: NewUser, client: Client, caller: Caller, passwords: Passwords, scope: Scope
     ) -> UserAnswer:
         """Create a user, initially without any roles."""
         without = data.machine or (data.provider and not data.password)
@@ -54,6 +61,8 @@ class UserRoutes(Controller):
         now_s = time.time()
 
         def plan(directory: Directory) -> plans.Plan:
+            if plans.is_privileged(directory, name):
+                require_lasting(scope)
             return plans.add_user(
                 directory, name, hashed=hashed, machine=data.machine, now_s=now_s, provider=data.provider
             )
@@ -127,11 +136,17 @@ class GroupRoutes(Controller):
         """Return all groups, sorted by name."""
         return [*(await read_now(client)).groups.values()]
 
-    @put("/{name:str}", status_code=200, summary="Create or update a group", responses=_CHANGES, opt=_GRANT)
-    async def put_group(self, name: str, data: Members, client: Client, caller: Caller) -> Members:
+    @put("/{name:str}", status_code=200, summary="Create or update a group", responses=_CHANGES, opt=_PROVISION)
+    async def put_group(self, name: str, data: Members, client: Client, caller: Caller, scope: Scope) -> Members:
         """Create a group, or replace its member list."""
         members = tuple(map(user_name, data.members))
-        await change(client, caller.name, f"put group {name}", lambda now: plans.put_group(now, name, members))
+
+        def plan(directory: Directory) -> plans.Plan:
+            if plans.is_privileged(directory, GROUP + name):
+                require_lasting(scope)
+            return plans.put_group(directory, name, members)
+
+        await change(client, caller.name, f"put group {name}", plan)
         return Members(members=members)
 
     @delete("/{name:str}", summary="Delete a group", responses=_CHANGES, opt=_GRANT)
