@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from plasmacloud.cli.chainfire.lockout import FORCE, check_enabling
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
@@ -45,11 +46,13 @@ def auth() -> None:
     epilog=examples("plasma chainfire auth enable", "plasma chainfire auth enable --new-password-file pw.txt")
 )
 @NEW_PASSWORD
+@FORCE
 @cluster_command
-def enable(settings: Settings, new_password_file: Path | None) -> None:
+def enable(settings: Settings, new_password_file: Path | None, force: bool) -> None:
     """Enable authentication, so that every request needs a user.
 
-    If the superuser root does not exist, it is created first, which needs a password.
+    If the superuser root does not exist, it is created first, which needs a password. In an installed cluster, each
+    machine must already have a user of its name.
     """
     from plasmacloud.client import RequestRefused
 
@@ -60,6 +63,8 @@ def enable(settings: Settings, new_password_file: Path | None) -> None:
             return refused.reason
         return ""
 
+    if not force:
+        settings.run(check_enabling)
     refused = settings.run(switch_on)
     if "root user does not" in refused:
         password = None if "have" in refused else new_password("root", new_password_file)

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from plasmacloud.cli.chainfire.lockout import FORCE, check_removal
 from plasmacloud.cli.chainfire.user import done
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, plain, printable, table
@@ -64,10 +65,17 @@ def add(settings: Settings, name: str) -> None:
 
 @role.command(epilog=examples("plasma chainfire role delete jobs"))
 @click.argument("name")
+@FORCE
 @cluster_command
-def delete(settings: Settings, name: str) -> None:
+def delete(settings: Settings, name: str, force: bool) -> None:
     """Delete a role and revoke it from all users."""
-    done(settings, lambda client: client.auth.role_delete(name), f"role {name} deleted", role=name)
+
+    async def work(client: "Client") -> None:
+        if not force:
+            await check_removal(client, lambda _machine, held, _keys: held == name)
+        await client.auth.role_delete(name)
+
+    done(settings, work, f"role {name} deleted", role=name)
 
 
 @role.command(
@@ -101,12 +109,23 @@ def grant(
 @role.command(epilog=examples("plasma chainfire role revoke jobs /jobs/ --prefix"))
 @click.argument("name")
 @_range_options
+@FORCE
 @cluster_command
-def revoke(settings: Settings, name: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool) -> None:
+def revoke(
+    settings: Settings, name: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool, force: bool
+) -> None:
     """Revoke a role's permission on exactly this key or range. Takes effect with the next request."""
     where = _range(range_end, prefix, from_key)
     text = f"permission on this range revoked from role {name}"
-    done(settings, lambda client: client.auth.role_revoke_permission(name, key, **where), text, role=name)
+
+    async def work(client: "Client") -> None:
+        from plasmacloud.base.keys import key_range
+
+        if not force:
+            await check_removal(client, lambda _machine, held, keys: (held, keys) == (name, key_range(key, **where)))
+        await client.auth.role_revoke_permission(name, key, **where)
+
+    done(settings, work, text, role=name)
 
 
 @role.command("list", epilog=examples("plasma chainfire role list"))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.cli.chainfire.auth import NEW_PASSWORD
+from plasmacloud.cli.chainfire.lockout import FORCE, check_removal
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -60,10 +61,17 @@ def add(settings: Settings, name: str, no_password: bool, new_password_file: Pat
 
 @user.command(epilog=examples("plasma chainfire user delete ann"))
 @click.argument("name")
+@FORCE
 @cluster_command
-def delete(settings: Settings, name: str) -> None:
+def delete(settings: Settings, name: str, force: bool) -> None:
     """Delete a user and end their sessions."""
-    done(settings, lambda client: client.auth.user_delete(name), f"user {name} deleted", user=name)
+
+    async def work(client: "Client") -> None:
+        if not force:
+            await check_removal(client, lambda machine, _role, _keys: machine == name)
+        await client.auth.user_delete(name)
+
+    done(settings, work, f"user {name} deleted", user=name)
 
 
 @user.command(epilog=examples("plasma chainfire user passwd ann"))
@@ -90,11 +98,18 @@ def grant(settings: Settings, name: str, role: str) -> None:
 @user.command(epilog=examples("plasma chainfire user revoke ann jobs"))
 @click.argument("name")
 @click.argument("role")
+@FORCE
 @cluster_command
-def revoke(settings: Settings, name: str, role: str) -> None:
+def revoke(settings: Settings, name: str, role: str, force: bool) -> None:
     """Revoke a role from a user. Takes effect with their next request and ends their watches."""
     text = f"{name} no longer has the role {role}"
-    done(settings, lambda client: client.auth.user_revoke_role(name, role), text, user=name, role=role)
+
+    async def work(client: "Client") -> None:
+        if not force:
+            await check_removal(client, lambda machine, held, _keys: (machine, held) == (name, role))
+        await client.auth.user_revoke_role(name, role)
+
+    done(settings, work, text, user=name, role=role)
 
 
 @user.command("list", epilog=examples("plasma chainfire user list", "plasma chainfire user list -o json"))

@@ -98,6 +98,8 @@ class Settings:
         changed.tls = _tls_files(cacert, cert, key, None if elsewhere else self.tls)
         changed.own_cluster = self.own_cluster and not elsewhere
         changed.user, changed.password_file = user or self.user, password_file or self.password_file
+        if password_file is None and _are_different_users(user, self.user):
+            changed.password_file = None
         if endpoints:
             changed.unreachable_hint, changed.endpoints_given, changed.api = _CHECK_ENDPOINTS, True, ""
         return changed
@@ -301,11 +303,25 @@ def make_settings(
     ctx = click.get_current_context(silent=True)
     if user and ctx is not None and ctx.get_parameter_source("password_file") is ParameterSource.COMMANDLINE:
         user = user.partition(":")[0]  # only the flag overrides a password in --user, not the variable
+    elif ctx is not None and _are_different_users(user, _owner_of_password_file(ctx)):
+        password_file = None
     settings = Settings(
         endpoints=endpoints, timeout_s=timeout, output=output, tls=tls, user=user, password_file=password_file
     )
     settings.api, settings.api_token_file, settings.project = api or "", api_token_file, project or ""
     return settings
+
+
+def _owner_of_password_file(ctx: click.Context) -> str | None:
+    """Return the user who is named where the password file is set: in the environment or the configuration file."""
+    configured: str | None = (ctx.default_map or {}).get("user")
+    if ctx.get_parameter_source("password_file") is ParameterSource.ENVIRONMENT:
+        return os.environ.get("PLASMA_USER") or configured
+    return configured
+
+
+def _are_different_users(first: str | None, second: str | None) -> bool:
+    return bool(first and second and first.partition(":")[0] != second.partition(":")[0])
 
 
 def _tls_files(
