@@ -134,6 +134,18 @@ def test_an_export_verifies_offline_and_can_be_continued(site: Site, tmp_path: P
     assert (broken.exit_code, "does not match the digest" in broken.stderr) == (ExitCode.FAILED, True)
 
 
+def test_an_entry_names_the_objects_in_the_body_and_marks_a_dry_run(site: Site) -> None:
+    ann = site.ann.does("token", "show").strip()
+    edit = {"before": {}, "after": {"group": {"web": {}, "db": {}}}}
+    assert site.ask(ann, "POST", "/v1/topology/edits?dry_run=true", edit) == 200
+    assert site.ask(ann, "PATCH", "/v1/quotas/default?dry_run=true", {"vms": 7}) == 200
+    quota, network = [entry for entry in site.log() if entry["outcome"] == "done"][:2]
+    assert {network["what"], *network["checks"]} == {"network.change default/web", "network.change default/db"}
+    assert network["dry_run"]
+    assert quota["details"] == 'default: {"vms":7}'
+    assert "dry_run" not in quota, "this route has no dry run"
+
+
 def test_entries_are_queued_while_the_store_is_down(site: Site) -> None:
     ann = site.ann.does("token", "show").strip()
     before = len(site.log())

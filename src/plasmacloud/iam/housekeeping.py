@@ -9,7 +9,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
-from plasmacloud.common.audit.store import forget
+from plasmacloud.common.audit.store import adopt_intent, forget
 from plasmacloud.common.authorization import records
 from plasmacloud.common.authorization.records import Served
 from plasmacloud.common.authorization.verifier import Verifier
@@ -19,6 +19,7 @@ from plasmacloud.iam.signing import rotate
 EVERY_S: Final = 10.0
 AUDIT_DAYS: Final = 90
 _DAY_S: Final = 24 * 3600.0
+_INTENTS_PER_ROUND: Final = 50
 
 log = get_logger("iam")
 
@@ -30,6 +31,9 @@ async def run_housekeeping(client: Client, verifier: Verifier, audit_days: int =
         try:
             await _once(client, verifier, time.time())
             await forget(client, time.time(), audit_days * _DAY_S)
+            for _ in range(_INTENTS_PER_ROUND):
+                if not await adopt_intent(client, time.time()):
+                    break
             problem = ""
         except PlasmaError as error:
             if str(error) != problem:

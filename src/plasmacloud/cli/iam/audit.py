@@ -73,14 +73,15 @@ def audit(client: IamClient, since_s: float | None, limit: int) -> None:
 
 
 def _cells(entry: Entry) -> list[object]:
+    what = ", ".join((entry.what, *entry.checks)) + (" (dry run)" if entry.dry_run else "")
     return [
         datetime.fromtimestamp(entry.at_s, UTC).strftime("%Y-%m-%d %H:%M:%SZ"),
         entry.who or "-",
         entry.address or "-",
         entry.service,
-        entry.what if entry.times == 1 else f"{entry.what} ({entry.times} times)",
+        what if entry.times == 1 else f"{what} ({entry.times} times)",
         entry.outcome.value,
-        entry.why or "-",
+        entry.why or entry.details or "-",
     ]
 
 

@@ -8,8 +8,10 @@ their entries (`store`), so the store orders them. Conflicts are rare because wr
 with write access to the store could therefore rewrite the whole chain. A digest kept elsewhere detects that: `plasma
 audit verify` keeps one on the machine where it runs, and each line of an export contains one.
 
-**A change is acknowledged after it is logged.** IAM changes are logged in the same transaction (`iam.changes`). If the
-store is unavailable, responses wait only briefly, and entries are buffered in the process up to a limit (`pending`).
+**A change is acknowledged after it is logged.** IAM changes are logged in the same transaction (`iam.changes`). Other
+changes to the store are preceded by an *intent*, which their entry replaces. If the server dies first, the intent
+becomes the entry (`store.adopt_intent`). Requests that must work without the store, such as an election's failover,
+wait only briefly, and their entries are buffered in the process up to a limit (`pending`).
 
 **Refusals are rate-limited**, because anyone can cause them. Identical refusals become one entry with a count, and
 beyond a budget they are only counted. Changes have no such budget, since their authors are authenticated.

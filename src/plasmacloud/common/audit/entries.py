@@ -15,6 +15,8 @@ FORGOTTEN: Final = PREFIX + "forgotten"
 """The key of the `Link` to the newest expired entry."""
 ENTRIES: Final = PREFIX + "entries/"
 """The prefix of batches, keyed by their last entry's number in twelve digits, with one line per entry (`chain`)."""
+INTENTS: Final = PREFIX + "intents/"
+"""The prefix of the `Event` of each request that has begun and has no entry yet."""
 
 
 class AuditOutcome(StrEnum):
@@ -40,7 +42,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     ``who`` is empty for an unauthenticated caller. ``what`` is an IAM action or a short description. ``request`` is the
     method and path. ``times`` counts identical events, of which this is the first. ``forgotten`` records that all
-    entries up to that link have expired.
+    entries up to that link have expired. ``checks`` lists the permissions that the request needed besides ``what``.
+    ``details`` describes the change, and ``dry_run`` marks a request that was not meant to change anything.
     """
 
     at_s: float
@@ -55,6 +58,9 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     request_id: str = ""
     times: int = 1
     forgotten: Link | None = None
+    checks: tuple[str, ...] = ()
+    details: str = ""
+    dry_run: bool = False
 
 
 class Entry(Event, frozen=True, kw_only=True, omit_defaults=True):

@@ -21,7 +21,7 @@ REFILL_S: Final = 60.0
 GATHER_S: Final = 1.0
 LATELY_S: Final = 600.0
 MOST: Final = 500
-"""The maximum number of events buffered while the store is down; more are only counted. They fit one request."""
+"""The maximum number of events buffered while the store is down; more are only counted."""
 
 _Kind = tuple[str, str, str, str, str]
 

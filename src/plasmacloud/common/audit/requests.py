@@ -1,7 +1,7 @@
 """ASGI middleware that records changes and denied requests in the audit log.
 
-The identity guard supplies the caller and the action. Where it cannot, such as for a login, the service calls
-`describe`.
+The identity guard supplies the caller, and the request's permission checks name the action and its objects. Where there
+are none, such as for a login, the service calls `describe`.
 """
 
 import time
@@ -12,13 +12,23 @@ import msgspec
 from litestar.enums import ScopeType
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Scope, Send
 
+from plasmacloud.client import ClientError
 from plasmacloud.common.audit.entries import AuditOutcome, Event
-from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.audit.writer import UNRECORDED, Audit
 from plasmacloud.common.authorization.guard import about_of, caller_of
+from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
 from plasmacloud.common.authorization.secret_tokens import without_secrets
-from plasmacloud.common.http_api.problems import ProblemOutcome, problem_of
+from plasmacloud.common.http_api.problems import MEDIA_TYPE, OUTCOME_UNKNOWN, STORE, Problem, ProblemOutcome, problem_of
 
 _MOST_CHARS: Final = 200
+_MOST_CHECKS: Final = 50
+_MOST_DETAIL_CHARS: Final = 1000
+_READS: Final = ("GET", "HEAD")
+_DISCLOSING: Final = ("vm.export", "vm.read-cloud-init")
+"""The actions that read disks or secrets, which are audited like changes."""
+_IN_STORE: Final = ("vm.", "image.", "network.", "backup.", "quota.", "host.", "cluster.")
+"""The prefixes of the actions that need the store anyway, so that an intent costs them no availability."""
+_INTENT: Final = "plasma.audit-intent"
 _DESCRIBED: Final = "plasma.audit-described"
 _RECORDED: Final = "plasma.audit-recorded"
 _request: ContextVar[HTTPScope | None] = ContextVar("audited request", default=None)
@@ -45,7 +55,21 @@ def mark_recorded() -> None:
         scope["state"][_RECORDED] = True
 
 
-def judge(method: str, status: int, *, known: bool, may_be_done: bool) -> AuditOutcome | None:
+def discloses(notes: RequestNotes) -> bool:
+    """Return whether a request reads a disk or a secret."""
+    return any(check.partition(" ")[0] in _DISCLOSING for check in notes.checks)
+
+
+def with_notes(event: Event, notes: RequestNotes) -> Event:
+    """Add a request's notes to its event. Checks of mere visibility are left out."""
+    checks = [it for it in notes.checks if it != event.what and not it.partition(" ")[0].endswith(".read")]
+    if len(checks) > _MOST_CHECKS:
+        checks[_MOST_CHECKS:] = [f"and {len(checks) - _MOST_CHECKS} more"]
+    details = without_secrets(notes.details[:_MOST_DETAIL_CHARS])
+    return msgspec.structs.replace(event, checks=tuple(map(_cut, checks)), details=details, dry_run=notes.dry_run)
+
+
+def judge(method: str, status: int, *, known: bool, may_be_done: bool, disclosing: bool = False) -> AuditOutcome | None:
     """Return the outcome to record for a response, or None if the request is not audited.
 
     ``known`` says whether the caller is identified, and ``may_be_done`` whether a failed request may have been
@@ -53,8 +77,8 @@ def judge(method: str, status: int, *, known: bool, may_be_done: bool) -> AuditO
     """
     if status in (401, 403):
         return AuditOutcome.REFUSED
-    reads = method in ("GET", "HEAD") and status != 101  # Status 101 opens a WebSocket, such as a VM's console.
-    if reads or not known:
+    reads = method in _READS and status != 101  # Status 101 opens a WebSocket, such as a VM's console.
+    if (reads and not disclosing) or not known:
         return None
     if status < 400:
         return AuditOutcome.DONE
@@ -72,30 +96,53 @@ class AuditedRequests:
         if scope["type"] != ScopeType.HTTP:
             await self._app(scope, receive, send)
             return
-        request = scope
+        request, notes, withheld = scope, RequestNotes(), False
+
+        async def store_intent(action: str) -> None:
+            if action in _DISCLOSING or (request["method"] not in _READS and action.startswith(_IN_STORE)):
+                try:
+                    request["state"][_INTENT] = await self._audit.begin(
+                        self._event(request, notes, AuditOutcome.FAILED)
+                    )
+                except ClientError as error:
+                    raise Problem(STORE, str(error), hint=error.hint) from error
 
         async def send_recorded(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                await self._record(request, message["status"])
-            await send(message)
+            nonlocal withheld
+            if message["type"] == "http.response.start" and not await self._record(request, notes, message["status"]):
+                withheld = True
+                await _send_unrecorded(request, send)
+            if not withheld:
+                await send(message)
 
+        notes.on_admission = store_intent
         before = _request.set(request)
         try:
-            await self._app(scope, receive, send_recorded)
+            with taking_notes(notes):
+                await self._app(scope, receive, send_recorded)
         finally:
             _request.reset(before)
 
-    async def _record(self, scope: HTTPScope, status: int) -> None:
+    async def _record(self, scope: HTTPScope, notes: RequestNotes, status: int) -> bool:
+        """Record a request if it is audited, and return whether its response may be sent."""
         state: dict[str, Any] = scope["state"]
-        caller, problem, described = caller_of(scope), problem_of(scope), state.get(_DESCRIBED)
-        if described is None and state.get(_RECORDED):
-            return
+        problem, intent = problem_of(scope), state.get(_INTENT, "")
+        if _DESCRIBED not in state and state.get(_RECORDED):
+            return True
         may_be_done = status >= 500 and (problem is None or problem.outcome is ProblemOutcome.UNKNOWN)
-        known = caller is not None or described is not None
-        outcome = judge(scope["method"], status, known=known, may_be_done=may_be_done)
-        if outcome is None:
-            return
-        who, what = described or ("" if caller is None else caller.name, about_of(scope))
+        known = caller_of(scope) is not None or _DESCRIBED in state
+        outcome = judge(scope["method"], status, known=known, may_be_done=may_be_done, disclosing=discloses(notes))
+        if outcome is AuditOutcome.REFUSED:
+            self._audit.record_refusal(self._event(scope, notes, outcome))
+            await self._audit.withdraw(intent)
+        elif outcome is not None:
+            return await self._audit.record_change(self._event(scope, notes, outcome), intent)
+        return True
+
+    def _event(self, scope: HTTPScope, notes: RequestNotes, outcome: AuditOutcome) -> Event:
+        caller, problem = caller_of(scope), problem_of(scope)
+        first_check = next(iter(notes.checks), about_of(scope))
+        who, what = scope["state"].get(_DESCRIBED) or ("" if caller is None else caller.name, first_check)
         event = Event(
             at_s=time.time(),
             service=self._audit.service,
@@ -104,11 +151,16 @@ class AuditedRequests:
             outcome=outcome,
             why="" if problem is None else _cut(str(problem)),
         )
-        event = _with_origin(event, scope)
-        if outcome is AuditOutcome.REFUSED:
-            self._audit.record_refusal(event)
-        else:
-            await self._audit.record_change(event)
+        return with_notes(_with_origin(event, scope), notes)
+
+
+async def _send_unrecorded(scope: HTTPScope, send: Send) -> None:
+    hint = "read the current state before you retry"
+    problem = Problem(OUTCOME_UNKNOWN, UNRECORDED, hint=hint, outcome=ProblemOutcome.UNKNOWN)
+    body = msgspec.json.encode(problem.document(scope["state"]["request_id"]))
+    headers = [(b"content-type", MEDIA_TYPE.encode()), (b"content-length", b"%d" % len(body))]
+    await send({"type": "http.response.start", "status": problem.kind.status, "headers": headers})
+    await send({"type": "http.response.body", "body": body, "more_body": False})
 
 
 def _with_origin(event: Event, scope: HTTPScope) -> Event:

@@ -29,6 +29,8 @@ from plasmacloud.common.audit.entries import BEGINNING, AuditOutcome, Event, Lin
 _PAUSE_S: Final = 1.0
 _DAY_S: Final = 24 * 3600.0
 _REMOVED_AT_ONCE: Final = 500
+ABANDONED_S: Final = 600.0
+"""The age at which an intent becomes an entry. A request that is still running then gets a second entry later."""
 
 log = get_logger("audit")
 
@@ -72,8 +74,8 @@ def _link_to(batch: KeyValue) -> Link:
     return Link(number, chain.digest(batch.value.rpartition(b"\n")[2]))
 
 
-async def append(client: Client, events: Sequence[Event]) -> None:
-    """Append the events exactly once, retrying for as long as the store is unavailable."""
+async def append(client: Client, events: Sequence[Event], intents: Sequence[str] = ()) -> None:
+    """Append the events exactly once and delete their intents, retrying for as long as the store is unavailable."""
     sent: Addition | None = None
     problem = ""
     while True:
@@ -81,7 +83,7 @@ async def append(client: Client, events: Sequence[Event]) -> None:
             if sent is not None and await _is_there(client, sent):  # the answer may have been lost
                 return
             sent = await prepare(client, events)
-            if (await client.txn(Txn().when(sent.unchanged).then(*sent.ops))).succeeded:
+            if (await client.txn(Txn().when(sent.unchanged).then(*sent.ops, *map(delete, intents)))).succeeded:
                 return
             sent = None  # another writer was first
         except PlasmaError as error:
@@ -90,6 +92,20 @@ async def append(client: Client, events: Sequence[Event]) -> None:
                 needed = {"needs": f"to read and write {entries.PREFIX}"} if isinstance(error, RequestRefused) else {}
                 log.warning("cannot write the audit log to the store; retrying", problem=problem, **needed)
             await asyncio.sleep(_PAUSE_S)
+
+
+async def adopt_intent(client: Client, now_s: float) -> bool:
+    """Turn one abandoned intent into an entry, and return whether that happened. Raises `ClientError`."""
+    for stored in await client.get(entries.INTENTS, prefix=True):
+        try:
+            event = msgspec.json.decode(stored.value, type=Event)
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            continue
+        if now_s - event.at_s >= ABANDONED_S:
+            addition = await prepare(client, [event])
+            txn = Txn().when(addition.unchanged, mod_revision(stored.key) == stored.mod_revision)
+            return (await client.txn(txn.then(*addition.ops, delete(stored.key)))).succeeded
+    return False
 
 
 async def _is_there(client: Client, sent: Addition) -> bool:

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.common.authorization.request_notes import note_check
 
 if TYPE_CHECKING:
     from plasmacloud.common.authorization.decisions import Decision
@@ -68,6 +69,7 @@ class Actor:
         return None if allowed == known and self.may_in(action, EVERYWHERE) else allowed
 
     def _require(self, action: str, project: str, name: str) -> None:
+        note_check(action, project, name)
         if self._decide is not None and not (decision := self._decide(action, project, name)).allowed:
             from plasmacloud.common.http_api.problems import (
                 FORBIDDEN,

@@ -18,6 +18,7 @@ from plasmacloud.common.authorization.certificate_callers import identify_certif
 from plasmacloud.common.authorization.decisions import CREATE_CREDENTIAL, IN_PROJECTS, NEEDED, Decision
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.common.authorization.request_notes import current_notes, format_check, note_check
 from plasmacloud.common.authorization.secret_tokens import without_secrets
 from plasmacloud.common.authorization.verifier import RECENT_LOGIN_S, Caller, Stale, Verifier
 from plasmacloud.common.http_api.authentication import client_certificate
@@ -124,10 +125,7 @@ class IdentityGuard:
         self._project_of = project_of
 
     async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
-        """Admit a request or raise `Problem`.
-
-        It is async only so that it runs on the event loop of the store mirror.
-        """
+        """Admit a request or raise `Problem`."""
         state = connection.scope["state"]
         state[_GUARDED] = True
         refuse_web_pages(connection, only_here=self._only_here)
@@ -142,7 +140,9 @@ class IdentityGuard:
         certificate, authorization = client_certificate(connection.scope), connection.headers.get("authorization", "")
         project, name = self._resource(action, required, connection)
         if action != IDENTIFIED[ACTION_OPT]:
-            state[_ABOUT] = f"{action} {project}" + (f"/{name}" if name else "")
+            state[_ABOUT] = format_check(action, project, name)
+            if not required.any_project:  # Otherwise, only the handler knows the object.
+                note_check(action, project, name)
 
         def judge(grace_s: float) -> Caller:
             caller = self._identify(authorization, certificate, grace_s)
@@ -157,6 +157,8 @@ class IdentityGuard:
         state[_ADMISSION] = _Admission(self._verifier, judge)
         if required.grants_access and not (by_api_token and _PROVISIONS in handler.opt):
             require_lasting(connection.scope)
+        if (on_admission := current_notes().on_admission) is not None:
+            await on_admission(action)
 
     def _roster(self) -> MachineRoster:
         return roster_of(self._certificate)
@@ -215,6 +217,7 @@ def require(scope: Scope, action: str, name: str) -> None:
     A server without IAM has no permissions to check.
     """
     if (admission := _admission_of(scope)) is not None:
+        note_check(action, *resource_of(action, name))
         decision = admission.verifier.decide(admission.judge(0.0), action, *resource_of(action, name))
         if not decision.allowed:
             raise Problem(FORBIDDEN, f"this request also needs {action} for {name}, but {decision.why}")
@@ -224,7 +227,7 @@ def require_no_gain(scope: Scope, old_name: str, new_name: str) -> None:
     """Raise `Problem` if renaming a VM would free it from a policy that restricts the caller."""
     actor = actor_of(scope)
     for action in NEEDED:
-        if action.startswith(("vm.", "backup.")) and actor.may(action, new_name):
+        if action.startswith(("vm.", "backup.")) and actor.may(action, new_name) and not actor.may(action, old_name):
             require(scope, action, old_name)
 
 

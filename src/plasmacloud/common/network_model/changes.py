@@ -23,6 +23,7 @@ from plasmacloud.common.authorization.project_limits import (
 )
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
@@ -64,6 +65,7 @@ async def change(
     With ``trial_s=0`` the change needs no confirmation. The conditions and writes of ``also`` join the transaction.
     Raises `NetworkError`, or a `Problem` if the actor may not change one of the resources.
     """
+    current_notes().dry_run = dry_run
     for attempt in range(ATTEMPTS):
         await back_off(attempt)
         state = await read_state(client)
@@ -79,6 +81,7 @@ async def change(
             txn = txn.when(*part.compares).then(*part.success)
         after = NetworkState(state.view, wanted)
         made = Change(differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)])
+        current_notes().details = "; ".join(made.differences)
         if dry_run or not (made.differences or also):
             return made
         tried = bool(made.lockouts and trial_s)
@@ -177,6 +180,7 @@ async def end_trial(client: Client, *, keep: bool, actor: Actor = UNRESTRICTED, 
         if len(pending) > 1 and DEFAULT_PROJECT not in pending:
             raise NetworkError(f"the projects {', '.join(pending)} have unconfirmed changes", hint="name the project")
         project = DEFAULT_PROJECT if DEFAULT_PROJECT in pending else pending[0]
+        actor.require_in("network.change", project)
         tried = state.confirmed.with_project(project, state.topology)
         dropped, kept = (state.confirmed, tried) if keep else (tried, state.confirmed)
         txn = Txn().when(

@@ -12,12 +12,13 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.client import ClientError, OutcomeUnknown
 from plasmacloud.common.audit.entries import AuditOutcome, Event
-from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.audit.writer import UNRECORDED, Audit
 from plasmacloud.common.s3_protocol.documents import document, fields
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import sts
 from plasmacloud.lightningstor.api.admission import S3Admission, load
 from plasmacloud.lightningstor.api.request import S3Backend, S3Request
+from plasmacloud.lightningstor.api.routes import S3Route
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
@@ -64,7 +65,7 @@ class S3Gateway:
                 answer, why = request.xml("Error", told, status=error.status, headers=error.headers), error.code
                 if http.method == "POST" and path == "/" and not request.host_bucket:
                     answer = sts.refusal(request, error)
-            await self._record(request, answer.status, why)
+            self._record(request, answer.status, why)
             await http.answer(answer)
         except S3Error as error:
             log.error(
@@ -91,7 +92,27 @@ class S3Gateway:
             await load(request, "")
             return _preflight(request)
         route = await self._admission.admit(request)
-        return await route.answer(request)
+        # An anonymous CreateBucket is always denied by its handler, and must not cause writes to the store.
+        if (
+            request.key
+            or http.method not in ("PUT", "DELETE")
+            or (request.caller is None and request.action == "CreateBucket")
+        ):
+            return await route.answer(request)
+        return await self._change_bucket(request, route)
+
+    async def _change_bucket(self, request: S3Request, route: S3Route) -> Response:
+        """Execute a change between its intent and its audit entry. If its outcome is unknown, the intent stays."""
+        intent = await self._audit.begin(_event(request, ""))
+        try:
+            answer = await route.answer(request)
+        except S3Error as error:
+            if error.code != "InternalError":
+                await self._audit.withdraw(intent)
+            raise
+        if not await self._audit.record_change(_event(request, ""), intent):
+            raise S3Error("InternalError", UNRECORDED)
+        return answer
 
     async def _about_itself(self, request: S3Request, path: str, *, maintenance: bool) -> Response:
         """Answer for metrics and health. With ``maintenance``, the question is whether this server may be stopped."""
@@ -119,30 +140,29 @@ class S3Gateway:
         if state.hold in holds:
             check_hold(state)
 
-    async def _record(self, request: S3Request, status: int, why: str) -> None:
+    def _record(self, request: S3Request, status: int, why: str) -> None:
         self.answered[request.action, status] += 1
-        changed_bucket = (
-            status < 300 and not request.key and request.http.method in ("PUT", "DELETE") and request.action
-        )
-        if not (changed_bucket or status == 403 or (self._log_objects and request.action)):
+        if not (status == 403 or (self._log_objects and request.action)):
             return
-        event = Event(
-            at_s=time.time(),
-            service="s3",
-            who=request.user,
-            what=f"s3:{request.action or request.http.method} {request.bucket_name[:63]}",
-            outcome=AuditOutcome.REFUSED if why else AuditOutcome.DONE,
-            address=_address(request),
-            why=why,
-            token_id="" if request.caller is None else request.caller.id,
-            request_id=request.id,
-        )
+        event = _event(request, why)
         if self._log_objects:
             log.info("request", what=event.what, key=request.key, status=status, user=event.who, address=event.address)
-        if changed_bucket:
-            await self._audit.record_change(event)
-        elif status == 403:
+        if status == 403:
             self._audit.record_refusal(event)
+
+
+def _event(request: S3Request, why: str) -> Event:
+    return Event(
+        at_s=time.time(),
+        service="s3",
+        who=request.user,
+        what=f"s3:{request.action or request.http.method} {request.bucket_name[:63]}",
+        outcome=AuditOutcome.REFUSED if why else AuditOutcome.DONE,
+        address=_address(request),
+        why=why,
+        token_id="" if request.caller is None else request.caller.id,
+        request_id=request.id,
+    )
 
 
 def _address(request: S3Request) -> str:

@@ -8,6 +8,7 @@ from litestar.types import Scope
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import lists, needs, require
+from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
 from plasmacloud.vmc.model.configuration import WantedNic
 from plasmacloud.vmc.model.spec import WantedVm
@@ -96,6 +97,7 @@ async def check_vms(data: dict[str, WantedVm], client: Client, scope: Scope) -> 
 
     Nothing is changed.
     """
+    current_notes().dry_run = True
     for name in data:
         require(scope, "vm.put", name)
     steps = list(apply.plan(data, await vms.read_inventory(client)))

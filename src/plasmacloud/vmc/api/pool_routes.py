@@ -8,6 +8,7 @@ from litestar.types import Scope
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of, lists, needs
+from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.service.promotion import promote_replica
@@ -36,6 +37,7 @@ async def list_pools(client: Client, scope: Scope) -> list[PoolRecord]:
 )
 async def rebalance_pool(name: str, client: Client, dry_run: _DryRun = False) -> RebalancePlan:
     """Start moving replicas so that each server holds a share that matches its capacity."""
+    current_notes().dry_run = dry_run
     return await pool_requests.rebalance_pool(client, name, dry_run=dry_run)
 
 
@@ -49,6 +51,7 @@ async def rebalance_pool(name: str, client: Client, dry_run: _DryRun = False) ->
 )
 async def promote_vm_replica(name: str, data: PromotionRequest, client: Client) -> PromotionAnswer:
     """Make an outdated replica the primary, after all current ones were lost. Later writes are permanently lost."""
+    current_notes().dry_run = not data.accept_data_loss
     return PromotionAnswer(await promote_replica(client, name, data.server, dry_run=not data.accept_data_loss))
 
 

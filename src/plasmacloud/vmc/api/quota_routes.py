@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Iterator
 
+import msgspec
 from litestar import Controller, get, patch
 from litestar.types import Scope
 
@@ -10,6 +11,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of, lists, needs
 from plasmacloud.common.authorization.project_limits import ProjectError
 from plasmacloud.common.authorization.records import EVERYWHERE, BadName
+from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
 from plasmacloud.vmc.service.projects import limits
 from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
@@ -44,6 +46,12 @@ class QuotaRoutes(Controller):
     )
     async def change_quota(self, project: str, data: LimitsChange, client: Client) -> ProjectQuota:
         """Change the limits that the request names. Lower limits take nothing away: they refuse only further growth."""
+        given = {
+            field: value
+            for field, value in msgspec.to_builtins(data).items()
+            if value or not field.startswith(("allow_", "deny_"))
+        }
+        current_notes().details = f"{project}: {msgspec.json.encode(given).decode()}"
         with _as_problems():
             return await limits.change_limits(client, project, data.applied_to)
 

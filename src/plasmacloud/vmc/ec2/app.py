@@ -2,7 +2,7 @@
 
 import re
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from litestar.enums import ScopeType
@@ -13,10 +13,12 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.audit.entries import AuditOutcome, Event
-from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.audit.requests import discloses, with_notes
+from plasmacloud.common.audit.writer import UNRECORDED, Audit
 from plasmacloud.common.authorization.guard import actor_for
 from plasmacloud.common.authorization.projects import PROJECT_PATTERN, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
 from plasmacloud.common.authorization.verifier import Caller, Verifier
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.vmc.ec2.actions import ACTIONS, ENTRY, is_read_only
@@ -44,6 +46,8 @@ class _Request:
     action: str = ""
     caller: Caller | None = None
     call: Call | None = None
+    notes: RequestNotes = field(default_factory=RequestNotes)
+    intent: str = ""
 
 
 class Ec2Api:
@@ -74,7 +78,8 @@ class Ec2Api:
         assert scope["type"] == ScopeType.HTTP
         request, request_id, error = _Request(scope), scope["state"]["request_id"], None
         try:
-            content = await self._execute(request, receive)
+            with taking_notes(request.notes):
+                content = await self._execute(request, receive)
             body = render_response(request.action, request_id, content)
         except PlasmaError as refusal:
             error = translate(refusal)
@@ -83,9 +88,10 @@ class Ec2Api:
             error = Ec2Error(
                 "InternalError", "internal error; the request may have been executed; see the server's log"
             )
+        if not await self._record(request, error):
+            error = Ec2Error("InternalError", UNRECORDED)
         if error is not None:
             body = render_error(error, request_id)
-        await self._record(request, error)
         headers = [(b"content-type", b"text/xml;charset=UTF-8"), (b"content-length", b"%d" % len(body))]
         await send({"type": "http.response.start", "status": error.status if error else 200, "headers": headers})
         await send({"type": "http.response.body", "body": body, "more_body": False})
@@ -114,6 +120,7 @@ class Ec2Api:
             raise invalid(f"Version must be {VERSION}")
         if dry_run not in ("true", "false"):
             raise invalid("DryRun must be true or false")
+        request.notes.dry_run = dry_run == "true"
         actor = actor_for(verifier, request.caller)
         actor.require_in(ENTRY, request.project)
         if request.project not in (DEFAULT_PROJECT, *verifier.directory.projects):
@@ -133,13 +140,15 @@ class Ec2Api:
         )
         if is_read_only(request.action):
             request.call.authorize()
+        elif self._audit is not None and not request.call.dry_run:
+            request.intent = await self._audit.begin(_event(request, self._audit.service, None))
         return await action.handler(request.call, asked)
 
-    async def _record(self, request: _Request, error: Ec2Error | None) -> None:
-        """Log a request. As in the HTTP API, changes and denied requests also go to the audit log."""
+    async def _record(self, request: _Request, error: Ec2Error | None) -> bool:
+        """Log and audit a request as the HTTP API does. Return whether its response may be sent."""
         scope, caller, code = request.scope, request.caller, error.code if error else ""
         who, request_id = caller.name if caller else "", scope["state"]["request_id"]
-        changes = request.action in ACTIONS and not is_read_only(request.action) and code != "DryRunOperation"
+        changes = request.action in ACTIONS and not is_read_only(request.action)
         unsupported = code in ("InvalidAction", "UnknownParameter")
         say = log.warning if unsupported else log.info if changes else log.debug
         say(
@@ -149,26 +158,34 @@ class Ec2Api:
             request_id=request_id,
             **({"error": str(error)} if error else {}),
         )
-        if self._audit is None or not (changes or code in ("AuthFailure", "UnauthorizedOperation")):
-            return
-        failed = AuditOutcome.FAILED if code == "InternalError" else AuditOutcome.REFUSED
-        names = ",".join(map(short_name, request.call.about if request.call else ()))
-        event = Event(
-            at_s=time.time(),
-            service=self._audit.service,
-            who=who,
-            what=f"ec2:{request.action} {request.project}{names and '/'}{names}"[:_AUDITED_CHARS],
-            outcome=failed if error else AuditOutcome.DONE,
-            address=scope["client"][0] if scope["client"] else "",
-            why=str(error or "")[:_AUDITED_CHARS],
-            request=f"POST {scope['path']}"[:_AUDITED_CHARS],
-            token_id=caller.token_id if caller else "",
-            request_id=request_id,
-        )
-        if event.outcome is AuditOutcome.REFUSED:
-            self._audit.record_refusal(event)
-        else:
-            await self._audit.record_change(event)
+        denied = code in ("AuthFailure", "UnauthorizedOperation")
+        if self._audit is None or not (changes or denied or discloses(request.notes)):
+            return True
+        event = _event(request, self._audit.service, None if code == "DryRunOperation" else error)
+        if event.outcome is not AuditOutcome.REFUSED:
+            return await self._audit.record_change(event, request.intent)
+        self._audit.record_refusal(event)
+        await self._audit.withdraw(request.intent)
+        return True
+
+
+def _event(request: _Request, service: str, error: Ec2Error | None) -> Event:
+    scope, caller = request.scope, request.caller
+    failed = AuditOutcome.FAILED if error and error.code == "InternalError" else AuditOutcome.REFUSED
+    names = ",".join(map(short_name, request.call.about if request.call else ()))
+    event = Event(
+        at_s=time.time(),
+        service=service,
+        who=caller.name if caller else "",
+        what=f"ec2:{request.action} {request.project}{names and '/'}{names}"[:_AUDITED_CHARS],
+        outcome=failed if error else AuditOutcome.DONE,
+        address=scope["client"][0] if scope["client"] else "",
+        why=str(error or "")[:_AUDITED_CHARS],
+        request=f"POST {scope['path']}"[:_AUDITED_CHARS],
+        token_id=caller.token_id if caller else "",
+        request_id=scope["state"]["request_id"],
+    )
+    return with_notes(event, request.notes)
 
 
 async def _read_body(receive: Receive) -> bytes:
