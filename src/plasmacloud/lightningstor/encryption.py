@@ -1,9 +1,12 @@
 """Encryption of object data at rest.
 
 Each version has a random data key, which is stored wrapped (RFC 3394) by the master key or by the customer's key. Data
-is encrypted with AES-256 in counter mode, so sizes and ranges stay as they are. The parts of an upload share the data
-key, and differ in the nonce, which is 64 random bits of the blob's ID. This keeps data confidential. It does not
-authenticate it: damage is found by the checksums of the pieces, deliberate changes on the disks are not.
+is encrypted with AES-256-GCM in segments of 64 KiB, each followed by its tag, so that a range is verified without the
+rest. A segment's nonce is 64 random bits of the blob's ID and the segment's number, and the last segment is marked in
+its associated data. Segments therefore cannot be changed, reordered, cut off or moved between the parts of an upload.
+
+Release 0.3.0 used counter mode without authentication. A marker that is wrapped together with the data key selects the
+format, so it cannot be removed to avoid the verification. The master key's ID follows the wrapped key.
 """
 
 import binascii
@@ -14,7 +17,9 @@ from base64 import b64decode
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Final
 
+from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
 from plasmacloud.base.errors import ConfigError
@@ -27,6 +32,11 @@ KEY_BYTES: Final = 32
 BY_SERVER: Final = b"S"
 BY_CUSTOMER: Final = b"C"
 """The first byte of a sealed key says which key wraps it."""
+SEGMENT_BYTES: Final = 64 << 10
+_TAG_BYTES: Final = 16
+_STORED_SEGMENT_BYTES: Final = SEGMENT_BYTES + _TAG_BYTES
+_GCM_MARKER: Final = b"GCM-64K1"
+_KEY_ID_OFFSET: Final = 1 + KEY_BYTES + len(_GCM_MARKER) + 8  # Wrapping adds eight bytes.
 
 
 class Keyring:
@@ -36,15 +46,17 @@ class Keyring:
         self._keys = keys
         self.ids = tuple(hashlib.sha256(b"key ID " + key).hexdigest()[:12] for key in keys)
 
-    def new_sealed_key(self) -> bytes:
-        return seal(BY_SERVER, self._keys[0])
+    def new_sealed_key(self, *, authenticated: bool = True) -> bytes:
+        sealed = seal(BY_SERVER, self._keys[0], authenticated=authenticated)
+        return sealed + self.ids[0].encode() if authenticated else sealed
 
     def unseal(self, sealed: bytes) -> bytes:
         """Return the data key. Raises `S3Error` if no master key fits."""
         for key in self._keys:
             if (found := unseal(sealed, key)) is not None:
                 return found
-        raise S3Error("ServiceUnavailable", "this server lacks the object's master key; see --encryption-key-file")
+        name = f"master key {sealed[_KEY_ID_OFFSET:].decode(errors='replace')}".rstrip()
+        raise S3Error("ServiceUnavailable", f"this server lacks the object's {name}; see --encryption-key-file")
 
 
 def read_keyring(text: str, source: str) -> Keyring:
@@ -58,25 +70,61 @@ def read_keyring(text: str, source: str) -> Keyring:
     return Keyring(keys)
 
 
-def seal(kind: bytes, key: bytes) -> bytes:
+def seal(kind: bytes, key: bytes, *, authenticated: bool = True) -> bytes:
     """Return a new data key, wrapped by ``key``."""
-    return kind + aes_key_wrap(key, os.urandom(KEY_BYTES))
+    return kind + aes_key_wrap(key, os.urandom(KEY_BYTES) + (_GCM_MARKER if authenticated else b""))
 
 
 def unseal(sealed: bytes, key: bytes) -> bytes | None:
-    """Return the data key, or None if ``key`` is not the one that wrapped it."""
+    """Return the data key followed by its format's marker, or None if ``key`` is not the one that wrapped it."""
     try:
-        return aes_key_unwrap(key, sealed[1:])
+        return aes_key_unwrap(key, sealed[1:_KEY_ID_OFFSET])
     except InvalidUnwrap:
         return None
 
 
 def cipher(data_key: bytes, blob_id: bytes, offset: int = 0) -> CipherContext:
-    """Return the context that encrypts or decrypts a blob from ``offset`` on."""
+    """Return the context that encrypts or decrypts a blob in counter mode, from ``offset`` on."""
     counter = blob_id[4:12] + (offset // 16).to_bytes(8)  # the first four bytes of an ID are assigned later
     context = Cipher(algorithms.AES(data_key), modes.CTR(counter)).encryptor()
     context.update(bytes(offset % 16))
     return context
+
+
+class Encryptor:
+    """Encrypts one blob in the format of its data key."""
+
+    def __init__(self, data_key: bytes, blob_id: bytes) -> None:
+        self._counter_mode = cipher(data_key, blob_id) if len(data_key) == KEY_BYTES else None
+        self._gcm, self._blob_id = AESGCM(data_key[:KEY_BYTES]), blob_id
+        self._pending = bytearray()
+        self._segments = 0
+
+    @property
+    def tag_bytes(self) -> int:
+        """The bytes that authentication has added so far."""
+        return self._segments * _TAG_BYTES
+
+    def update(self, piece: Bytes) -> bytes:
+        """Return the next encrypted bytes. A segment that may be the last is held back."""
+        if self._counter_mode is not None:
+            return self._counter_mode.update(piece)
+        self._pending += piece
+        return b"".join(self._next_segment(last=False) for _ in range((len(self._pending) - 1) // SEGMENT_BYTES))
+
+    def finish(self) -> bytes:
+        """Return the rest of the encrypted bytes."""
+        return self._next_segment(last=True) if self._pending else b""
+
+    def _next_segment(self, *, last: bool) -> bytes:
+        nonce, plain = _nonce(self._blob_id, self._segments), bytes(self._pending[:SEGMENT_BYTES])
+        del self._pending[:SEGMENT_BYTES]
+        self._segments += 1
+        return self._gcm.encrypt(nonce, plain, bytes([last]))
+
+
+def _nonce(blob_id: bytes, segment: int) -> bytes:
+    return blob_id[4:12] + segment.to_bytes(4)
 
 
 def read_data(
@@ -89,10 +137,48 @@ def read_data(
 async def _decrypted(
     store: Blobs, blobs: Iterable[Blob], start: int, end: int, data_key: bytes
 ) -> AsyncGenerator[Bytes, None]:
+    read = _read_counter_mode if len(data_key) == KEY_BYTES else _read_verified
     for blob in blobs:
-        if start < blob.size and end > 0:
-            context = cipher(data_key, blob.id, max(0, start))
-            async with contextlib.aclosing(store.read([blob], start, end)) as pieces:
+        first, stop = max(0, start), min(end, blob.plain_size)
+        if first < stop:
+            async with contextlib.aclosing(read(store, blob, first, stop, data_key[:KEY_BYTES])) as pieces:
                 async for piece in pieces:
-                    yield context.update(piece)
-        start, end = start - blob.size, end - blob.size
+                    yield piece
+        start, end = start - blob.plain_size, end - blob.plain_size
+
+
+async def _read_counter_mode(store: Blobs, blob: Blob, start: int, end: int, key: bytes) -> AsyncGenerator[Bytes, None]:
+    context = cipher(key, blob.id, start)
+    async with contextlib.aclosing(store.read([blob], start, end)) as pieces:
+        async for piece in pieces:
+            yield context.update(piece)
+
+
+async def _read_verified(store: Blobs, blob: Blob, start: int, end: int, key: bytes) -> AsyncGenerator[Bytes, None]:
+    """Yield a range of one blob. No byte is yielded before its segment has been verified."""
+    gcm, pending = AESGCM(key), bytearray()
+    number, stop = start // SEGMENT_BYTES, -(-end // SEGMENT_BYTES)
+    stored = store.read([blob], number * _STORED_SEGMENT_BYTES, min(stop * _STORED_SEGMENT_BYTES, blob.size))
+    async with contextlib.aclosing(stored) as pieces:
+        async for piece in pieces:
+            pending += piece
+            verified = []
+            while number < stop:
+                remaining = blob.size - number * _STORED_SEGMENT_BYTES
+                if len(pending) < (length := min(remaining, _STORED_SEGMENT_BYTES)):
+                    break
+                try:
+                    plain = gcm.decrypt(_nonce(blob.id, number), bytes(pending[:length]), bytes([length == remaining]))
+                except InvalidTag:
+                    raise _altered() from None
+                del pending[:length]
+                verified.append(plain[max(0, start - number * SEGMENT_BYTES) : end - number * SEGMENT_BYTES])
+                number += 1
+            if verified:
+                yield b"".join(verified)
+    if number < stop:
+        raise _altered()
+
+
+def _altered() -> S3Error:
+    return S3Error("InternalError", "the encrypted object failed authentication: its data was altered on a disk")

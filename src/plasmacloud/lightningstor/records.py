@@ -202,6 +202,7 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     ``free_bytes`` covers its working disks; 0 means full. ``scrubbed`` is the revision of the last scrub request that
     all of them have completed. ``last_call`` is the newest `DiskCall` that it supports; 0 means up to ``REBUILD``.
     ``shortage`` says why it refuses new objects. ``key_ids`` identifies its encryption keys.
+    ``authenticates`` says that it can read objects with authenticated encryption.
     """
 
     name: str
@@ -213,6 +214,7 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     last_call: int = 0
     shortage: str = ""
     key_ids: tuple[str, ...] = ()
+    authenticates: bool = False
 
 
 class HealTally(msgspec.Struct, kw_only=True):
@@ -295,11 +297,18 @@ class Blob(msgspec.Struct, frozen=True, array_like=True):
     """The data of one upload request.
 
     ``id`` is twelve bytes from `blob_ids` and four of epoch. ``coded`` means 4+2 erasure coding instead of copies.
+    ``size`` is the stored size, which includes the ``tag_bytes`` of authenticated encryption.
     """
 
     id: bytes
     size: int
     coded: bool
+    tag_bytes: int = 0
+
+    @property
+    def plain_size(self) -> int:
+        """The size that clients see and that quotas count."""
+        return self.size - self.tag_bytes
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

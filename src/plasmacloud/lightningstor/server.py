@@ -243,6 +243,7 @@ class _RunningServer:
                 last_call=max(DiskCall),
                 shortage=self._guard.shortage,
                 key_ids=config.keys.ids,
+                authenticates=True,
                 scrubbed=min((state.order for state in working), default=0),
             )
         )

@@ -79,7 +79,7 @@ def combine(algorithm: str, kind: str, parts: Sequence[Part]) -> str:
         return f"{checksum.text()}-{len(parts)}"
     crc, (_, join, length) = 0, _CRCS[algorithm]
     for part in parts:
-        crc = join(crc, int.from_bytes(b64decode(part.checksum)), part.blob.size)
+        crc = join(crc, int.from_bytes(b64decode(part.checksum)), part.blob.plain_size)
     return b64encode(crc.to_bytes(length)).decode()
 
 

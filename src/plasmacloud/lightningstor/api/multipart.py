@@ -164,7 +164,9 @@ async def list_parts(request: S3Request) -> Response:
         NextPartNumberMarker=parts[-1].number if parts else marker,
         MaxParts=most,
         IsTruncated=len(found.kvs) > most,
-        Part=[fields(PartNumber=part.number, Size=part.blob.size, **_part_fields(part, algorithm)) for part in parts],
+        Part=[
+            fields(PartNumber=part.number, Size=part.blob.plain_size, **_part_fields(part, algorithm)) for part in parts
+        ],
     )
     return request.xml("ListPartsResult", result)
 
@@ -179,13 +181,13 @@ def _choose(listed: list[Element], stored: dict[int, Part], algorithm: str) -> l
             raise S3Error("InvalidPart", f"there is no part {number} with this ETag")
         if element.findtext(f"Checksum{algorithm}", part.checksum) != part.checksum:
             raise S3Error("InvalidPart", f"part {number} does not match its {algorithm}")
-        if part.blob.size < _LEAST_BYTES and number != numbers[-1]:
+        if part.blob.plain_size < _LEAST_BYTES and number != numbers[-1]:
             raise S3Error("EntityTooSmall", f"part {number} has less than 5 MiB, and is not the last")
     return [stored[number] for number in numbers]
 
 
 def _assemble(request: S3Request, upload: Upload, parts: list[Part]) -> Version:
-    size, algorithm = sum(part.blob.size for part in parts), upload.draft.algorithm
+    size, algorithm = sum(part.blob.plain_size for part in parts), upload.draft.algorithm
     checksum = checksums.combine(algorithm, upload.checksum_type, parts)
     if checksums.algorithm_of(request.headers) not in ("", algorithm):
         raise S3Error("InvalidRequest", "the upload was not created with this checksum algorithm")

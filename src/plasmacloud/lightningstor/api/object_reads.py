@@ -100,8 +100,8 @@ async def get_object(request: S3Request) -> Response:
 def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
     if number > len(parts):
         raise S3Error("InvalidPartNumber", f"the object has {len(parts)} parts")
-    start, part = sum(part.blob.size for part in parts[: number - 1]), parts[number - 1]
-    return (start, start + part.blob.size), part.checksum
+    start, part = sum(part.blob.plain_size for part in parts[: number - 1]), parts[number - 1]
+    return (start, start + part.blob.plain_size), part.checksum
 
 
 async def get_attributes(request: S3Request) -> Response:
@@ -136,7 +136,11 @@ async def _parts_attribute(request: S3Request, version: Version) -> Xml:
         MaxParts=most,
         IsTruncated=len(left) > most,
         Part=[
-            fields(PartNumber=part.number, Size=part.blob.size, **checksums.as_fields(version.algorithm, part.checksum))
+            fields(
+                PartNumber=part.number,
+                Size=part.blob.plain_size,
+                **checksums.as_fields(version.algorithm, part.checksum),
+            )
             for part in left[:most]
         ],
     )

@@ -22,7 +22,7 @@ from plasmacloud.lightningstor.api.object_headers import (
 )
 from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
 from plasmacloud.lightningstor.api.request import S3Request, check_key
-from plasmacloud.lightningstor.encryption import cipher
+from plasmacloud.lightningstor.encryption import Encryptor
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, move_to_trash
@@ -48,16 +48,20 @@ async def store_blob(
 
     async def finish() -> T:
         blob = await writer.finish()
+        if encryptor is not None:
+            blob = replace(blob, tag_bytes=encryptor.tag_bytes)
         return await _commit(request, lambda change: decide(change, blob), encrypted=bool(data_key))
 
     writer = request.backend.blobs.begin()
-    encryptor = cipher(data_key, writer.id) if data_key else None
+    encryptor = Encryptor(data_key, writer.id) if data_key else None
     try:
         async for piece in data:
             digests.update(piece)
             if writer.add(piece if encryptor is None else encryptor.update(piece)):
                 await writer.write_stripes()
         digests.verify()
+        if encryptor is not None and writer.add(encryptor.finish()):
+            await writer.write_stripes()
         return await (request.backend.writers.run(finish) if writer.is_small else finish())
     except S3Error as error:
         if error.code != "InternalError":
@@ -102,7 +106,7 @@ async def store_object(
         change.adopt(blob)
         etag, checksum = sse.etag(draft, data_key, digests.md5.hexdigest()), digests.checksum
         version = replace(
-            draft, size=blob.size, blob=blob, etag=etag, algorithm=checksum.algorithm, checksum=checksum.text()
+            draft, size=blob.plain_size, blob=blob, etag=etag, algorithm=checksum.algorithm, checksum=checksum.text()
         )
         version = await change.add(with_default_retention(change.bucket, version))
         request.notify(change, f"ObjectCreated:{how}", version)

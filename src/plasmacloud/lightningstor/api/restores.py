@@ -45,7 +45,7 @@ async def restore_version(request: S3Request) -> Response:
     digests = Digests("", request.headers)
 
     async def with_blob(change: ObjectChange, blob: Blob) -> None:
-        if blob.size != saved.size or saved.etag not in ("", digests.md5.hexdigest()):
+        if blob.plain_size != saved.size or saved.etag not in ("", digests.md5.hexdigest()):
             raise S3Error("BadDigest", "the data does not match the version's size and ETag")
         change.adopt(blob)
         await _add(change, replace(saved, blob=blob, etag=digests.md5.hexdigest()))
@@ -71,9 +71,9 @@ def _saved_version(request: S3Request) -> Version:
         object_lock.require_lock(request.bucket)
     if saved.sealed_key:
         sse.require_master_key(request.backend)
-    return replace(
-        saved, blob=None, upload_id="", sealed_key=saved.sealed_key and request.backend.keys.new_sealed_key()
-    )
+        sealed_key = request.backend.keys.new_sealed_key(authenticated=sse.can_authenticate(request.backend))
+        saved = replace(saved, sealed_key=sealed_key)
+    return replace(saved, blob=None, upload_id="")
 
 
 async def _complete(change: ObjectChange, saved: Version, upload_id: str) -> None:
@@ -81,7 +81,7 @@ async def _complete(change: ObjectChange, saved: Version, upload_id: str) -> Non
     if (record := await change.read(upload_key)) is None:
         raise S3Error("NoSuchUpload", "the upload has been completed or aborted")
     draft, parts = records.decode_upload(record).draft, list(map(records.decode_part, await change.read_all(parts_key)))
-    if sum(part.blob.size for part in parts) != saved.size or saved.etag not in ("", multipart_etag(parts)):
+    if sum(part.blob.plain_size for part in parts) != saved.size or saved.etag not in ("", multipart_etag(parts)):
         raise S3Error("BadDigest", "the parts do not match the version's size and ETag")
     manifest = pack([Part(part.number, part.blob, part.checksum) for part in parts])
     change.ops += [

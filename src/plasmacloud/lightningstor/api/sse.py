@@ -40,6 +40,11 @@ def require_master_key(backend: S3Backend) -> None:
             raise S3Error("ServiceUnavailable", f"{server.name} lacks this server's key in its --encryption-key-file")
 
 
+def can_authenticate(backend: S3Backend) -> bool:
+    """Return whether all online servers can read objects with authenticated encryption."""
+    return all(server.authenticates for server in backend.peers.layout.servers.values())
+
+
 def new_sealed_key(request: S3Request) -> bytes:
     """Return the sealed key for a new version, or b"" if neither the request nor the bucket asks for encryption."""
     if not _mentions_encryption(*request.headers) and SETTING not in request.bucket.settings:
@@ -52,13 +57,14 @@ def new_sealed_key(request: S3Request) -> bytes:
         raise not_implemented(f"SSE-KMS; use {HEADER}: {_ALGORITHM}")
     if algorithm not in (None, _ALGORITHM) or with_kms:
         raise S3Error("InvalidArgument", f"{HEADER} must be {_ALGORITHM}, without a KMS key")
+    authenticated = can_authenticate(request.backend)
     if customer is not None:
         request.backend.require_upgraded("encryption")
-        return encryption.seal(BY_CUSTOMER, customer)
+        return encryption.seal(BY_CUSTOMER, customer, authenticated=authenticated)
     if algorithm is None and SETTING not in request.bucket.settings:
         return b""
     require_master_key(request.backend)
-    return request.backend.keys.new_sealed_key()
+    return request.backend.keys.new_sealed_key(authenticated=authenticated)
 
 
 def data_key(request: S3Request, version: Version, prefix: str = HEADER) -> bytes:

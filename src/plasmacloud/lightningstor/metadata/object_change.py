@@ -83,13 +83,13 @@ class ObjectChange:
     def adopt(self, blob: Blob) -> None:
         """Register a blob, so that it is healed and not collected as garbage."""
         self.adopted.append(blob)
-        self.size += blob.size
+        self.size += blob.plain_size
         self.metadata += RECORD_BYTES
         self.ops.append(put(records.BLOBS + blob.id, pack(blob)))
 
     def discard(self, blob: Blob) -> None:
         """Move an adopted blob to the trash."""
-        self.size -= blob.size
+        self.size -= blob.plain_size
         self.metadata -= RECORD_BYTES
         self.trash.blobs.append(blob.id)
 

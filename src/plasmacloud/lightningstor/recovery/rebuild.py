@@ -181,7 +181,7 @@ class Rebuilder:
 
     def _charge(self, bucket: str, blobs: list[Blob], versions: int, metadata: int) -> None:
         self._blobs |= {blob.id: blob for blob in blobs}
-        added = BucketUsage(sum(blob.size for blob in blobs), versions, b"", metadata + RECORD_BYTES * len(blobs))
+        added = BucketUsage(sum(blob.plain_size for blob in blobs), versions, b"", metadata + RECORD_BYTES * len(blobs))
         self._usage[bucket] = records.total_usage([self._usage[bucket], added])
 
     async def _restore_derived(self, *, keep_uploads: bool) -> None:

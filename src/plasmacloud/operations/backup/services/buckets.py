@@ -120,7 +120,7 @@ class _BucketCopy:
             return []
         if (stored := (await self._metadata.get(records.MANIFESTS + version.upload_id.encode())).first) is None:
             raise _Replaced
-        return [(part.number, part.blob.size) for part in records.decode_manifest(stored.value)]
+        return [(part.number, part.blob.plain_size) for part in records.decode_manifest(stored.value)]
 
     async def _read(self, path: S3Path, version: Version) -> list[Extent] | str:
         """Store a version's data and return its extents, or return why it cannot be read."""
