@@ -28,7 +28,7 @@ from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
 from plasmacloud.common.network_model.lockout import lockouts
-from plasmacloud.common.network_model.projects import check_share, uplink_addresses, with_full_references
+from plasmacloud.common.network_model.projects import check_share, check_size, uplink_addresses, with_full_references
 from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
@@ -72,15 +72,11 @@ async def change(
         wanted, projects = _edited(state, edit, actor)
         if set(projects) & set(state.trials):
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
-        wanted = checked(state, wanted)
-        if len(msgspec.json.encode(wanted)) > MAX_BYTES:
-            raise InvalidNetwork(f"the network topology exceeds the size limit of {MAX_BYTES >> 20} MiB")
+        wanted, made = await asyncio.to_thread(_evaluate, state, wanted)
         txn = unchanged(state)
         claims = [await _claim(client, state, wanted, project, actor) for project in projects]
         for part in [*claims, await _withdrawals(client, state.topology, wanted), also or Txn()]:
             txn = txn.when(*part.compares).then(*part.success)
-        after = NetworkState(state.view, wanted)
-        made = Change(differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)])
         current_notes().details = "; ".join(made.differences)
         if dry_run or not (made.differences or also):
             return made
@@ -99,10 +95,29 @@ async def change(
     raise NetworkError("the network change kept conflicting with concurrent changes", hint="try again")
 
 
+def _evaluate(state: NetworkState, wanted: Topology) -> tuple[Topology, Change]:
+    """Validate a topology and describe its effects. This runs in a thread, so that other requests are served."""
+    wanted = checked(state, wanted)
+    _check_total_size(wanted)
+    after = NetworkState(state.view, wanted)
+    return wanted, Change(
+        differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)]
+    )
+
+
+def _check_total_size(topology: Topology) -> None:
+    if len(msgspec.json.encode(topology)) > MAX_BYTES:
+        raise InvalidNetwork(f"the network topology exceeds the size limit of {MAX_BYTES >> 20} MiB")
+
+
 def _edited(state: NetworkState, edit: Callable[[Topology], Topology], actor: Actor) -> tuple[Topology, list[str]]:
     """Return the whole topology after an authorised edit, and the projects whose resources have changed."""
     seen = state.topology.only(lambda name: actor.may("network.read", name))
-    edited, projects = with_full_references(edit(seen)), set[str]()
+    edited = edit(seen)
+    _check_total_size(edited)
+    for project in edited.projects - {DEFAULT_PROJECT}:
+        check_size(project, seen.of_project(project), edited.of_project(project))
+    edited, projects = with_full_references(edited), set[str]()
     edited = without_members(edited, seen.port.keys() - edited.port.keys() - state.vms.keys())
     for kind in KINDS:
         for name in seen.of(kind) | edited.of(kind):

@@ -3,6 +3,7 @@
 Every source counts, because the operator's own address is unknown.
 """
 
+from bisect import bisect_right
 from ipaddress import IPv4Network, collapse_addresses
 from typing import Final
 
@@ -18,12 +19,18 @@ def lockouts(before: NetworkState, after: NetworkState) -> list[str]:
     old, new = ({each.to: each.address for each in state.topology.floating.values()} for state in (before, after))
     for name in sorted(before.members.keys() & after.members.keys()):
         had, has = _sources(before, name), _sources(after, name)
-        if not all(any(map(source.subnet_of, has)) for source in had):
+        if not all(_covers(has, source) for source in had):
             left = f"only from {', '.join(map(str, has[:4]))}{' …' * (len(has) > 4)}" if has else "from no address"
             found.append(f"{name} would accept SSH {left}")
         elif had and name in old and old[name] != new.get(name):
             found.append(f"{name} would no longer accept SSH at {old[name]}")
     return found
+
+
+def _covers(subnets: list[IPv4Network], source: IPv4Network) -> bool:
+    """Return whether one of the sorted, disjoint subnets contains ``source``."""
+    position = bisect_right(subnets, source.network_address, key=lambda subnet: subnet.network_address)
+    return position > 0 and source.subnet_of(subnets[position - 1])
 
 
 def _sources(state: NetworkState, member: str) -> list[IPv4Network]:

@@ -26,7 +26,7 @@ def uplink_addresses(topology: Topology) -> set[tuple[str, str]]:
     found = {(it.uplink, str(it.outside.ip)) for it in topology.router.values() if it.outside is not None}
     for address in (it.address for kind in ("floating", "balancer") for it in topology.of(kind).values()):
         if not topology.network_at(address):
-            found |= {(topology.router[router].uplink, address) for router in topology.routers_at(address)}
+            found |= {(uplink, address) for uplink in topology.uplinks_at(address)}
     return found
 
 
@@ -40,6 +40,11 @@ def check_share(project: str, before: Topology, after: Topology, limits: Project
                 f"the project {project} may not use the address {address} on the uplink {uplink}",
                 hint=f"it may use {', '.join(limits.uplink_addresses)}" if ranges else allow,
             )
+    check_size(project, before, after)
+
+
+def check_size(project: str, before: Topology, after: Topology) -> None:
+    """Refuse growth of a project's resources past its share of the record."""
     if len(msgspec.json.encode(after)) > max(MAX_PROJECT_BYTES, len(msgspec.json.encode(before))):
         raise InvalidNetwork(f"the network resources of {project} exceed the limit of {MAX_PROJECT_BYTES >> 10} KiB")
 

@@ -153,10 +153,10 @@ class NetworkState:
     def behind(self, address: str, names: Iterable[str]) -> tuple[str, dict[str, Member]]:
         """Return the router that serves a floating or load-balancer address, and which of ``names`` it can reach."""
         there = {name: self.members[name] for name in names if name in self.members}
-        for router in self.topology.routers_at(address):
-            networks = self.topology.router[router].networks
-            if reached := {name: member for name, member in there.items() if member.network in networks}:
-                return router, reached
+        routers = {name: self.topology.router_of(member.network) for name, member in there.items()}
+        for router in sorted(set(routers.values()) - {""}):
+            if self.topology.serves(router, address):
+                return router, {name: member for name, member in there.items() if routers[name] == router}
         return "", {}
 
     def _one(self, key: str, kind: type[T]) -> T:

@@ -4,7 +4,7 @@ Unknown fields are rejected even in the store: a controller that does not unders
 """
 
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Annotated, Any, Final, Literal
 
@@ -12,9 +12,11 @@ import msgspec
 
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model.errors import UnknownName
+from plasmacloud.common.network_model.subnet_index import SubnetIndex
 
 PortNumber = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 _subnet = lru_cache(maxsize=4096)(IPv4Network)
+_interface = lru_cache(maxsize=4096)(IPv4Interface)
 
 
 class Described(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, rename="kebab"):
@@ -57,7 +59,7 @@ class Router(Described, frozen=True):
     @property
     def outside(self) -> IPv4Interface | None:
         """The parsed external ``address``, if there is one."""
-        return IPv4Interface(self.address) if self.address else None
+        return _interface(self.address) if self.address else None
 
 
 class SecurityGroup(Described, frozen=True):
@@ -103,7 +105,7 @@ KINDS: Final[dict[str, type[Described]]] = {
 }
 
 
-class Topology(Described, frozen=True):
+class Topology(Described, frozen=True, dict=True):
     """All network resources, by kind and full name. The topology is always updated as a whole.
 
     Projects may use the same private addresses, so look addresses up in the part that `of_project` returns.
@@ -150,7 +152,7 @@ class Topology(Described, frozen=True):
         return Topology(**{kind: {name: it for name, it in self.of(kind).items() if keep(name)} for kind in KINDS})
 
     def of_project(self, project: str) -> "Topology":
-        return self.only(lambda name: project_of(name) == project)
+        return self._by_project.get(project) or Topology()
 
     def qualified(self, project: str) -> "Topology":
         """Return a copy in which the resources that have plain names belong to ``project``."""
@@ -168,7 +170,7 @@ class Topology(Described, frozen=True):
 
     def router_of(self, network: str) -> str:
         """Return the name of a network's router, or "" if it has none."""
-        return next((name for name, router in self.router.items() if network in router.networks), "")
+        return self._router_by_network.get(network, "")
 
     def reachable_from(self, network: str) -> tuple[str, ...]:
         """Return the networks reachable from ``network``, including itself."""
@@ -176,21 +178,53 @@ class Topology(Described, frozen=True):
 
     def network_at(self, address: str) -> str:
         """Return the name of the network that contains an address, or ""."""
-        wanted = IPv4Address(address)
-        return next((name for name, network in self.network.items() if wanted in network.addresses), "")
+        return next(iter(self._networks.at(address)), "")
+
+    def uplinks_at(self, address: str) -> list[str]:
+        """Return the uplinks whose subnet, as a router states it, contains an address."""
+        return self._uplinks.at(address)
+
+    def serves(self, router: str, address: str) -> bool:
+        """Return whether an address is in one of a router's networks or in the subnet of its uplink."""
+        outside = self.router[router].outside
+        on_uplink = outside is not None and IPv4Address(address) in outside.network
+        return on_uplink or self.router_of(self.network_at(address)) == router
 
     def routers_at(self, address: str) -> list[str]:
         """Return the routers that can serve an address: the router of its network, or those on its uplink."""
-        network, wanted = self.network_at(address), IPv4Address(address)
-        return [
-            name
-            for name, router in sorted(self.router.items())
-            if network in router.networks or (router.outside is not None and wanted in router.outside.network)
-        ]
+        return [name for name in sorted(self.router) if self.serves(name, address)]
 
     def groups_of(self, member: str) -> dict[str, SecurityGroup]:
         """Return a member's security groups. A member without any is unrestricted."""
-        return {name: group for name, group in self.group.items() if member in group.members}
+        return dict(self._groups_by_member.get(member, {}))
+
+    @cached_property
+    def _by_project(self) -> dict[str, "Topology"]:
+        parts = {project: Topology() for project in self.projects}
+        for kind in KINDS:
+            for name, described in self.of(kind).items():
+                parts[project_of(name)].of(kind)[name] = described
+        return parts
+
+    @cached_property
+    def _router_by_network(self) -> dict[str, str]:
+        return {network: name for name, router in self.router.items() for network in router.networks}
+
+    @cached_property
+    def _networks(self) -> SubnetIndex:
+        return SubnetIndex((network.addresses, name) for name, network in self.network.items())
+
+    @cached_property
+    def _uplinks(self) -> SubnetIndex:
+        return SubnetIndex((it.outside.network, it.uplink) for it in self.router.values() if it.outside is not None)
+
+    @cached_property
+    def _groups_by_member(self) -> dict[str, dict[str, SecurityGroup]]:
+        groups: dict[str, dict[str, SecurityGroup]] = {}
+        for name, group in self.group.items():
+            for member in group.members:
+                groups.setdefault(member, {})[name] = group
+        return groups
 
 
 def differences(before: Topology, after: Topology) -> list[str]:

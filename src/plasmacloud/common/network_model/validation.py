@@ -232,10 +232,10 @@ def _check_addresses(state: NetworkState, wanted: Topology) -> None:
         if wanted.network_at(port.address) != port.network:
             raise NetworkError(f"port {name}: {port.address} is not in {wanted.network[port.network].subnet}")
     for name, floating in wanted.floating.items():
-        if wanted.network_at(floating.address) or not wanted.routers_at(floating.address):
+        if wanted.network_at(floating.address) or not wanted.uplinks_at(floating.address):
             raise NetworkError(f"floating {name} needs a router whose uplink subnet contains {floating.address}")
     for name, balancer in wanted.balancer.items():
-        if not wanted.routers_at(balancer.address):
+        if not (wanted.uplinks_at(balancer.address) or wanted.router_of(wanted.network_at(balancer.address))):
             raise NetworkError(f"balancer {name} needs a router whose networks or uplink contain {balancer.address}")
 
 
@@ -255,5 +255,7 @@ def out_of_reach(state: NetworkState, described: Described) -> list[str]:
     if isinstance(described, FloatingAddress | LoadBalancer):
         reached = state.behind(described.address, names)[1]
         return [name for name in names if name not in reached]
-    on_ovn = {name for name, network in state.topology.network.items() if network.backend == "ovn"}
-    return [name for name in names if name not in state.members or state.members[name].network not in on_ovn]
+    networks = {
+        name: state.topology.network.get(state.members[name].network) for name in names if name in state.members
+    }
+    return [name for name in names if (network := networks.get(name)) is None or network.backend != "ovn"]
