@@ -82,7 +82,7 @@ class Cloud:
     def add_project(self, **limits) -> str:
         """Create a project with the users admin.PROJECT, operator.PROJECT and viewer.PROJECT."""
         project = f"team{next(self._numbers)}"
-        changed = {iam.PROJECTS + project: iam.Project(name=project)}
+        changed = {iam.PROJECTS + project: iam.Project(name=project, created_s=1.0)}
         for role in iam.Role:
             user = f"{role}.{project}"
             binding = iam.Binding(project=project, subject=user, role=role)

@@ -3,6 +3,7 @@
 import pytest
 from botocore.exceptions import ClientError
 
+from plasmacloud.common.authorization.records import PROJECTS, Project
 from plasmacloud.common.network_model.changes import change, end_trial
 from plasmacloud.common.network_model.references import unassigned
 from plasmacloud.common.network_model.state import read_state
@@ -16,8 +17,16 @@ from plasmacloud.common.network_model.topology import (
     Topology,
 )
 from plasmacloud.iam.project_contents import release_project
+from plasmacloud.lightningstor import records as objects
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
+from plasmacloud.vmc.ec2 import call as calls
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits, read_quota
+from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms.memberships import read_groups
 
 LAN = {"lan": Network("10.0.0.0/24")}
@@ -107,3 +116,60 @@ def test_a_key_for_s3_cannot_manage_vms(cloud):
     cloud.add_key("for-buckets", user=f"admin.{project}", iam_since_s=1.0, services=("s3",))
     with pytest.raises(ClientError, match="valid for S3 only"):
         cloud.ec2(project, "for-buckets").describe_instances()
+
+
+def test_the_disk_quota_extends_to_snapshots_and_buckets_only_in_new_projects(cloud):
+    def quotas(project, **limits):
+        changed = set_limits(cloud, project, **limits)
+        return changed.snapshot_bytes, changed.bucket_bytes
+
+    cloud.put(PROJECTS + "old", Project(name="old"))
+    cloud.put(PROJECTS + "new", Project(name="new", created_s=1.0))
+    assert quotas("old", disk_bytes=5) == quotas("new", vms=1) == (None, None)
+    assert quotas("new", disk_bytes=5) == (5, 5)
+    assert quotas("new", snapshot_bytes=None) == (None, 5)
+    assert quotas("new", disk_bytes=9) == (None, 9)
+
+
+def test_of_two_concurrent_snapshots_the_first_gets_the_rest_of_the_quota(cloud):
+    spec = launch(cloud, f"db@{cloud.add_project(snapshot_bytes=3 << 20)}", disk_bytes=2 << 20)
+    first, second = (
+        Snapshot(id=digit * 16, name=digit, uuid=spec.uuid, disk=spec.disk, pool="default", taker="s1")
+        for digit in "21"
+    )
+    for snapshot in (first, second):
+        cloud.put(snapshot.key, snapshot)
+    cloud.do(lambda client: check_snapshot_quota(client, spec, first.key))
+    with pytest.raises(vms.QuotaExceeded, match="quota for snapshots"):
+        cloud.do(lambda client: check_snapshot_quota(client, spec, second.key))
+
+
+def test_the_buckets_of_a_project_share_one_quota(cloud):
+    project = cloud.add_project(bucket_bytes=100)
+
+    async def check(client):
+        catalog = Catalog(client, "n1")
+        for name, owner in (("logs", project), ("assets", project), ("foreign", "default")):
+            await catalog.create_bucket(objects.Bucket(name=name, owner="ann", created_ms=1, project=owner))
+            await client.put(objects.usage_key(name, "n1"), objects.pack(objects.BucketUsage(40)))
+        quotas = ProjectQuotas(client, catalog)
+        with pytest.raises(S3Error, match="already hold 80"):
+            await quotas.charge(project, 21)
+        await quotas.charge(project, 20)
+
+    cloud.do(check)
+
+
+def test_oversized_requests_are_refused_with_their_limit(cloud, monkeypatch):
+    project = cloud.add_project()
+    disks = {f"d{number}": WantedDisk(size_bytes=1 << 20, attached=False) for number in range(65)}
+    for settings, reason in (
+        ({"spread": "x" * 256}, "at most 255"),
+        ({"configuration": Configuration(disks=disks)}, "at most 64"),
+        ({"memory_mib": 1 << 30}, "no host is large enough"),
+    ):
+        with pytest.raises(vms.VmError, match=reason):
+            launch(cloud, f"big@{project}", **settings)
+    monkeypatch.setattr(calls, "MAX_RECORD_BYTES", 10)
+    with pytest.raises(ClientError, match="ResourceLimitExceeded"):
+        cloud.ec2(project).create_volume(AvailabilityZone="plasmaa", Size=1)

@@ -62,6 +62,8 @@ def show(settings: CloudSettings, name: str | None) -> None:
 @click.option("--cpus", type=_COUNT, metavar="N", help="vCPUs of all VMs together.")
 @click.option("--memory", type=_SIZE, help="Memory of all VMs together.")
 @click.option("--disk", type=_SIZE, help="Size of all disks and images together.")
+@click.option("--snapshots", type=_SIZE, help="Size of all snapshots together. In a new project, it follows --disk.")
+@click.option("--buckets", type=_SIZE, help="Size of all buckets together. In a new project, it follows --disk.")
 @click.option("--max-priority", type=click.IntRange(0, 100), help="Highest priority of a VM; initially 0.")
 @click.option(
     "--allow-network",
@@ -88,6 +90,8 @@ def set_limits(
     cpus: int | str | None,
     memory: int | str | None,
     disk: int | str | None,
+    snapshots: int | str | None,
+    buckets: int | str | None,
     max_priority: int | None,
     allow_network: tuple[str, ...],
     deny_network: tuple[str, ...],
@@ -103,6 +107,7 @@ def set_limits(
 
     memory_mib = memory >> 20 if isinstance(memory, int) else memory
     given = {"vms": vms, "cpus": cpus, "memory_mib": memory_mib, "disk_bytes": disk, "max_priority": max_priority}
+    given |= {"snapshot_bytes": snapshots, "bucket_bytes": buckets}
     values: dict[str, Any] = {field: None if it == _UNLIMITED else it for field, it in given.items() if it is not None}
     change = LimitsChange(
         **values,
@@ -128,6 +133,10 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
             return format_amount(field, used)
         return f"{format_amount(field, used)} of {format_amount(field, limit)}{' (over)' if used > limit else ''}"
 
+    def buckets(each: "ProjectQuota") -> str:
+        limit = each.limits.bucket_bytes
+        return "-" if limit is None else f"up to {format_amount('bucket_bytes', limit)}"
+
     def allowed(each: "ProjectQuota") -> str:
         priority = [f"priority {each.limits.max_priority}"] if each.limits.max_priority else []
         own = ["all infrastructure"] if each.project == DEFAULT_PROJECT else []
@@ -136,6 +145,6 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
     if output != "table":
         emit(msgspec.json.decode(msgspec.json.encode(quotas if many else quotas[0])), output)
         return
-    fields = ("vms", "cpus", "memory_mib", "disk_bytes")
-    rows = [[each.project, *(cell(each, field) for field in fields), allowed(each)] for each in quotas]
-    table(["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "ALLOWED"], rows)
+    fields = ("vms", "cpus", "memory_mib", "disk_bytes", "snapshot_bytes")
+    rows = [[each.project, *(cell(each, field) for field in fields), buckets(each), allowed(each)] for each in quotas]
+    table(["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "SNAPSHOTS", "BUCKETS", "ALLOWED"], rows)

@@ -12,14 +12,14 @@ of a project compares the same key, so it cannot overlook an object that is bein
 
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Network
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import KeyValue, Txn, mod_revision, put
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS, Project
 
 PREFIX: Final = "/plasmacloud/projects/v1/"
 LIMITS: Final = PREFIX + "limits/"
@@ -40,24 +40,40 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
     """What a project may use. A quota of null is unlimited, and stopped VMs count like running ones.
 
     ``disk_bytes`` covers the full size of every disk, once regardless of its replicas, and the files of the project's
-    images. The other settings do not restrict the project ``default``, which may use all shared infrastructure.
+    images. ``snapshot_bytes`` covers the full size of the disks in every snapshot, and ``bucket_bytes`` all objects.
+    The other settings do not restrict the project ``default``, which may use all shared infrastructure.
 
     ``networks``: what VMs may attach to outside the project: ``user``, ``bridge:NAME`` (untagged), ``bridge:NAME/VLAN``
     or another project's network as ``NAME@PROJECT``. ``uplink_addresses``: the addresses that routers, floating
     addresses and load balancers may take, as ``UPLINK:CIDR``. ``max_priority``: the highest priority of its VMs.
+    ``follow_disk``: the quotas that are kept equal to ``disk_bytes``, because they have not been set themselves.
     """
 
     vms: Quota = None
     cpus: Quota = None
     memory_mib: Quota = None
     disk_bytes: Quota = None
+    snapshot_bytes: Quota = None
+    bucket_bytes: Quota = None
     networks: tuple[str, ...] = ()
     uplink_addresses: tuple[str, ...] = ()
     max_priority: Priority = 0
+    follow_disk: tuple[Literal["snapshot_bytes", "bucket_bytes"], ...] = ()
 
     @property
     def has_quota(self) -> bool:
         return any(quota is not None for quota in (self.vms, self.cpus, self.memory_mib, self.disk_bytes))
+
+
+def has_strict_defaults(view: Mapping[str, KeyValue], project: str) -> bool:
+    """Return whether a project was created after release 0.3.0. Older ones, and ``default``, keep their behaviour."""
+    try:
+        return (
+            project != DEFAULT_PROJECT
+            and msgspec.json.decode(view[PROJECTS + project].value, type=Project).created_s > 0
+        )
+    except (msgspec.MsgspecError, UnicodeError):
+        return False
 
 
 def parse_uplink_range(text: str) -> tuple[str, IPv4Network]:
@@ -80,7 +96,11 @@ def limits_in(view: Mapping[str, KeyValue], project: str) -> ProjectLimits:
         )
     stored = view.get(LIMITS + project)
     try:
-        return ProjectLimits() if stored is None else msgspec.json.decode(stored.value, type=ProjectLimits)
+        if stored is not None:
+            return msgspec.json.decode(stored.value, type=ProjectLimits)
+        return ProjectLimits(
+            follow_disk=("snapshot_bytes", "bucket_bytes") if has_strict_defaults(view, project) else ()
+        )
     except (msgspec.MsgspecError, UnicodeError) as error:
         hint = f"delete the record with `plasma kv delete {LIMITS}{project}`, and set them again"
         raise ProjectError(f"the limits of the project {project} cannot be read: {error}", hint=hint) from None

@@ -50,6 +50,8 @@ async def store_blob(
         blob = await writer.finish()
         if encryptor is not None:
             blob = replace(blob, tag_bytes=encryptor.tag_bytes)
+        if request.caller is None or not request.caller.for_backup:
+            await request.backend.project_quotas.charge(request.bucket.project, blob.plain_size)
         return await _commit(request, lambda change: decide(change, blob), encrypted=bool(data_key))
 
     writer = request.backend.blobs.begin()

@@ -18,6 +18,7 @@ from plasmacloud.lightningstor.http.request_batching import WriteBatcher
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.events import Origin, emit
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
+from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
 from plasmacloud.lightningstor.rules import notifications
 from plasmacloud.lightningstor.sessions import Session
@@ -48,6 +49,7 @@ class S3Backend(NamedTuple):
     keys: Keyring
     proxies: TrustedProxies
     secret: bytes
+    project_quotas: ProjectQuotas
 
     def require_upgraded(self, feature: str) -> None:
         """Raise `S3Error` while a server of an earlier release might ignore or drop what a feature stores."""

@@ -29,6 +29,7 @@ TERMINATED_S: Final = 3600.0
 """How long a terminated instance stays visible."""
 TOKEN_S: Final = 86_400.0
 MAX_RECORDS: Final = 20_000
+MAX_RECORD_BYTES: Final = 4 << 20
 _ATTEMPTS: Final = 20
 _SWEPT_AT_ONCE: Final = 50
 
@@ -100,6 +101,17 @@ class Call:
             it and name not in self.view.records for name, it in records.items()
         ):
             raise Ec2Error("ResourceLimitExceeded", f"a project can have at most {MAX_RECORDS} EC2 records")
+        sizes = self.view.record_bytes
+        growth = sum(
+            len(msgspec.json.encode(it)) - sizes.get(name, 0)
+            for name, it in records.items()
+            if it is not None and not it.ended_s  # A termination must always be possible.
+        )
+        if growth > 0 and sum(sizes.values()) + growth > MAX_RECORD_BYTES:
+            limit = f"{MAX_RECORD_BYTES >> 20} MiB"
+            raise Ec2Error(
+                "ResourceLimitExceeded", f"the tags and other EC2 records of a project can take at most {limit}"
+            )
         return Txn().then(
             *(
                 delete(self.key(name)) if record is None else put(self.key(name), msgspec.json.encode(record))
@@ -126,7 +138,9 @@ class Call:
             stored = (await self.client.get(key)).first
             before = self.view.record(resource_id) if stored is None else msgspec.json.decode(stored.value, type=Record)
             unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
-            if (await self.client.txn(self.storing({resource_id: edit(before)}).when(unchanged))).succeeded:
+            after = edit(before)
+            if (await self.client.txn(self.storing({resource_id: after}).when(unchanged))).succeeded:
+                self.view.record_bytes[resource_id] = len(msgspec.json.encode(after))
                 return
         raise Busy(f"the change to {resource_id} kept conflicting with concurrent changes", hint="try again")
 

@@ -7,6 +7,7 @@ from plasmacloud.client import ClientError, OutcomeUnknown
 from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.errors import TooLarge
 
 _STATUS: Final = {
     "AuthFailure": 401,
@@ -20,6 +21,7 @@ _CODES: Final[tuple[tuple[type[PlasmaError], str], ...]] = (
     (ClientError, "Unavailable"),
     (vms.Busy, "Unavailable"),
     (vms.QuotaExceeded, "ResourceLimitExceeded"),
+    (TooLarge, "InsufficientInstanceCapacity"),
     (vms.NoSuchVm, "InvalidInstanceID.NotFound"),
     (vms.NoSuchImage, "InvalidAMIID.NotFound"),
     (vms.VmRuns, "IncorrectInstanceState"),

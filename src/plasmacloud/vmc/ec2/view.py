@@ -113,6 +113,11 @@ class ProjectView:
             if key.startswith(prefix)
         }
 
+    @cached_property
+    def record_bytes(self) -> dict[str, int]:
+        """The stored size of each record."""
+        return {name: len(self._stored[prefix_of(self.project) + name].value) for name in self.records}
+
     def record(self, resource_id: str) -> Record:
         """Return a resource's record, or the one that it gets when it is first changed."""
         if resource_id in self.records:

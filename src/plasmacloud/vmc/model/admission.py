@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import short_name, usable_from
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model.devices import BASE_FEATURE, Devices
@@ -14,6 +15,9 @@ from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord, Vm
 BLANK: Final = "blank"
 """The image name for an empty root disk."""
 MIN_UEFI_MEMORY_MIB: Final = 128
+MAX_VOLUMES: Final = 64
+MAX_DEPENDENCIES: Final = 256
+MAX_TEXT_CHARS: Final = 255
 
 _VOLUMES_PROTOCOL: Final = 2
 _PACKAGES: Final = {"uefi": "ovmf", "uefi-secure": "ovmf", "tpm": "swtpm"}
@@ -74,6 +78,40 @@ def refusals(
     if (pool := inventory.pools.get(spec.pool)) is not None:
         yield from _image_refusals(old, spec, pool)
     yield from _mac_refusals(old, spec, inventory)
+
+
+def bound_refusals(before: VmSpec | None, spec: VmSpec) -> Iterator[Refusal]:
+    """Yield the fields that grow beyond their limits."""
+    for field, limit, unit in (
+        ("volumes", MAX_VOLUMES, "further disks, including detached ones"),
+        ("after", MAX_DEPENDENCIES, "start dependencies"),
+        ("spread", MAX_TEXT_CHARS, "characters in its anti-affinity group"),
+        ("health_check", MAX_TEXT_CHARS, "characters in its health check"),
+    ):
+        if len(getattr(spec, field)) > max(limit, len(getattr(before, field, ()))):
+            yield Refusal(f"a VM can have at most {limit} {unit}")
+
+
+def host_refusals(before: VmSpec | None, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:
+    """Yield a refusal if a new or enlarged VM would fit no host, not even an empty one or one that is down."""
+    hosts = [host.record for host in inventory.hosts.values() if host.record is not None]
+    grows = before is None or spec.cpus > before.cpus or spec.memory_mib > before.memory_mib
+    if grows and hosts and not any(spec.cpus <= it.cpus and spec.memory_mib <= it.memory_mib for it in hosts):
+        largest = max(hosts, key=lambda host: host.memory_mib)
+        yield Refusal(
+            f"no host is large enough for {spec.cpus} vCPUs and {spec.memory_mib} MiB of memory",
+            f"the largest has {largest.cpus} CPUs and {largest.memory_mib} MiB",
+        )
+
+
+def disk_refusals(before: VmSpec | None, spec: VmSpec, pool: PoolRecord | None) -> Iterator[Refusal]:
+    """Yield the new disks that are smaller than their images, and so could never be created."""
+    known = {volume.name for volume in before.volumes} if before else set()
+    disks = [(it.image, it.size_bytes) for it in spec.volumes if it.name not in known]
+    for image, size_bytes in disks if before else [(spec.image, spec.disk_bytes), *disks]:
+        if pool is not None and 0 < size_bytes < (needed := pool.image_bytes.get(image, 0)):
+            problem = f"a disk of {format_size(size_bytes)} is smaller than its image {image!r}"
+            yield Refusal(problem, f"give it at least {format_size(needed)}")
 
 
 def usable_images(images: Iterable[str], project: str) -> list[str]:

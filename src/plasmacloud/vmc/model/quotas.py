@@ -18,12 +18,24 @@ from plasmacloud.vmc.model.inventory import Inventory, View, Vm
 from plasmacloud.vmc.model.network_names import bridge_of, is_switched, network_of, nics_of
 from plasmacloud.vmc.model.records import Copies, PoolRecord, VmSpec
 from plasmacloud.vmc.model.references import is_named_network
-from plasmacloud.vmc.model.snapshots import parse_snapshot_image
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
 
 PREFIXES: Final = (records.VMS, records.OWNERS, records.POOLS, records.COPIES, IMAGES)
 """The key prefixes from which a `ProjectUsage` is computed."""
-_WORDS: Final = {"vms": "VMs", "cpus": "vCPUs", "memory_mib": "memory", "disk_bytes": "disk space"}
-_FLAGS: Final = {"vms": "--vms", "cpus": "--cpus", "memory_mib": "--memory", "disk_bytes": "--disk"}
+_WORDS: Final = {
+    "vms": "VMs",
+    "cpus": "vCPUs",
+    "memory_mib": "memory",
+    "disk_bytes": "disk space",
+    "snapshot_bytes": "snapshots",
+}
+_FLAGS: Final = {
+    "vms": "--vms",
+    "cpus": "--cpus",
+    "memory_mib": "--memory",
+    "disk_bytes": "--disk",
+    "snapshot_bytes": "--snapshots",
+}
 
 
 class ProjectUsage(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,6 +45,7 @@ class ProjectUsage(msgspec.Struct, frozen=True, kw_only=True):
     cpus: int = 0
     memory_mib: int = 0
     disk_bytes: int = 0
+    snapshot_bytes: int = 0
 
 
 def with_image_sizes(spec: VmSpec, pool: PoolRecord | None, keep: VmSpec | None = None) -> VmSpec:
@@ -80,8 +93,10 @@ def usage_of(
     """Return a project's usage, as it would be with the ``changed`` specs. ``view`` has the image catalog.
 
     A running VM counts with the size that it was started with, if that is larger than the one for its next start.
+    Snapshots count if ``view`` has them. One that is still being taken has the size of its VM's disks.
     """
     vms = dict(inventory.vms)
+    sizes: dict[str, int] = {}
     for each in changed:
         vms[each.name] = replace(vms.get(each.name, Vm(name=each.name)), spec=each)
     count, cpus, memory_mib, disk_bytes = 0, 0, 0, sum(image_bytes_of(view, project).values())
@@ -92,8 +107,15 @@ def usage_of(
             cpus += max(spec.cpus, started.cpus if started else 0)
             memory_mib += max(spec.memory_mib, started.memory_mib if started else 0)
             disk = copies.get(spec.disk)
-            disk_bytes += disk_bytes_of(spec, disk, inventory.pools.get(spec.pool))
-    return ProjectUsage(vms=count, cpus=cpus, memory_mib=memory_mib, disk_bytes=disk_bytes)
+            sizes[spec.uuid] = disk_bytes_of(spec, disk, inventory.pools.get(spec.pool))
+            disk_bytes += sizes[spec.uuid]
+    snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
+    snapshot_bytes = sum(
+        sum(it.sizes.values()) or sizes[it.uuid] for it in snapshots if it.uuid in sizes and not it.deleted
+    )
+    return ProjectUsage(
+        vms=count, cpus=cpus, memory_mib=memory_mib, disk_bytes=disk_bytes, snapshot_bytes=snapshot_bytes
+    )
 
 
 def format_amount(field: str, amount: int) -> str:

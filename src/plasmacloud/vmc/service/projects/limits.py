@@ -32,6 +32,7 @@ from plasmacloud.vmc.model.network_names import bridge_of, stored
 from plasmacloud.vmc.model.quotas import ProjectUsage
 from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.vms import Busy
 
 if TYPE_CHECKING:
@@ -58,6 +59,8 @@ class LimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     cpus: Quota | UnsetType = UNSET
     memory_mib: Quota | UnsetType = UNSET
     disk_bytes: Quota | UnsetType = UNSET
+    snapshot_bytes: Quota | UnsetType = UNSET
+    bucket_bytes: Quota | UnsetType = UNSET
     networks: tuple[str, ...] | UnsetType = UNSET
     uplink_addresses: tuple[str, ...] | UnsetType = UNSET
     max_priority: Priority | UnsetType = UNSET
@@ -68,8 +71,12 @@ class LimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     def applied_to(self, limits: ProjectLimits) -> ProjectLimits:
         """Return the changed limits. Raises `ConfigError`."""
-        given = {field: it for field in ProjectLimits.__struct_fields__ if (it := getattr(self, field)) is not UNSET}
-        limits = msgspec.structs.replace(limits, **given)
+        given = {
+            field: it for field in ProjectLimits.__struct_fields__ if (it := getattr(self, field, UNSET)) is not UNSET
+        }
+        following = tuple(field for field in limits.follow_disk if field not in given)
+        given |= dict.fromkeys(following, given.get("disk_bytes", limits.disk_bytes))
+        limits = msgspec.structs.replace(limits, **given, follow_disk=following)
         networks = _edited(limits.networks, self.allow_networks, self.deny_networks, normalized_network)
         ranges = _edited(limits.uplink_addresses, self.allow_addresses, self.deny_addresses, normalized_uplink_range)
         return msgspec.structs.replace(limits, networks=networks, uplink_addresses=ranges)
@@ -110,6 +117,8 @@ async def change_limits(
         await back_off(attempt)
         view = await _read(client)
         limits = _normalized(edit(limits_in(view, project)))
+        if project == DEFAULT_PROJECT and limits.bucket_bytes is not None:
+            raise ConfigError("the project default cannot have a bucket quota", hint="set a quota on each bucket")
         txn = claim(view, project, exclusive=False).then(put(LIMITS + project, msgspec.json.encode(limits)))
         try:
             succeeded = (await client.txn(txn)).succeeded
@@ -164,6 +173,8 @@ def _quotas(view: View, projects: list[str]) -> list[ProjectQuota]:
 
 
 async def _read(client: "Client") -> View:
-    answer = await client.txn(Txn().then(*(get(key, prefix=True) for key in (*quotas.PREFIXES, PREFIX, PROJECTS))))
+    answer = await client.txn(
+        Txn().then(*(get(key, prefix=True) for key in (*quotas.PREFIXES, SNAPSHOTS, PREFIX, PROJECTS)))
+    )
     found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
     return {kv.key.decode(errors="surrogateescape"): kv for kv in found}

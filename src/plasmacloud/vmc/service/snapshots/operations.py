@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback
 from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
 from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
 from plasmacloud.vmc.storage.images.protocol import TakeSnapshot
@@ -141,8 +142,9 @@ async def create_snapshot(
         raise VmError(f"{vm} already has a snapshot {name!r}", hint="choose another name, or delete it first")
     if len(existing) >= MAX_SNAPSHOTS:
         raise VmError(f"{vm} has {MAX_SNAPSHOTS} snapshots, which is the limit", hint="delete one first")
+    await check_snapshot_quota(client, spec)
     began_s = time.monotonic()
-    snapshot = await _take(client, spec, name, description, tls, progress)
+    snapshot = await _take(client, spec, name, description, tls, progress, counted=True)
     deadline = time.monotonic() + (time.monotonic() - began_s) + _SECONDARIES_S
     while (status := await status_of(client, spec, snapshot)).state != "ready" and time.monotonic() < deadline:
         await asyncio.sleep(_LOOK_S)
@@ -172,9 +174,16 @@ async def delete_snapshot(client: "Client", vm: str, name: str) -> None:
 
 
 async def _take(
-    client: "Client", spec: VmSpec, name: str, description: str, tls: "TlsFiles | None", progress: Progress
+    client: "Client",
+    spec: VmSpec,
+    name: str,
+    description: str,
+    tls: "TlsFiles | None",
+    progress: Progress,
+    *,
+    counted: bool = False,
 ) -> Snapshot:
-    """Take a snapshot. If the primary fails meanwhile, its successor takes a new one."""
+    """Take a snapshot, within the quota if it is ``counted``. If the primary fails, its successor takes a new one."""
     await refuse_during_rollback(client, spec)
     keys: list[str] = []
 
@@ -188,6 +197,8 @@ async def _take(
                 await server.ask(
                     TakeSnapshot(disk=disk, id=snapshot_id, name=name, description=description, quiesced=quiesced)
                 )
+            if counted:
+                await check_snapshot_quota(client, spec, keys[-1])
             await server.follow(await server.say(b""), lambda answer: progress(answer.done_bytes, answer.total_bytes))
         return await find_snapshot(client, spec, name)
 

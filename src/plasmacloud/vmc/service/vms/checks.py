@@ -5,12 +5,13 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.client import Txn
+from plasmacloud.common.authorization.project_limits import has_strict_defaults
 from plasmacloud.common.authorization.projects import is_full_name, project_of, qualify, short_name
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.admission import refusals
+from plasmacloud.vmc.model.admission import bound_refusals, disk_refusals, host_refusals, refusals
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
 from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored, uses_switch
@@ -19,7 +20,14 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import full_network, is_named_network
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.projects.allocation import Allocator
-from plasmacloud.vmc.service.vms.errors import BadName, NotAllowedInProject, QuotaExceeded, VmError, no_such_vm
+from plasmacloud.vmc.service.vms.errors import (
+    BadName,
+    NotAllowedInProject,
+    QuotaExceeded,
+    TooLarge,
+    VmError,
+    no_such_vm,
+)
 from plasmacloud.vmc.service.vms.reads import read_keys
 
 if TYPE_CHECKING:
@@ -68,6 +76,8 @@ async def admit(
     exempt: bool = False,
 ) -> None:
     """Refuse a spec that the project may not have or the cluster cannot provide. Raises `VmError` or `ConfigError`."""
+    for refusal in () if exempt else bound_refusals(before, spec):
+        raise VmError(refusal.problem, hint=refusal.hint)
     configure(spec, UNCHANGED)  # Some checks depend on the kind of network, which is known only now.
     for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
@@ -75,6 +85,11 @@ async def admit(
         raise VmError(refusal.problem, hint=refusal.hint)
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
         raise QuotaExceeded(refusal.problem, hint=refusal.hint)
+    if not exempt and has_strict_defaults(now.view, spec.project):
+        for refusal in host_refusals(before, spec, now.inventory):
+            raise TooLarge(refusal.problem, hint=refusal.hint)
+        for refusal in disk_refusals(before, spec, now.inventory.pools.get(spec.pool)):
+            raise VmError(refusal.problem, hint=refusal.hint)
     try:
         joined = [
             nic for nic in spec.devices.nics if uses_switch(nic) and (not before or nic not in before.devices.nics)

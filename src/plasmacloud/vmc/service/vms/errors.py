@@ -69,6 +69,10 @@ class QuotaExceeded(VmError):
     """The request needs more than the quota of its project leaves."""
 
 
+class TooLarge(VmError):
+    """No host of the cluster could run a VM of this size."""
+
+
 class NotAllowedInProject(VmError):
     """The request reaches outside the VM's project, and a cluster administrator has not allowed that."""
 
