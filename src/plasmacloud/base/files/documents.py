@@ -1,11 +1,18 @@
 """YAML and JSON parsers that refuse a repeated key, as TOML does, instead of silently keeping its last value."""
 
 import json
+import re
 from typing import Any
+
+_STRING_TAG = "tag:yaml.org,2002:str"
+_OCTAL_OR_BASE_60 = re.compile(r"[-+]?(0[0-9_]+|[0-9_]+(:[0-9]+)+)")
 
 
 def load_yaml(text: str, *, as_strings: bool = False) -> Any:
-    """Parse one YAML document. With ``as_strings``, every scalar stays a string. Raises ``yaml.YAMLError``."""
+    """Parse one YAML document. With ``as_strings``, every scalar stays a string. Raises ``yaml.YAMLError``.
+
+    Keys always stay strings, and so do ``0100`` and ``52:54:00``, which YAML 1.1 reads as numbers in base 8 and 60.
+    """
     import yaml
 
     loader = (yaml.BaseLoader if as_strings else yaml.SafeLoader)(text)
@@ -17,7 +24,9 @@ def load_yaml(text: str, *, as_strings: bool = False) -> Any:
             if id(node) in visited:  # an alias
                 continue
             visited.add(id(node))
-            if isinstance(node, yaml.SequenceNode):
+            if isinstance(node, yaml.ScalarNode) and _OCTAL_OR_BASE_60.fullmatch(node.value):
+                node.tag = _STRING_TAG
+            elif isinstance(node, yaml.SequenceNode):
                 waiting += node.value
             elif isinstance(node, yaml.MappingNode):
                 keys = set()
@@ -27,6 +36,7 @@ def load_yaml(text: str, *, as_strings: bool = False) -> Any:
                             problem = f"the key {key.value!r} appears twice"
                             raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
                         keys.add(key.value)
+                        key.tag = _STRING_TAG
                     waiting.append(value)
         return None if root is None else loader.construct_document(root)
     finally:

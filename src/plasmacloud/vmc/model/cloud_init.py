@@ -29,6 +29,8 @@ MAX_BYTES: Final = 64 << 10
 """The size limit for all of a VM's files together."""
 _KEY: Final = re.compile(r"((?:ssh|ecdsa|sk)-[\w@.-]+) +([A-Za-z0-9+/=]+)( .*)?")
 _FILES: Final = {"user-data": "user_data", "meta-data": "meta_data", "network-config": "network_config"}
+_NOT_YAML_TEXT: Final = re.compile(r"[0-9].*|true|false|yes|no|on|off|null")
+"""The VM names that YAML may read as a number, a date, a Boolean or null."""
 
 
 def digest(seed: CloudInit) -> str:
@@ -132,7 +134,10 @@ async def stored_seed(client: "Client", spec: VmSpec) -> CloudInit | None:
 
 def files_of(seed: CloudInit, name: str, instance_id: str) -> dict[str, bytes]:
     """Return the files for the guest. The default meta-data gives it its host name and a unique instance ID."""
-    meta_data = seed.meta_data or f"instance-id: {instance_id}\nlocal-hostname: {short_name(name)}\n"
+    host_name = short_name(name)
+    if _NOT_YAML_TEXT.fullmatch(host_name):
+        host_name = f'"{host_name}"'
+    meta_data = seed.meta_data or f"instance-id: {instance_id}\nlocal-hostname: {host_name}\n"
     if seed.ssh_keys:
         meta_data = f"{meta_data.rstrip()}\npublic-keys: {msgspec.json.encode(seed.ssh_keys).decode()}\n"
     files = {"user-data": seed.user_data.encode(), "meta-data": meta_data.encode()}
