@@ -14,10 +14,9 @@ from plasmacloud.vmc.ec2.query import Document, Parameters
 from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import USER_SUBNET, find
+from plasmacloud.vmc.ec2.vpc_ranges import USER_NETWORK, vpc_blocks
 from plasmacloud.vmc.service.vms import Busy
 
-_USER_NETWORK: Final = "10.0.2.0/24"
-"""The subnet that QEMU's user-mode networking gives each guest."""
 _RESERVED: Final = 4
 _VPC_FILTERS: Final = filter_paths("vpc-id state owner-id is-default isDefault cidr=cidrBlock cidr-block")
 _FILTERS: Final = filter_paths("""
@@ -64,11 +63,20 @@ def check_vpc(call: Call, vpc_id: str) -> None:
 
 
 async def describe_vpcs(call: Call, asked: DescribeVpcs) -> Document:
+    blocks = [str(block) for block in vpc_blocks(call.view.network.topology, call.project)]
     vpc = {
         "vpcId": call.view.vpc_id,
         "ownerId": call.project,
         "state": "available",
-        "cidrBlock": "0.0.0.0/0",  # Its subnets may have any addresses.
+        "cidrBlock": blocks[0],
+        "cidrBlockAssociationSet": [
+            {
+                "associationId": derived_id("vpc-cidr-assoc", call.project, block),
+                "cidrBlock": block,
+                "cidrBlockState": {"state": "associated"},
+            }
+            for block in blocks
+        ],
         "instanceTenancy": "default",
         "isDefault": True,
         "tagSet": tag_set({"Name": call.project}),
@@ -84,7 +92,7 @@ async def describe_vpc_attribute(call: Call, asked: DescribeVpcAttribute) -> Doc
 
 
 def _subnet(call: Call, name: str) -> Document:
-    cidr, free = _USER_NETWORK, None
+    cidr, free = str(USER_NETWORK), None
     if name != USER_SUBNET:
         full_name = call.view.subnets[name]
         network = call.view.network.topology.network[full_name]
