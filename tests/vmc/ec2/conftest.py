@@ -101,10 +101,10 @@ class Cloud:
         self.put(ACCESS_KEYS + key_id.encode(), AccessKey(id=key_id, secret=SECRET, **fields))
 
     @functools.cache  # noqa: B019 - the cloud lives as long as its module
-    def ec2(self, project: str, key: str = "", secret: str = SECRET, token: str | None = None):
+    def ec2(self, project: str, key: str = "", secret: str = SECRET, token: str | None = None, service: str = "ec2"):
         """Return a client for a project, by default with the key of its administrator."""
         return self._session.client(
-            "ec2",
+            service,
             endpoint_url=f"{self.url}/ec2/{project}",
             region_name="plasma",
             aws_access_key_id=key or f"admin.{project}",

@@ -17,6 +17,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.audit.entries import ENTRIES
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.decisions import NEEDED
+from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.state import read_state
@@ -30,6 +31,7 @@ from plasmacloud.vmc.ec2.records import PREFIX
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.configuration import Configuration
+from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
 from support.wait import DEADLINE_S, wait_until, wait_until_async
@@ -319,7 +321,7 @@ def test_what_cannot_be_honoured_is_refused_by_name(cloud, project, ec2):
         ec2.create_vpc(CidrBlock="10.0.0.0/16")
     with refused("InvalidParameterValue", "'platform'"):
         ec2.describe_instances(Filters=[{"Name": "platform", "Values": ["windows"]}])
-    with refused("MissingParameter", "Address"):
+    with refused("AddressLimitExceeded", "router"):
         ec2.allocate_address()
 
     def root(**ebs):
@@ -330,7 +332,7 @@ def test_what_cannot_be_honoured_is_refused_by_name(cloud, project, ec2):
         (root(Iops=3000), "UnknownParameter", "BlockDeviceMapping.1.Ebs.Iops"),
         (root(Encrypted=True), "InvalidParameterValue", "BlockDeviceMapping.1.Ebs.Encrypted"),
         (root(DeleteOnTermination=False), "InvalidParameterValue", "DeleteOnTermination"),
-        ({"InstanceType": "t3.micro"}, "InvalidInstanceType", "c2m4"),
+        ({"InstanceType": "p5.48xlarge"}, "InvalidInstanceType", "c2m4"),
         ({"InstanceType": "c1m1024mb"}, "InvalidInstanceType", "as c1m1"),
         ({"ImageId": "ami-123"}, "InvalidAMIID.NotFound", "ami-123"),
         ({"UserData": b"\x1f\x8b\x08"}, "InvalidParameterValue", "UserData"),
@@ -340,6 +342,45 @@ def test_what_cannot_be_honoured_is_refused_by_name(cloud, project, ec2):
         with refused(code, text):
             run(ec2, **more)
     assert not specs(cloud, project)
+
+
+def test_the_usual_parameters_of_modules_are_honoured_and_read_back(cloud, project, ec2):
+    lan = subnet(ec2)
+    add_router(cloud, project)
+    cloud.put(LIMITS + project, ProjectLimits(uplink_addresses=("public:192.0.2.220/31",)))
+    assert [it["SubnetId"] for it in ec2.describe_subnets()["Subnets"]] == [lan]
+    settings = {"InstanceType": "t3.micro", "PrivateIpAddress": "10.0.0.50"}
+    root = {"DeviceName": "/dev/vda", "Ebs": {"VolumeType": "gp3"}}
+    run(ec2, **settings, MetadataOptions={"HttpTokens": "required"}, BlockDeviceMappings=[root])
+    with refused("InvalidIPAddress.InUse"):
+        run(ec2, **settings)
+    (shown,) = instances(ec2)
+    assert settings.items() <= shown.items()
+    assert (shown["SubnetId"], shown["MetadataOptions"]["HttpTokens"]) == (lan, "required")
+    assert [it["VolumeType"] for it in ec2.describe_volumes()["Volumes"]] == ["gp3"]
+    assert [ec2.allocate_address()["PublicIp"] for _ in range(2)] == ["192.0.2.220", "192.0.2.221"]
+    with refused("AddressLimitExceeded"):
+        ec2.allocate_address()
+
+    group = ec2.create_security_group(GroupName="web", Description="")["GroupId"]
+    rule = {"GroupId": group, "IpPermissions": [{"IpProtocol": "-1", "Ipv6Ranges": [{"CidrIpv6": "::/0"}]}]}
+    ec2.authorize_security_group_ingress(**rule)
+    (shown,) = ec2.describe_security_groups()["SecurityGroups"][0]["IpPermissions"]
+    assert (shown["Ipv6Ranges"], shown["IpRanges"]) == ([{"CidrIpv6": "::/0"}], [])
+    assert cloud.do(read_state).topology.group[f"web@{project}"].allow == ()
+    ec2.revoke_security_group_ingress(**rule)
+    with refused("InvalidPermission.NotFound"):
+        ec2.revoke_security_group_ingress(**rule)
+
+    cloud.put(f"{IMAGES}default/ticker", CatalogEntry(version="v1", created_s=2e9))
+    assert ec2.describe_images(ImageIds=["ticker"])["Images"][0]["CreationDate"].startswith("2033-")
+
+
+def test_only_the_image_parameters_of_ssm_exist(cloud, project):
+    ssm = cloud.ec2(project, service="ssm")
+    assert ssm.get_parameter(Name="/aws/service/ami-linux/debian")["Parameter"]["Value"] == "debian"
+    with refused("ParameterNotFound"):
+        ssm.get_parameter(Name="/app/password")
 
 
 def test_only_current_keys_of_iam_users_are_accepted(cloud, project):

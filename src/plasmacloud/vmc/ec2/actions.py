@@ -60,6 +60,7 @@ ACTIONS: Final = {
     "TerminateInstances": Action(instance_changes.terminate_instances, ("vm.delete", "vm.stop"), _NETWORK),
     "DescribeInstanceTypes": Action(instance_types.describe_instance_types, _READ),
     "DescribeAvailabilityZones": Action(instance_types.describe_availability_zones, _READ),
+    "DescribeRegions": Action(instance_types.describe_regions, _READ),
     "DescribeNetworkInterfaces": Action(instances.describe_network_interfaces, _READ),
     "DescribeImages": Action(images.describe_images, ("image.read",)),
     "CreateImage": Action(images.create_image, ("vm.export", "image.put")),

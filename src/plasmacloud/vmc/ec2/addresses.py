@@ -8,6 +8,8 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
+from plasmacloud.common.authorization.project_limits import parse_uplink_range
+from plasmacloud.common.network_model.addresses import holders
 from plasmacloud.common.network_model.references import unassigned
 from plasmacloud.common.network_model.topology import FloatingAddress, Topology
 from plasmacloud.vmc.ec2.call import Call
@@ -40,9 +42,9 @@ class DescribeAddressesAttribute(Listing, frozen=True, kw_only=True):
 
 
 class AllocateAddress(Tagged, frozen=True, kw_only=True):
-    """The parameters of AllocateAddress. The address is required, since only the user knows which are free."""
+    """The parameters of AllocateAddress. Without an address, a free one of the project's ranges is chosen."""
 
-    address: str
+    address: str = ""
     domain: Literal["vpc"] = "vpc"
 
 
@@ -113,18 +115,37 @@ async def describe_addresses_attribute(call: Call, asked: DescribeAddressesAttri
     return {"addressSet": page, "nextToken": token}
 
 
+def _free_address(call: Call, topology: Topology) -> str:
+    """Return a free address that the project has been given, on the uplink of one of its routers."""
+    state = call.view.network
+    taken = {address for each in (topology, state.topology, state.confirmed) for address, _ in holders(state, each)}
+    routers = topology.of_project(call.project).router.values()
+    subnets = sorted({(it.uplink, it.outside.network) for it in routers if it.outside is not None})
+    for uplink, allowed in map(parse_uplink_range, call.view.limits.uplink_addresses):
+        for subnet in (subnet for name, subnet in subnets if name == uplink and subnet.overlaps(allowed)):
+            for address in map(str, allowed if allowed.subnet_of(subnet) else subnet):
+                if address not in taken:
+                    return address
+    hint = f"it needs a router with an uplink, and a range from `plasma quota set {call.project} --allow-addresses`"
+    raise Ec2Error("AddressLimitExceeded", f"the project has no free address; {hint}")
+
+
 async def allocate_address(call: Call, asked: AllocateAddress) -> Document:
     tags = asked.tags_for("elastic-ip")
     name = call.qualify(unique_name(tags.get("Name", ""), "address"))
     call.authorize(name)
     allocation_id = derived_id("eipalloc", name)
-    await call.edit_network(
-        lambda topology: topology.with_one("floating", name, FloatingAddress(asked.address, unassigned(name))),
-        call.storing({allocation_id: Record(tags=tags)}),
-    )
+    address = asked.address
+
+    def allocated(topology: Topology) -> Topology:
+        nonlocal address
+        address = asked.address or _free_address(call, topology)
+        return topology.with_one("floating", name, FloatingAddress(address, unassigned(name)))
+
+    await call.edit_network(allocated, call.storing({allocation_id: Record(tags=tags)}))
     return {
         "allocationId": allocation_id,
-        "publicIp": asked.address,
+        "publicIp": address,
         "domain": "vpc",
         "networkBorderGroup": call.region,
     }

@@ -21,12 +21,13 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
 from plasmacloud.common.authorization.verifier import Caller, Verifier
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.vmc.ec2 import image_parameters
 from plasmacloud.vmc.ec2.actions import ACTIONS, ENTRY, is_read_only
 from plasmacloud.vmc.ec2.authentication import Connect, identify, read_claim, read_key
 from plasmacloud.vmc.ec2.call import Call, digest_of
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, translate
 from plasmacloud.vmc.ec2.jobs import Jobs
-from plasmacloud.vmc.ec2.query import VERSION, Document, parse_form, parse_parameters, render_error, render_response
+from plasmacloud.vmc.ec2.query import VERSION, parse_form, parse_parameters, render_error, render_response
 from plasmacloud.vmc.ec2.view import read_view
 
 MAX_BODY_BYTES: Final = 256 * 1024
@@ -48,6 +49,7 @@ class _Request:
     call: Call | None = None
     notes: RequestNotes = field(default_factory=RequestNotes)
     intent: str = ""
+    ssm_target: str = ""
 
 
 class Ec2Api:
@@ -79,8 +81,7 @@ class Ec2Api:
         request, request_id, error = _Request(scope), scope["state"]["request_id"], None
         try:
             with taking_notes(request.notes):
-                content = await self._execute(request, receive)
-            body = render_response(request.action, request_id, content)
+                body = await self._execute(request, receive)
         except PlasmaError as refusal:
             error = translate(refusal)
         except Exception as defect:
@@ -91,12 +92,13 @@ class Ec2Api:
         if not await self._record(request, error):
             error = Ec2Error("InternalError", UNRECORDED)
         if error is not None:
-            body = render_error(error, request_id)
-        headers = [(b"content-type", b"text/xml;charset=UTF-8"), (b"content-length", b"%d" % len(body))]
+            body = image_parameters.render_error(error) if request.ssm_target else render_error(error, request_id)
+        content_type = image_parameters.CONTENT_TYPE if request.ssm_target else b"text/xml;charset=UTF-8"
+        headers = [(b"content-type", content_type), (b"content-length", b"%d" % len(body))]
         await send({"type": "http.response.start", "status": error.status if error else 200, "headers": headers})
         await send({"type": "http.response.body", "body": body, "more_body": False})
 
-    async def _execute(self, request: _Request, receive: Receive) -> Document:
+    async def _execute(self, request: _Request, receive: Receive) -> bytes:
         scope, verifier = request.scope, self._verifier
         path = _PATH.fullmatch(scope["path"])
         if path is None or scope["method"] != "POST" or scope["query_string"]:
@@ -106,11 +108,14 @@ class Ec2Api:
         request.project = path[1] or DEFAULT_PROJECT
         body = await _read_body(receive)
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
-        claim = read_claim(scope["path"], headers, body, time.time())
+        request.ssm_target = headers.get(image_parameters.TARGET_HEADER, "")
+        claim = read_claim(scope["path"], headers, body, time.time(), "ssm" if request.ssm_target else "ec2")
         key = await read_key(self._client, self._connect, claim.access_key)
         if verifier.stale_s > _MAX_IAM_LAG_S:  # The store has just answered, so the mirror should be current.
             raise Ec2Error("Unavailable", "this server's copy of the IAM data is out of date; try again")
         request.caller = identify(claim, key, verifier)
+        if request.ssm_target:
+            return image_parameters.get_parameter(request.ssm_target, body)
 
         form = parse_form(body)
         request.action, dry_run = form.get("Action", "")[:80], form.pop("DryRun", "false")
@@ -142,7 +147,7 @@ class Ec2Api:
             request.call.authorize()
         elif self._audit is not None and not request.call.dry_run:
             request.intent = await self._audit.begin(_event(request, self._audit.service, None))
-        return await action.handler(request.call, asked)
+        return render_response(request.action, scope["state"]["request_id"], await action.handler(request.call, asked))
 
     async def _record(self, request: _Request, error: Ec2Error | None) -> bool:
         """Log and audit a request as the HTTP API does. Return whether its response may be sent."""

@@ -22,7 +22,7 @@ SKEW_S: Final = 900
 _HINT: Final = "create a key with: plasma s3 user add NAME --iam"
 _HEADER: Final = re.compile(
     rf"{ALGORITHM} +Credential=(?P<key>[\w.@+-]{{1,128}})/"
-    r"(?P<scope>\d{8}/(?P<region>[\w-]{1,64})/ec2/aws4_request),"
+    r"(?P<scope>\d{8}/(?P<region>[\w-]{1,64})/(?P<service>\w+)/aws4_request),"
     r" *SignedHeaders=(?P<names>[^,]+), *Signature=(?P<signature>\S+)",
     re.ASCII,
 )
@@ -43,11 +43,11 @@ class _StoreLink(msgspec.Struct, frozen=True):
     endpoints: list[str]
 
 
-def read_claim(target: str, headers: Mapping[str, str], body: bytes, now_s: float) -> Claim:
+def read_claim(target: str, headers: Mapping[str, str], body: bytes, now_s: float, service: str = "ec2") -> Claim:
     """Parse the signature of a POST request, whose header names are in lower case. Raises `Ec2Error`."""
     found = _HEADER.fullmatch(headers.get("authorization", ""))
-    if found is None:
-        raise Ec2Error("AuthFailure", f"the request needs an {ALGORITHM} signature for the service ec2; {_HINT}")
+    if found is None or found["service"] != service:
+        raise Ec2Error("AuthFailure", f"the request needs an {ALGORITHM} signature for the service {service}; {_HINT}")
     if "x-amz-security-token" in headers:
         raise Ec2Error("AuthFailure", f"temporary credentials are valid for S3 only; {_HINT}")
     timestamp, names = headers.get("x-amz-date", ""), found["names"].split(";")

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Network
 from typing import Annotated, Final
 
 from msgspec import Meta
@@ -58,7 +58,7 @@ class IpRange(Parameters, frozen=True, kw_only=True):
 
 
 class Ipv6Range(Parameters, frozen=True, kw_only=True):
-    """IPv6 addresses. Terraform revokes a rule for them from each new group, and expects to hear that there is none."""
+    """The IPv6 addresses that a rule applies to."""
 
     cidr_ipv6: str
     description: Description = ""
@@ -125,7 +125,7 @@ def traffic_of(permission: Permission) -> str:
 
 
 def _rules(call: Call, group: str, direction: Direction, permissions: Sequence[Permission]) -> dict[GroupRule, str]:
-    """Return the IPv4 rules in a request, with their descriptions."""
+    """Return the rules in a request, with their descriptions."""
     found = {
         GroupRule(group, direction, f"{traffic_of(permission)} {direction} {peer}"): description
         for permission in permissions
@@ -144,6 +144,11 @@ def _peers(call: Call, permission: Permission) -> Iterator[tuple[str, str]]:
             yield str(IPv4Network(each.cidr_ip, strict=False)), each.description
         except ValueError:
             raise invalid(f"CidrIp {each.cidr_ip!r} is not an IPv4 subnet") from None
+    for ipv6 in permission.ipv6_ranges:
+        try:
+            yield str(IPv6Network(ipv6.cidr_ipv6.partition("%")[0], strict=False)), ipv6.description
+        except ValueError:
+            raise invalid(f"CidrIpv6 {ipv6.cidr_ipv6!r} is not an IPv6 subnet") from None
     for peer in permission.groups:
         if peer.user_id not in ("", call.project):
             raise invalid("UserId: a rule can refer only to a group of the same project")
@@ -161,6 +166,8 @@ def _traffic_document(rule: GroupRule) -> Document:
 def _peer_of(call: Call, rule: GroupRule) -> tuple[str | None, Document | None]:
     """Return a rule's peer as a subnet or as a group. A network that is named in a rule counts as its subnet."""
     peer, networks = rule.parsed.peer, call.view.network.topology.network
+    if rule.is_ipv6:
+        return str(peer), None
     if isinstance(peer, str) and peer not in networks:
         return None, {"groupId": derived_id("sg", peer), "userId": call.project}
     return networks[peer].subnet if isinstance(peer, str) else str(peer), None
@@ -175,7 +182,8 @@ def permissions_of(call: Call, group: str, direction: Direction) -> list[Documen
             lists: Document = {"ipRanges": [], "groups": [], "ipv6Ranges": [], "prefixListIds": []}
             permission = found.setdefault(str(traffic), traffic | lists)
             described = {"description": call.view.record(rule.id).description or None}
-            permission["groups" if peer else "ipRanges"].append((peer or {"cidrIp": cidr}) | described)
+            ranges, field = ("ipv6Ranges", "cidrIpv6") if rule.is_ipv6 else ("ipRanges", "cidrIp")
+            permission["groups" if peer else ranges].append((peer or {field: cidr}) | described)
     return list(found.values())
 
 
@@ -187,7 +195,7 @@ def _rule(call: Call, rule: GroupRule, record: Record) -> Document:
         "groupOwnerId": call.project,
         "isEgress": rule.direction == "to",
         **({"fromPort": -1, "toPort": -1} | _traffic_document(rule)),
-        "cidrIpv4": cidr,
+        "cidrIpv6" if rule.is_ipv6 else "cidrIpv4": cidr,
         "referencedGroupInfo": peer and peer | {"userId": None},
         "description": record.description or None,
         "tagSet": tag_set(record.tags),
@@ -205,22 +213,21 @@ def _stored(topology: Topology, group: str, direction: Direction) -> list[GroupR
 
 
 def _with_rules(topology: Topology, group: str, direction: Direction, rules: Sequence[GroupRule]) -> Topology:
-    texts = {_FIELDS[direction]: tuple(rule.text for rule in rules)}
+    texts = {_FIELDS[direction]: tuple(rule.text for rule in rules if not rule.is_ipv6)}
     return topology.with_one("group", group, replace(topology.group[group], **texts))
 
 
 async def authorize(direction: Direction, call: Call, asked: Authorize) -> Document:
     group, tags = find("security-group", call.view.groups, asked.group_id), asked.tags_for("security-group-rule")
-    if any(permission.ipv6_ranges for permission in asked.ip_permissions):
-        raise invalid("Ipv6Ranges is not supported, because networks have only IPv4")
     rules = {
         rule: Record(tags=tags, description=description)
         for rule, description in _rules(call, group, direction, asked.ip_permissions).items()
     }
+    rules |= {rule: replace(it, name=group, ipv6_rule=rule.text) for rule, it in rules.items() if rule.is_ipv6}
     call.authorize(group)
 
     def added(topology: Topology) -> Topology:
-        before = _stored(topology, group, direction)
+        before = [*_stored(topology, group, direction), *call.view.ipv6_rules.get(group, ())]
         for rule in rules:
             if rule.id in (it.id for it in before):
                 raise Ec2Error("InvalidPermission.Duplicate", f"the rule {rule.text!r} already exists")
@@ -239,7 +246,7 @@ def _existing(
     group = find("security-group", call.view.groups, asked.group_id)
     wanted = _rules(call, group, direction, asked.ip_permissions)
     call.authorize(group)
-    stored = _stored(call.view.network.topology, group, direction)
+    stored = [rule for rule in call.view.rules_of(group) if rule.direction == direction]
     ids = {}
     for name in rule_ids[:_MAX_RULES]:
         ids[find("security-group-rule", {rule.id: rule for rule in stored}, name).id] = ""
@@ -248,8 +255,6 @@ def _existing(
         if not same:
             raise Ec2Error("InvalidPermission.NotFound", f"the rule {rule.text!r} does not exist")
         ids |= {it.id: description for it in same}
-    if any(permission.ipv6_ranges for permission in asked.ip_permissions):
-        raise Ec2Error("InvalidPermission.NotFound", "there are no rules for IPv6")
     if not ids or len(rule_ids) > _MAX_RULES:
         raise invalid(f"give 1 to {_MAX_RULES} rules, as IpPermissions or SecurityGroupRuleId")
     return group, ids

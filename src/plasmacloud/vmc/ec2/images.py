@@ -63,7 +63,7 @@ def _image(call: Call, name: str) -> Document:
         "imageState": state,
         "stateReason": {"code": "Server.Status", "message": problem} if state == "failed" else None,
         "imageOwnerId": project_of(image.name),
-        "creationDate": timestamp(record.created_s),
+        "creationDate": timestamp(call.view.published_s(image) or record.created_s),
         "isPublic": project_of(image.name) != call.project,
         "imageType": "machine",
         "architecture": "x86_64",

@@ -160,7 +160,7 @@ async def _terminate(call: Call, instance: Instance) -> None:
         created_s=spec.created_ns / 1e9,
         ended_s=time.time(),
         image=short_name(spec.image),
-        instance_type=type_of(spec.cpus, spec.memory_mib),
+        instance_type=type_of(spec.cpus, spec.memory_mib, call.view.record(instance.id).instance_type),
     )
     also = call.replacing({instance.id: record}).when(mod_revision(key) == call.view.revision_of(key))
     await vms.delete(call.client, instance.name, force=True, also=lambda _: also)
@@ -182,6 +182,8 @@ async def modify_instance_attribute(call: Call, asked: ModifyInstanceAttribute) 
     if asked.instance_type is not None:
         cpus, memory_mib = size_of(asked.instance_type.value)
         await vms.change(call.client, name, cpus=cpus, memory_mib=memory_mib)
+        requested = asked.instance_type.value
+        await call.update(instance.id, lambda record: replace(record, instance_type=requested))
     elif asked.user_data is not None:
         text = decode_user_data(asked.user_data.value)
         await vms.change(

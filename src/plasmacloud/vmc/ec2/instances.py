@@ -130,6 +130,8 @@ def _terminated(call: Call, name: str, record: Record) -> Document:
         "launchTime": timestamp(record.created_s),
         "placement": {"availabilityZone": call.zone, "groupName": "", "tenancy": "default"},
         "monitoring": {"state": "disabled"},
+        "enclaveOptions": {"enabled": False},
+        "metadataOptions": {"state": "applied", **record.metadata_options} if record.metadata_options else None,
         "architecture": "x86_64",
         "virtualizationType": "hvm",
         "rootDeviceType": "ebs",
@@ -150,7 +152,7 @@ def _instance(call: Call, instance: Instance) -> Document:
     attached = filter(None, (attachment_of(call, name) for name in view.disks_of(instance)))
     return _terminated(call, instance.id, view.record(instance.id)) | {
         "imageId": short_name(spec.image),
-        "instanceType": type_of(spec.cpus, spec.memory_mib),
+        "instanceType": type_of(spec.cpus, spec.memory_mib, view.record(instance.id).instance_type),
         "instanceState": state_document(instance_state(instance)),
         "stateReason": {"code": "Server.Status", "message": reason} if reason else None,
         "launchTime": timestamp(spec.created_ns / 1e9),

@@ -1,7 +1,9 @@
 """RunInstances: creates each VM together with its tags and its client token, in one transaction."""
 
 import base64
+import contextlib
 import time
+from ipaddress import IPv4Address
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -20,9 +22,10 @@ from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, slug, u
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
 from plasmacloud.vmc.ec2.tags import Tagged
 from plasmacloud.vmc.ec2.view import USER_SUBNET, find
-from plasmacloud.vmc.ec2.volumes import GIB, ROOT_DEVICES, Device, SizeGib, snapshot_source
+from plasmacloud.vmc.ec2.volumes import GIB, ROOT_DEVICES, Device, SizeGib, VolumeType, snapshot_source
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.service import vms
 
@@ -37,7 +40,7 @@ class Ebs(Parameters, frozen=True, kw_only=True):
     volume_size: SizeGib = 0
     snapshot_id: str = ""
     delete_on_termination: bool = True
-    volume_type: Literal["standard"] = "standard"
+    volume_type: VolumeType = "standard"
     encrypted: Off = "false"
 
 
@@ -52,6 +55,7 @@ class NetworkInterface(Parameters, frozen=True, kw_only=True):
     """The only NIC of a new instance."""
 
     device_index: Literal["0"] = "0"
+    private_ip_address: str = ""
     subnet_id: str = ""
     security_group_id: tuple[str, ...] = ()
     delete_on_termination: Literal["true"] = "true"
@@ -78,6 +82,31 @@ class Hibernation(Parameters, frozen=True, kw_only=True):
     configured: Off = "false"
 
 
+class CreditSpecification(Parameters, frozen=True, kw_only=True):
+    """CPU credits. A vCPU is never throttled, which is what ``unlimited`` means."""
+
+    cpu_credits: Literal["", "unlimited"] = ""
+
+
+class EnclaveOptions(Parameters, frozen=True, kw_only=True):
+    """Nitro enclaves, which do not exist."""
+
+    enabled: Off = "false"
+
+
+class MetadataOptions(Parameters, frozen=True, kw_only=True):
+    """Restrictions on the metadata service. There is none, so they hold, and options that open it up are refused."""
+
+    http_endpoint: Literal["enabled", "disabled"] = "enabled"
+    http_tokens: Literal["required"] = "required"
+    http_put_response_hop_limit: Annotated[int, Meta(ge=1, le=64)] = 1
+    http_protocol_ipv6: Literal["disabled"] = "disabled"
+    instance_metadata_tags: Literal["disabled"] = "disabled"
+
+    def as_document(self) -> dict[str, str]:
+        return {name[0].lower() + name[1:]: str(value) for name, value in msgspec.to_builtins(self).items()}
+
+
 class RunInstances(Tagged, frozen=True, kw_only=True):
     """The parameters of RunInstances."""
 
@@ -100,6 +129,10 @@ class RunInstances(Tagged, frozen=True, kw_only=True):
     monitoring: Monitoring = Monitoring()
     hibernation_options: Hibernation = Hibernation()
     instance_initiated_shutdown_behavior: Literal["stop"] = "stop"
+    private_ip_address: str = ""
+    metadata_options: MetadataOptions | None = None
+    credit_specification: CreditSpecification = CreditSpecification()
+    enclave_options: EnclaveOptions = EnclaveOptions()
 
 
 def decode_user_data(encoded: str) -> str:
@@ -130,8 +163,11 @@ class _Launch:
         (nic,) = asked.network_interface or [NetworkInterface()]
         if asked.network_interface and (asked.subnet_id or asked.security_group_id or asked.security_group):
             raise Ec2Error("InvalidParameterCombination", "give the subnet and groups in NetworkInterface.1 only")
-        subnet_id = asked.subnet_id or nic.subnet_id or USER_SUBNET
+        subnet_id = asked.subnet_id or nic.subnet_id or view.default_subnet
         self._network = "user" if subnet_id == USER_SUBNET else find("subnet", view.subnets, subnet_id)
+        self._address = asked.private_ip_address or nic.private_ip_address
+        if self._address:
+            self._check_address()
         self.groups = groups_named(
             call, self._network, asked.security_group_id + nic.security_group_id, asked.security_group
         )
@@ -162,6 +198,15 @@ class _Launch:
             if name != ROOT_DISK
         }
 
+    def _check_address(self) -> None:
+        network = self._call.view.network.topology.network.get(self._network)
+        if network is None or self._asked.max_count > 1:
+            raise Ec2Error("InvalidParameterCombination", "PrivateIpAddress needs a subnet, and a MaxCount of 1")
+        with contextlib.suppress(ValueError):
+            if IPv4Address(self._address) in network.addresses:
+                return
+        raise invalid(f"PrivateIpAddress must be an address in {network.subnet}")
+
     def propose_name(self, *, plain: bool) -> str:
         """Return a full name for a VM: that in the tag ``Name`` if it is free, or else one with a random ending."""
         wanted = self._tags.get("Name", "")
@@ -188,12 +233,13 @@ class _Launch:
                     running=not self.groups,  # A VM without groups is unrestricted, so it must join them first.
                     spread=asked.placement.group_name,
                     network=self._network,
+                    preferred_address=self._address,
                     cloud_init=self._seed,
                     configuration=Configuration(disks=self._disks or None),
                     also=lambda spec: self._records(spec, index),
                 )
                 return instance_id(spec.uuid), spec
-            except vms.VmError as error:
+            except (vms.VmError, Ec2Error) as error:
                 await call.refresh()
                 repeated = call.created_before(asked.client_token, index)
                 if not repeated and (not isinstance(error, vms.NameTaken) or attempt == _ATTEMPTS - 1):
@@ -204,6 +250,8 @@ class _Launch:
 
     def _records(self, spec: VmSpec, index: int) -> Txn:
         asked = self._asked
+        if self._address and ip_address(spec) != self._address:
+            raise Ec2Error("InvalidIPAddress.InUse", f"the address {self._address} is reserved or in use")
         records = {
             instance_id(spec.uuid): Record(
                 tags=self._tags,
@@ -214,12 +262,14 @@ class _Launch:
                 key_name=asked.key_name,
                 client_token=asked.client_token,
                 protected=asked.disable_api_termination,
+                metadata_options=asked.metadata_options.as_document() if asked.metadata_options else {},
             )
         }
         for disk in (ROOT_DISK, *self._disks):
-            record = Record(tags=self._volume_tags, vm=spec.uuid, disk=disk)
+            ebs = self._root if disk == ROOT_DISK else self._mappings[disk].ebs
+            record = Record(tags=self._volume_tags, vm=spec.uuid, disk=disk, volume_type=ebs.volume_type)
             if disk != ROOT_DISK:
-                device, ebs = self._mappings[disk].device_name, self._mappings[disk].ebs
+                device = self._mappings[disk].device_name
                 keep = not ebs.delete_on_termination
                 record = msgspec.structs.replace(record, device=device, keep=keep, snapshot=ebs.snapshot_id)
             records[derived_id("vol", spec.uuid, disk)] = record

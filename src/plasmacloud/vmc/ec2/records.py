@@ -31,11 +31,15 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     key_name: str = ""
     client_token: str = ""
     protected: bool = False  # DisableApiTermination
+    metadata_options: dict[str, str] = {}
 
     device: str = ""  # the device name with which a volume was attached
     keep: bool = False  # the opposite of DeleteOnTermination
     size_bytes: int = 0  # of a volume that was never attached
     snapshot: str = ""  # the ID of the snapshot that a volume is created from
+    volume_type: str = "standard"
+
+    ipv6_rule: str = ""  # the text of a rule of the group ``name``, which the IPv4 topology cannot hold
 
     public_key: str = ""
     problem: str = ""  # why a snapshot or image could not be created

@@ -93,7 +93,8 @@ async def create_security_group(call: Call, asked: CreateSecurityGroup) -> Docum
             raise Ec2Error("InvalidGroup.Duplicate", f"the security group {asked.group_name!r} already exists")
         return topology.with_one("group", name, SecurityGroup())
 
-    await call.edit_network(created, call.storing({derived_id("sg", name): record}))
+    leftovers = [rule.id for rule in call.view.ipv6_rules.get(name, ())][:_RECORDS_AT_ONCE]
+    await call.edit_network(created, call.storing({**dict.fromkeys(leftovers), derived_id("sg", name): record}))
     return {"return": True, "groupId": derived_id("sg", name), "tagSet": tag_set(record.tags)}
 
 

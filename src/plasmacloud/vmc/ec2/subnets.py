@@ -107,7 +107,7 @@ def _subnet(call: Call, name: str) -> Document:
         "availableIpAddressCount": free,
         "availabilityZone": call.zone,
         "availabilityZoneId": call.zone,
-        "defaultForAz": name == USER_SUBNET,
+        "defaultForAz": name == call.view.default_subnet,
         "mapPublicIpOnLaunch": False,
         "assignIpv6AddressOnCreation": False,
         "ipv6CidrBlockAssociationSet": [],
@@ -116,7 +116,8 @@ def _subnet(call: Call, name: str) -> Document:
 
 
 async def describe_subnets(call: Call, asked: DescribeSubnets) -> Document:
-    documents = {name: _subnet(call, name) for name in (USER_SUBNET, *call.view.subnets)}
+    built_in = {USER_SUBNET} & {call.view.default_subnet, *asked.subnet_id}
+    documents = {name: _subnet(call, name) for name in (*built_in, *call.view.subnets)}
     page, token = select(asked, "subnet", documents, asked.subnet_id, _FILTERS)
     return {"subnetSet": page, "nextToken": token}
 

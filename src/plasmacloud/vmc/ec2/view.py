@@ -8,7 +8,7 @@ import msgspec
 
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
 from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.project_limits import claim, keys_of
+from plasmacloud.common.authorization.project_limits import ProjectLimits, claim, keys_of, limits_in
 from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as network_records
@@ -18,6 +18,7 @@ from plasmacloud.vmc.ec2.errors import not_found
 from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, prefix_of
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
 from plasmacloud.vmc.model.records import PoolRecord, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
@@ -77,7 +78,14 @@ class GroupRule(NamedTuple):
     text: str
 
     @property
+    def is_ipv6(self) -> bool:
+        return ":" in self.text
+
+    @property
     def parsed(self) -> Rule:
+        if self.is_ipv6:
+            traffic, _, peer = self.text.split()
+            return parse_rule(traffic, self.direction)._replace(peer=peer)
         return parse_rule(self.text, self.direction)
 
     @property
@@ -99,6 +107,21 @@ class ProjectView:
     def revision_of(self, key: str) -> int:
         """Return the revision at which a key was last written, or 0 if it does not exist."""
         return self._stored[key].mod_revision if key in self._stored else 0
+
+    @cached_property
+    def limits(self) -> ProjectLimits:
+        return limits_in(self._stored, self.project)
+
+    @property
+    def default_subnet(self) -> str:
+        """The subnet of a launch that names none: `USER_SUBNET`, or if that is not allowed, the project's only one."""
+        may_use_nat = self.project == DEFAULT_PROJECT or "user" in self.limits.networks
+        return USER_SUBNET if may_use_nat or len(self.subnets) != 1 else next(iter(self.subnets))
+
+    def published_s(self, image: Image) -> float:
+        """Return when an image's current version was published, or 0 if that is not known."""
+        stored = None if image.pool is None else self._stored.get(f"{IMAGES}{image.pool.name}/{image.name}")
+        return 0.0 if stored is None else msgspec.json.decode(stored.value, type=CatalogEntry).created_s
 
     def claim(self) -> Txn:
         """Return what a transaction needs so that it cannot add to a project that is being deleted."""
@@ -239,6 +262,18 @@ class ProjectView:
         group = self.network.topology.group[name]
         yield from (GroupRule(name, "from", text) for text in group.allow)
         yield from (GroupRule(name, "to", text) for text in group.allow_out)
+        yield from self.ipv6_rules.get(name, ())
+
+    @cached_property
+    def ipv6_rules(self) -> dict[str, list[GroupRule]]:
+        """The IPv6 rules by group. They match no traffic, because networks carry only IPv4."""
+        rules: dict[str, list[GroupRule]] = {}
+        for record in self._records_of("sgr").values():
+            if text := record.ipv6_rule:
+                rules.setdefault(record.name, []).append(
+                    GroupRule(record.name, "to" if " to " in text else "from", text)
+                )
+        return rules
 
     def group_name(self, name: str) -> str:
         """Return the name by which EC2's clients know a security group."""
@@ -260,7 +295,7 @@ def find(kind: str, resources: Mapping[str, T], name: str) -> T:
 
 
 async def read_view(client: Client, project: str, actor: Actor) -> ProjectView:
-    prefixes = (*vms.PREFIXES, *replica_status.PREFIXES, SNAPSHOTS, network_records.PREFIX, prefix_of(project))
+    prefixes = (*vms.PREFIXES, *replica_status.PREFIXES, SNAPSHOTS, IMAGES, network_records.PREFIX, prefix_of(project))
     reads = [*(get(prefix, prefix=True) for prefix in prefixes), *map(get, keys_of(project))]
     answer = await client.txn(Txn().then(*reads))
     found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)

@@ -29,6 +29,8 @@ ROOT_DEVICE: Final = "/dev/vda"
 ROOT_DEVICES: Final = (ROOT_DEVICE, "/dev/sda1", "/dev/xvda")
 
 SizeGib = Annotated[int, Meta(ge=0, le=65_536)]
+VolumeType = Literal["standard", "gp2", "gp3"]
+"""The general-purpose types. All are ordinary disks of the pool, so a request for IOPS or throughput is refused."""
 Device = Annotated[str, Meta(pattern=r"^(/dev/)?(sd|vd|xvd)[a-z]{1,2}[0-9]?$")]
 
 _FILTERS: Final = filter_paths("""
@@ -51,7 +53,7 @@ class CreateVolume(Tagged, frozen=True, kw_only=True):
     size: SizeGib = 0
     snapshot_id: str = ""
     client_token: ClientToken = ""
-    volume_type: Literal["standard"] = "standard"
+    volume_type: VolumeType = "standard"
     encrypted: Off = "false"
     multi_attach_enabled: Off = "false"
 
@@ -65,8 +67,8 @@ class DeleteVolume(Parameters, frozen=True, kw_only=True):
 class ModifyVolume(DeleteVolume, frozen=True, kw_only=True):
     """The parameters of ModifyVolume."""
 
-    size: SizeGib
-    volume_type: Literal["standard"] = "standard"
+    size: SizeGib | None = None
+    volume_type: VolumeType | None = None
 
 
 class AttachVolume(DeleteVolume, frozen=True, kw_only=True):
@@ -131,7 +133,7 @@ def _volume(call: Call, name: str) -> Document:
         "status": "in-use" if attachment else "available",
         "createTime": timestamp(record.created_s or (instance.spec.created_ns / 1e9 if instance else 0)),
         "attachmentSet": [attachment] if attachment else [],
-        "volumeType": "standard",
+        "volumeType": record.volume_type,
         "encrypted": False,
         "multiAttachEnabled": False,
         "tagSet": tag_set(record.tags),
@@ -164,7 +166,14 @@ async def create_volume(call: Call, asked: CreateVolume) -> Document:
     if not size_bytes:
         raise Ec2Error("MissingParameter", "the parameter Size or SnapshotId is required")
     tags = asked.tags_for("volume")
-    record = Record(tags=tags, created_s=time.time(), size_bytes=size_bytes, snapshot=asked.snapshot_id, keep=True)
+    record = Record(
+        tags=tags,
+        created_s=time.time(),
+        size_bytes=size_bytes,
+        snapshot=asked.snapshot_id,
+        keep=True,
+        volume_type=asked.volume_type,
+    )
     call.authorize()
     await call.sweep()
     if not await call.commit_new(call.creating({name: record}, asked.client_token)):
@@ -236,12 +245,16 @@ async def delete_volume(call: Call, asked: DeleteVolume) -> Document:
 async def modify_volume(call: Call, asked: ModifyVolume) -> Document:
     name = asked.volume_id
     instance, disk = _authorized(call, name)
-    if asked.size < (before_gib := in_gib(_size_bytes(call, name))):
-        raise invalid(f"{name} cannot shrink from {before_gib} GiB")
-    if instance is None or disk is None:
-        await _replace_record(call, name, replace(call.view.record(name), size_bytes=asked.size * GIB))
-    else:
-        await vm_devices.grow_disk(call.client, instance.name, disk.name, asked.size * GIB)
+    before_gib = in_gib(_size_bytes(call, name))
+    if asked.size is not None:
+        if asked.size < before_gib:
+            raise invalid(f"{name} cannot shrink from {before_gib} GiB")
+        if instance is None or disk is None:
+            await _replace_record(call, name, replace(call.view.record(name), size_bytes=asked.size * GIB))
+        else:
+            await vm_devices.grow_disk(call.client, instance.name, disk.name, asked.size * GIB)
+    if asked.volume_type is not None:
+        await call.update(name, lambda record: replace(record, volume_type=asked.volume_type))
     await call.refresh()
     return {"volumeModification": _modification(call, name) | {"originalSize": before_gib}}
 

@@ -16,10 +16,16 @@ class CatalogEntry(msgspec.Struct, frozen=True, kw_only=True):
     file: str = ""  # the file name
     replaced: tuple[str, ...] = ()  # earlier versions, newest first
     size_bytes: int = 0  # what counts against the disk quota of its project
+    created_s: float = 0.0  # when this version was published; 0 if a release up to 0.3.0 did that
 
 
-def next_entry(before: CatalogEntry | None, version: str, file: str, size_bytes: int = 0) -> CatalogEntry:
+def next_entry(
+    before: CatalogEntry | None, version: str, file: str, size_bytes: int = 0, now_s: float = 0.0
+) -> CatalogEntry:
     """Return the entry that makes ``version`` the current one."""
     earlier = () if before is None else (before.version, *before.replaced)
     replaced = tuple(each for each in earlier if each not in ("", version))
-    return CatalogEntry(version=version, file=file, replaced=replaced[:_REMEMBERED], size_bytes=size_bytes)
+    created_s = before.created_s if before is not None and before.version == version else now_s
+    return CatalogEntry(
+        version=version, file=file, replaced=replaced[:_REMEMBERED], size_bytes=size_bytes, created_s=created_s
+    )

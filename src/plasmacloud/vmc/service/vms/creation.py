@@ -75,6 +75,7 @@ async def launch(
     after: Iterable[str] = (),
     spread: str = "",
     network: str = "none",
+    preferred_address: str = "",
     screen: bool = False,
     hardware: int | None = None,
     cpu_model: str | None = None,
@@ -126,7 +127,9 @@ async def launch(
     wanted = configure(wanted, configuration, images=record.images)
     for refusal in image_refusals(None, wanted, await snapshot_projects(client, None, wanted)):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
-    return await create(client, wanted, cloud_init, warn=warn, dry_run=dry_run, also=also)
+    return await create(
+        client, wanted, cloud_init, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
+    )
 
 
 async def create_like(
@@ -168,13 +171,14 @@ async def create(
     dry_run: bool = False,
     also: Also = None,
     exempt: bool = False,
+    preferred_address: str = "",
     groups: Mapping[str, SecurityGroup] | None = None,
 ) -> VmSpec:
     """Store a complete spec, whose references are full names, as a new VM, and return it. Raises `VmError`.
 
     The root disk's image need not exist, and the caller authorises any snapshot. If the spec has an address on a
     network, the VM keeps it if it is free. ``exempt`` lifts the project's limits, for disaster recovery.
-    The VM joins ``groups`` in the transaction that creates it.
+    The VM joins ``groups`` in the transaction that creates it. Without an address, it tries ``preferred_address``.
     """
     name, card = check_name(spec.name), parse_nic(spec.segment)
     key, owner = records.VMS + name, records.OWNERS + name
@@ -189,7 +193,9 @@ async def create(
                 raise _taken(name, now.inventory.vms[name].spec)
             if not exempt:
                 check_network(now, None, spec.segment, name)
-            segment, txn = await allocate_address(client, name, network_of(spec.segment), card.address if card else "")
+            segment, txn = await allocate_address(
+                client, name, network_of(spec.segment), card.address if card else preferred_address
+            )
             wanted = now.sized(None, msgspec.structs.replace(spec, segment=segment))
             new_seed = bool(cloud_init and cloud_init.ssh_keys)
             await admit(client, now, None, wanted, warnings.append, new_seed=new_seed, exempt=exempt)

@@ -211,7 +211,7 @@ class ImageCatalog:
     async def _swap(
         self, name: str, stored: KeyValue | None, version: str, file: str, size_bytes: int, txn: Txn
     ) -> bool:
-        key, entry = self._prefix + name, next_entry(_decode(stored), version, file, size_bytes)
+        key, entry = self._prefix + name, next_entry(_decode(stored), version, file, size_bytes, time.time())
         if entry == _decode(stored):
             return True
         unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
