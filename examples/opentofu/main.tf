@@ -103,13 +103,11 @@ resource "aws_instance" "web" {
   tags                   = { Name = "web", Role = "frontend" }
 }
 
-# A volume cannot outlive its instance. With depends_on, `tofu destroy` deletes the volume first.
 # Do not take the zone from the instance: replacing the instance would then replace the volume too.
 resource "aws_ebs_volume" "data" {
   availability_zone = "us-east-1a"
   size              = 1
   tags              = { Name = "web-data" }
-  depends_on        = [aws_instance.web]
 }
 
 resource "aws_volume_attachment" "data" {

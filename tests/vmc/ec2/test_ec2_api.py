@@ -193,7 +193,7 @@ def test_tags_filters_and_pages_also_cover_vms_that_were_launched_in_other_ways(
         ec2.create_tags(Resources=[web], Tags=[{"Key": str(number), "Value": ""} for number in range(49)])
 
 
-def test_a_volume_stays_with_its_instance_and_is_never_deleted_by_surprise(cloud, project, ec2):
+def test_a_volume_outlives_its_instance_and_is_never_deleted_by_surprise(cloud, project, ec2):
     db, other = run(ec2, "db"), run(ec2, "other")
     for each in (db, other):
         ec2.stop_instances(InstanceIds=[each])
@@ -209,18 +209,20 @@ def test_a_volume_stays_with_its_instance_and_is_never_deleted_by_surprise(cloud
         ec2.modify_volume(VolumeId=volume, Size=1)
     with refused("VolumeInUse"):
         ec2.delete_volume(VolumeId=volume)
-    with refused("OperationNotPermitted", volume):
-        ec2.terminate_instances(InstanceIds=[other, db])
-    assert not any(spec.deleted for spec in specs(cloud, project).values())
-    ec2.detach_volume(VolumeId=volume)
-    with refused("OperationNotPermitted", f"belongs to {db}"):
-        ec2.attach_volume(VolumeId=volume, InstanceId=other, Device="/dev/sdf")
-    with refused("OperationNotPermitted", volume):
-        ec2.terminate_instances(InstanceIds=[db])
+    ec2.terminate_instances(InstanceIds=[db])
+    reach(ec2, "terminated", db)
+    assert ec2.describe_volumes(VolumeIds=[volume])["Volumes"][0]["State"] == "available"
+    holder = specs(cloud, project)["db"]
+    assert (holder.deleted, holder.running, holder.network, holder.volumes) == (False, False, "none", (stored,))
+    ec2.delete_volume(VolumeId=volume)
+    wait_until(lambda: "db" not in specs(cloud, project), "the holder is gone")
+
+    db, volume = run(ec2, "db"), ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]
     ec2.attach_volume(VolumeId=volume, InstanceId=db, Device="/dev/sdg")
     mapping = {"DeviceName": "/dev/sdg", "Ebs": {"DeleteOnTermination": True}}
     ec2.modify_instance_attribute(InstanceId=db, BlockDeviceMappings=[mapping])
     ec2.terminate_instances(InstanceIds=[db])
+    wait_until(lambda: "db" not in specs(cloud, project), "the VM is gone with its volume")
 
     add_snapshot(cloud, specs(cloud, project)["other"])
     (snapshot,) = (it["SnapshotId"] for it in ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"])

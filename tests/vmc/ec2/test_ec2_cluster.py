@@ -72,10 +72,23 @@ def test_data_reaches_other_instances_through_snapshots_and_images(tmp_path):
         ec2.stop_instances(InstanceIds=[second], Force=True)
         wait("instance_stopped", InstanceIds=[second])
         ec2.detach_volume(VolumeId=volume)
-        ec2.delete_volume(VolumeId=volume)
         ec2.delete_snapshot(SnapshotId=snapshot)
+        ec2.terminate_instances(InstanceIds=[second])
+        ec2.stop_instances(InstanceIds=[first], Force=True)
+        wait("instance_stopped", InstanceIds=[first])
+        ec2.attach_volume(VolumeId=volume, InstanceId=first, Device="/dev/sdf")
+        cluster.wait("the old VM is gone", lambda: "second" not in cluster.plasma("vm", "list", "--project", PROJECT))
+        ec2.start_instances(InstanceIds=[first])
+        wait("instance_status_ok", InstanceIds=[first])
+        moved = tmp_path / "moved.raw"
+        cluster.plasma("vm", "export-disk", f"first@{PROJECT}", str(moved), "--disk", volume.replace("-", ""))
+        with copy.open("rb") as before, moved.open("rb") as after:
+            assert before.read(1 << 20) == after.read(1 << 20)
+        assert moved.stat().st_size == 2 << 30
+
         ec2.deregister_image(ImageId=image)
         ec2.terminate_instances(InstanceIds=[first, second])
+        ec2.delete_volume(VolumeId=volume)
         wait("instance_terminated", InstanceIds=[first, second])
         assert not ec2.describe_volumes()["Volumes"] + ec2.describe_snapshots()["Snapshots"]
         cluster.wait("the image is gone", lambda: not ec2.describe_images(Owners=["self"])["Images"])

@@ -173,7 +173,7 @@ class Call:
         for name, record in self.view.records.items():
             if name in self.view.terminated and not record.ended_s:
                 stale[name] = replace(record, ended_s=now_s)
-            elif name in self.view.terminated:
+            elif name in self.view.terminated and name not in self.view.holders:
                 stale |= {name: None} if now_s - record.ended_s > TERMINATED_S else {}
             elif (record.vm and record.vm not in self.view.uuids) or (
                 record.digest and now_s - record.created_s > TOKEN_S

@@ -15,6 +15,7 @@ from plasmacloud.vmc.ec2.instance_types import size_of, type_of
 from plasmacloud.vmc.ec2.instances import instance_state, state_document
 from plasmacloud.vmc.ec2.launch import decode_user_data
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters
+from plasmacloud.vmc.ec2.retained_volumes import kept_disks, retire
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
 from plasmacloud.vmc.ec2.view import Instance, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE, attachment_of
@@ -142,18 +143,17 @@ def _refuse_data_loss(call: Call, instance: Instance) -> None:
     view = call.view
     if view.record(instance.id).protected:
         raise Ec2Error("OperationNotPermitted", f"{instance.id} is protected; set DisableApiTermination to false first")
-    kept = [name for name in view.disks_of(instance) if view.record(name).keep or attachment_of(call, name) is None]
-    kept += [name for name, snapshot in view.snapshots.items() if snapshot.instance is instance and snapshot.stored]
+    kept = [name for name, snapshot in view.snapshots.items() if snapshot.instance is instance and snapshot.stored]
     if kept:
         raise Ec2Error(
             "OperationNotPermitted",
-            f"terminating {instance.id} would also delete {', '.join(kept)}, because volumes and snapshots cannot "
-            "outlive their instance; delete them first, or set DeleteOnTermination on an attached volume",
+            f"terminating {instance.id} would also delete {', '.join(kept)}, because snapshots cannot "
+            "outlive their instance; delete them first",
         )
 
 
 async def _terminate(call: Call, instance: Instance) -> None:
-    """Delete the VM, unless it has changed since `_refuse_data_loss` looked at it."""
+    """Keep the VM for its volumes, or delete it unless it has changed since the view."""
     spec, key = instance.spec, records.VMS + instance.name
     record = replace(
         call.view.record(instance.id),
@@ -162,6 +162,9 @@ async def _terminate(call: Call, instance: Instance) -> None:
         image=short_name(spec.image),
         instance_type=type_of(spec.cpus, spec.memory_mib, call.view.record(instance.id).instance_type),
     )
+    if kept_disks(call, instance):
+        await retire(call, instance, record)
+        return
     also = call.replacing({instance.id: record}).when(mod_revision(key) == call.view.revision_of(key))
     await vms.delete(call.client, instance.name, force=True, also=lambda _: also)
 

@@ -26,6 +26,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     disk: str = ""  # the disk of that VM, for a volume or snapshot
 
     ended_s: float = 0.0  # when an instance was terminated
+    final_starts: int | None = None  # `VmSpec.starts` of a holder; a VM that was started since is no holder
     image: str = ""  # of an instance, to describe it after its VM is gone
     instance_type: str = ""  # likewise
     key_name: str = ""

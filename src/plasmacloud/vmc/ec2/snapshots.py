@@ -13,6 +13,7 @@ from plasmacloud.vmc.ec2.errors import Ec2Error
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record, random_id
+from plasmacloud.vmc.ec2.retained_volumes import delete_empty_holders
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import JOB, find
 from plasmacloud.vmc.ec2.volumes import in_gib
@@ -120,4 +121,5 @@ async def delete_snapshot(call: Call, asked: DeleteSnapshot) -> Document:
     if stored is not None:
         await operations.delete_snapshot(call.client, instance.name, stored.name)
     await call.client.txn(call.storing({name: None}))
+    await delete_empty_holders(call)
     return {"return": True}

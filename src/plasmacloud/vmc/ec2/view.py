@@ -20,7 +20,7 @@ from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
-from plasmacloud.vmc.model.records import PoolRecord, VmSpec
+from plasmacloud.vmc.model.records import Copies, PoolRecord, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.visibility import sees_image, sees_vm
@@ -164,7 +164,25 @@ class ProjectView:
         return {each.uuid for vm in self.inventory.vms.values() for each in (vm.spec, vm.owner) if each is not None}
 
     @cached_property
+    def copies(self) -> Mapping[str, Copies]:
+        """The replica records by disk."""
+        return replica_status.replica_status_in(self._stored).copies
+
+    @cached_property
     def instances(self) -> dict[str, Instance]:
+        return {name: instance for name, instance in self._vms.items() if name not in self.holders}
+
+    @cached_property
+    def holders(self) -> dict[str, Instance]:
+        """The terminated instances whose VM remains for its volumes; see `retained_volumes`."""
+        return {
+            name: it
+            for name, it in self._vms.items()
+            if name in self.records and self.records[name].final_starts == it.spec.starts and not it.spec.running
+        }
+
+    @cached_property
+    def _vms(self) -> dict[str, Instance]:
         found = (
             Instance(vm, vm.spec)
             for name, vm in self.inventory.vms.items()
@@ -174,18 +192,23 @@ class ProjectView:
 
     @cached_property
     def terminated(self) -> dict[str, Record]:
-        """The records of instances whose VM is gone."""
-        return {name: record for name, record in self._records_of("i").items() if record.vm not in self.uuids}
+        """The records of instances whose VM is gone or is only a holder."""
+        return {
+            name: record
+            for name, record in self._records_of("i").items()
+            if record.vm not in self.uuids or name in self.holders
+        }
 
     @cached_property
     def volumes(self) -> dict[str, Volume]:
         known = self._records_of("vol")
         ids = {(record.vm, record.disk): name for name, record in known.items()}
         found = {name: Volume() for name, record in known.items() if not record.vm}
-        copies = replica_status.replica_status_in(self._stored).copies
-        for instance in self.instances.values():
+        for instance in self._vms.values():
             uuid = instance.spec.uuid
-            for disk in list_disks(instance.vm, copies.get(instance.spec.disk)):
+            for disk in list_disks(instance.vm, self.copies.get(instance.spec.disk)):
+                if disk.name == ROOT_DISK and instance.id in self.holders:
+                    continue
                 found[ids.get((uuid, disk.name)) or derived_id("vol", uuid, disk.name)] = Volume(instance, disk)
         return found
 
@@ -204,7 +227,7 @@ class ProjectView:
     @cached_property
     def snapshots(self) -> dict[str, VolumeSnapshot]:
         known = self._records_of("snap")
-        by_uuid = {it.spec.uuid: it for it in self.instances.values() if not it.spec.deleted}
+        by_uuid = {it.spec.uuid: it for it in self._vms.values() if not it.spec.deleted}
         found = {
             name: VolumeSnapshot(by_uuid[record.vm], None)
             for name, record in known.items()

@@ -1,20 +1,23 @@
 """Maps the disks of VMs to volumes.
 
 A disk belongs to its VM's volume group, which is replicated and fails over as a whole. So a new volume is only a
-record. It becomes a disk when it is first attached, and then stays with that instance.
+record. It becomes a disk when it is first attached. `retained_volumes` moves it between instances.
 """
 
+import contextlib
 import time
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 from msgspec.structs import replace
 
+from plasmacloud.client import Txn
 from plasmacloud.vmc.ec2.call import Call, ClientToken
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record, random_id
+from plasmacloud.vmc.ec2.retained_volumes import delete_empty_holders, taking_disk
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import Volume, find
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, disks_of
@@ -23,6 +26,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.service import vm_devices, vms
 from plasmacloud.vmc.service.snapshots.operations import volume_named
+from plasmacloud.vmc.service.vms.writes import join_transactions
 
 GIB: Final = 1 << 30
 ROOT_DEVICE: Final = "/dev/vda"
@@ -193,28 +197,36 @@ async def attach_volume(call: Call, asked: AttachVolume) -> Document:
         view.record(name),
     )
     image = snapshot_source(call, record.snapshot, record.size_bytes)[0] if disk is None and record.snapshot else ""
+    source = owner if owner is not None and owner.id != instance.id else None
+    if source is not None:
+        call.require("vm.export", source.name)
+        call.require("vm.put", source.name)
     call.authorize(instance.name)
-    if owner is not None and owner.id != instance.id:
-        raise Ec2Error(
-            "OperationNotPermitted",
-            f"{name} belongs to {owner.id} and cannot move; to copy it, create a snapshot and a volume from that",
-        )
+    if source is not None and source.spec.deleted:
+        raise Ec2Error("IncorrectState", f"{name} is being deleted")
+    if source is not None and source.spec.pool != instance.spec.pool:
+        raise Ec2Error("InvalidVolume.ZoneMismatch", f"{name} is in the pool {source.spec.pool}, unlike {instance.id}")
     if attachment_of(call, name):
         raise Ec2Error("VolumeInUse", f"{name} is already attached")
     taken = {it["device"] for other in view.disks_of(instance) if (it := attachment_of(call, other))}
     if asked.device in (*ROOT_DEVICES, *taken):
         raise invalid(f"the device name {asked.device} is in use on {instance.id}")
-    disk_name = name.replace("-", "") if disk is None else disk.name  # It is the serial number that the guest sees.
+    is_new, size_bytes = disk is None or source is not None, _size_bytes(call, name)
+    disk_name = disk.name if disk and not is_new else name.replace("-", "")  # The guest sees it as the serial number.
 
     def attached(spec: VmSpec) -> Configuration:
         disks = disks_of(spec)
-        wanted = WantedDisk(size_bytes=record.size_bytes, image=image) if disk is None else disks.get(disk_name)
-        if wanted is None or spec.uuid != instance.spec.uuid:
+        wanted = WantedDisk(size_bytes=size_bytes, image=image) if is_new else disks.get(disk_name)
+        if wanted is None or (is_new and disk_name in disks) or spec.uuid != instance.spec.uuid:
             raise vms.Busy(f"{instance.id} was changed by another request", hint="try again")
         return Configuration(disks={**disks, disk_name: replace(wanted, attached=True)})
 
     bound = replace(record, vm=instance.spec.uuid, disk=disk_name, device=asked.device, keep=True)
-    await vms.change(call.client, instance.name, configuration=attached, also=lambda _: call.replacing({name: bound}))
+    taking = taking_disk(call, source, disk.name) if source and disk else contextlib.nullcontext((image, Txn()))
+    async with taking as (image, release):
+        txn = join_transactions(release, call.replacing({name: bound}))
+        await vms.change(call.client, instance.name, configuration=attached, also=lambda _: txn)
+    await delete_empty_holders(call)
     await call.refresh()
     return attachment_of(call, name) or {}
 
@@ -239,6 +251,7 @@ async def delete_volume(call: Call, asked: DeleteVolume) -> Document:
     else:
         await vm_devices.delete_disk(call.client, instance.name, disk.name)
         await call.client.txn(call.storing({asked.volume_id: None}))
+        await delete_empty_holders(call)
     return {"return": True}
 
 

@@ -1,0 +1,120 @@
+"""Lets data volumes outlive their instance and move to another.
+
+A disk cannot exist without a VM. An instance whose volumes must be kept therefore becomes a *holder*: a stopped VM
+without a network, which this API reports as terminated. It is deleted once it has no volumes or snapshots.
+
+A volume moves as a clone's disk does. One transaction deletes it from the old VM and gives the new VM a disk that is
+created from a snapshot. Every replica has that snapshot beforehand, and the pool keeps its files until every replica
+of the new VM has the disk.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.errors import Ec2Error
+from plasmacloud.vmc.ec2.records import Record
+from plasmacloud.vmc.ec2.view import Instance
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.model.network_names import stored
+from plasmacloud.vmc.model.snapshots import snapshot_image
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.snapshots import operations
+from plasmacloud.vmc.service.vms.actions import may_run
+from plasmacloud.vmc.service.vms.memberships import release_references
+from plasmacloud.vmc.service.vms.writes import join_transactions
+
+_POWER_OFF_S: Final = 30.0
+_REPLICATION_S: Final = 60.0
+"""How much longer than the primary the secondaries may take to get a snapshot."""
+_POLL_S: Final = 0.3
+
+
+def kept_disks(call: Call, instance: Instance) -> set[str]:
+    """Return the names of the disks that must survive an instance's termination."""
+    disks = call.view.disks_of(instance).items()
+    return {disk.name for name, disk in disks if call.view.record(name).keep or disk.state in ("detaching", "detached")}
+
+
+async def retire(call: Call, instance: Instance, record: Record) -> None:
+    """Power an instance off, and make it the holder of its kept volumes. ``record`` is that of its termination."""
+    await vms.stop(call.client, instance.name, force=True)
+    deadline_s = time.monotonic() + _POWER_OFF_S
+    while True:  # A guest without security groups is unrestricted, so it must be off before it leaves them.
+        instance = (await call.refresh()).live_instance(instance.id)
+        if not instance.spec.running and not (instance.vm.owner and instance.vm.owner.host):
+            break
+        if time.monotonic() > deadline_s:
+            raise vms.Busy(f"{instance.id} is still being powered off", hint="try again")
+        await asyncio.sleep(_POLL_S)
+    kept = kept_disks(call, instance)
+    holder = replace(
+        instance.spec,
+        **asdict(stored("none")),
+        cpus=1,
+        memory_mib=min(instance.spec.memory_mib, vms.DEFAULT_MEMORY_MIB),
+        health_check="",
+        devices=Devices(),
+        volumes=tuple(it if it.name in kept else replace(it, deleted=True) for it in instance.spec.volumes),
+    )
+    txn = join_transactions(
+        _rewriting(call, holder),
+        call.replacing({instance.id: replace(record, final_starts=holder.starts)}),
+        await release_references(call.client, instance.name),
+    )
+    if not (await call.client.txn(txn)).succeeded:
+        raise vms.Busy(f"{instance.id} was changed by another request", hint="try again")
+
+
+@contextlib.asynccontextmanager
+async def taking_disk(call: Call, source: Instance, disk: str) -> AsyncIterator[tuple[str, Txn]]:
+    """Yield the image that has a detached disk's data, and the transaction that deletes the disk from its VM.
+
+    The transaction fails if the VM has changed since the view, since the disk may then have been written again.
+    """
+    vm, spec = source
+    if vm.owner is not None and may_run(vm.owner) and vm.running_devices is None:
+        raise Ec2Error("IncorrectState", f"{source.id} may still be using the volume; try again, or stop it")
+    volumes = tuple(replace(it, deleted=True) if it.name == disk else it for it in spec.volumes)
+    txn, copies = _rewriting(call, replace(spec, volumes=volumes)), call.view.copies.get(spec.disk)
+    was_created = vm.highest_generation > 0 if copies is None else disk in copies.volumes
+    if not was_created:  # No guest has seen it, so it still equals its image.
+        key = records.COPIES + spec.disk
+        image = next(it.image for it in spec.volumes if it.name == disk)
+        yield image, txn.when(mod_revision(key) == call.view.revision_of(key))
+        return
+    began_s, purpose = time.monotonic(), f"to move the disk {disk}"
+    async with operations.snapshot_or_now(
+        call.client, spec, "", purpose, call.pool_tls, operations.no_progress
+    ) as taken:
+        snapshot, deadline_s = taken, time.monotonic() + (time.monotonic() - began_s) + _REPLICATION_S
+        while (await operations.status_of(call.client, spec, snapshot)).state != "ready":
+            if time.monotonic() > deadline_s:
+                raise vms.Busy("the volume was not moved, because a replica is behind", hint="see `plasma pool list`")
+            await asyncio.sleep(_POLL_S)
+            snapshot = await operations.find_snapshot(call.client, spec, taken.name)
+        stored_snapshot = (await call.client.get(snapshot.key)).first
+        await operations.find_snapshot(call.client, spec, taken.name)  # It was not deleted at that revision.
+        txn = txn.when(mod_revision(snapshot.key) == (stored_snapshot.mod_revision if stored_snapshot else -1))
+        yield snapshot_image(snapshot.id, operations.volume_named(snapshot.sizes, disk, source.id)), txn
+
+
+async def delete_empty_holders(call: Call) -> None:
+    """Delete the holders that have nothing left to hold. A conflict leaves one for the next time."""
+    view = await call.refresh()
+    needed = {snapshot.instance.id for snapshot in view.snapshots.values()}
+    for holder in view.holders.values():
+        if not (holder.spec.deleted or holder.id in needed or view.disks_of(holder)):
+            await call.client.txn(_rewriting(call, replace(holder.spec, deleted=True)))
+
+
+def _rewriting(call: Call, spec: records.VmSpec) -> Txn:
+    key = records.VMS + spec.name
+    return Txn().when(mod_revision(key) == call.view.revision_of(key)).then(put(key, records.encode_record(spec)))
