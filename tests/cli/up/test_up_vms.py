@@ -66,8 +66,10 @@ def test_a_vm_survives_power_cuts_and_a_second_run(plasma, tmp_path: Path) -> No
         up.cut_power("storage")
         lost = log_of(data).ring[-1].counter
         wait_until(lambda: log_of(data, "storage2").ring[-1].counter > lost, "tick on the second copy")
+        up.plasma.ok("vm", "snapshot", "create", "t1", "s1")
         up.wait_for_message("storage ready", times=2)
         wait_until(lambda: (vm("t1")["copies"] or {})["in_sync"], "second copy again")
+        wait_until(lambda: " ready " in up.plasma.ok("vm", "snapshot", "list", "t1"), "the server fetches the snapshot")
         assert find_flaws(log_of(data)) == ()
         assert ticks_of_boot(data, 2)
 

@@ -14,7 +14,7 @@ from typing import Any
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client
 from plasmacloud.cluster.replica_hold import REPLICA_HOLD
-from plasmacloud.cluster.roles import CLUSTER_PORT, STORE_PORT
+from plasmacloud.cluster.roles import CLUSTER_PORT, IMAGE_PORT, STORE_PORT
 from plasmacloud.operations.local_cluster.data_services import data_servers, suggest_data, urls_of
 from plasmacloud.operations.local_cluster.iam import LOCAL_USER, identity_server, sign_in_link, suggest_login
 from plasmacloud.operations.local_cluster.machine import Machine
@@ -101,7 +101,7 @@ class VmsSupervisor:
         logs.mkdir()
         api_ports = {name: spare_port(self._plan.endpoints) for name in self._plan.services}
         services = {name: {**ports, api_ports[name]: CLUSTER_PORT} for name, ports in self._plan.services.items()}
-        network = Machines(list(services), logs, services, mirrored=(STORE_PORT, CLUSTER_PORT))
+        network = Machines(list(services), logs, services, mirrored=(STORE_PORT, CLUSTER_PORT, IMAGE_PORT))
         cloud = cloud_plan(self._plan, {name: network.address(name) for name in services}, api_ports, self._data_dir)
         install(cloud, bootstrap=False)
         try:

@@ -26,6 +26,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    writer.transport.set_write_buffer_limits(0)  # The final abort would discard anything that is still buffered.
     while data := await reader.read(_CHUNK_BYTES):
         writer.write(data)
         await writer.drain()
