@@ -137,7 +137,10 @@ def test_the_minutes_of_a_storm_become_rounds_and_long_ones_write_more_slowly() 
 def test_a_storm_says_when_no_network_can_be_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: "there is no nft")
     (plan,), coverage = make_plans(request(scenarios=("storm",)))
-    assert coverage.remarks == ["storm runs without network partitions: no network namespaces: there is no nft"]
+    assert (
+        causes(coverage)["canary/storm"]
+        == "storm runs without network partitions: no network namespaces: there is no nft"
+    )
     assert {fault.fault for fault in schedule_of(plan).faults} <= {Kind.KILL, Kind.RESTART, Kind.FREEZE}
     plans, coverage = make_plans(request())
     assert causes(coverage)["canary/partition"] == "no network namespaces: there is no nft"

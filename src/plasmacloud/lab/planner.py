@@ -139,7 +139,11 @@ def _can_run(request: RunRequest, target: Target, scenario: Scenario, coverage: 
         coverage.omitted.append(Omission(f"{target.name}/{scenario.name}", problem, _OTHER_MACHINE))
         return False
     if isinstance(scenario, Storm) and (problem := target.uncuttable()):
-        coverage.remarks.append(f"{scenario.name} runs without network partitions: {problem}")
+        limit = f"{scenario.name} runs without network partitions: {problem}"
+        if target.lacks("partition"):
+            coverage.remarks.append(limit)
+        else:
+            coverage.omitted.append(Omission(f"{target.name}/{scenario.name}", limit, _OTHER_MACHINE))
     if not scenario.upgrades:
         return True
     if target.released_as([]) is None:

@@ -3,6 +3,7 @@
 import json
 import xml.etree.ElementTree as ET
 
+import msgspec
 import pytest
 from lab_handmade import good_record, write_record
 
@@ -19,14 +20,14 @@ NO_NFT = Omission("vmc/vm-power-cut", "cannot find nft", "install nftables")
 def run(tmp_path, monkeypatch):
     """Return a function that runs `plasma lab run` with a prepared record in place of a cluster."""
 
-    def run(record, coverage):
+    def run(record, coverage, *arguments, other_plans=()):
         async def write_evidence(plans, root, display):
             write_record(root / runner.directory_name(record.plan), record)
             return {}
 
-        monkeypatch.setattr(planner, "make_plans", lambda request: ([record.plan], coverage))
+        monkeypatch.setattr(planner, "make_plans", lambda request: ([record.plan, *other_plans], coverage))
         monkeypatch.setattr(runner, "_run_all", write_evidence)
-        return invoke("lab", "run", "--out", tmp_path)
+        return invoke("lab", "run", "--out", tmp_path, *arguments)
 
     return run
 
@@ -63,6 +64,13 @@ def test_a_power_cut_with_untracked_data_makes_the_run_inconclusive(run, tmp_pat
     gap = "the node uses io_uring; turn it off"
     result = run(power_cut_record(problem="the node uses io_uring", gap=gap), Coverage())
     assert_inconclusive_everywhere(tmp_path, result, gap)
+
+
+def test_a_named_scenario_that_the_budget_leaves_out_makes_the_run_inconclusive(run, tmp_path):
+    record = good_record()
+    suite = msgspec.structs.replace(record.plan, target="vmc", scenario="vm-power-cut")
+    result = run(record, Coverage(), "leader-kill", "vm-power-cut", "--budget=10m", other_plans=[suite])
+    assert_inconclusive_everywhere(tmp_path, result, "vmc/vm-power-cut", "without --budget")
 
 
 def test_a_lost_write_fails_whatever_was_not_tested(run, tmp_path):

@@ -186,6 +186,7 @@ def run(
     """
     from plasmacloud.cli.lab.target import require_service
     from plasmacloud.lab.budget import fit, too_slow
+    from plasmacloud.lab.engine.coverage import Omission
     from plasmacloud.lab.engine.plan import BUDGETED, PRESETS
     from plasmacloud.lab.engine.run_request import RunRequest
     from plasmacloud.lab.planner import make_plans
@@ -230,7 +231,10 @@ def run(
             plans.remove(plan)
             coverage.remarks.append(f"not run on {plan.target}: {plan.scenario}: {problem}")
     if budget is not None:
+        named = {f"{plan.target}/{plan.scenario}" for plan in plans if plan.scenario in scenarios}
         plans, too_long = fit(plans, parse_duration(budget), ready_s)
+        for name in sorted(named - {f"{plan.target}/{plan.scenario}" for plan in plans}):
+            coverage.omitted.append(Omission(name, f"the budget of {budget} leaves it out", "run it without --budget"))
         coverage.remarks.extend(too_long)
         if not plans:
             raise ConfigError(f"no scenario fits in a budget of {budget}", hint="allow at least 30s for one scenario")
