@@ -6,10 +6,11 @@ import shutil
 
 import pytest
 from nbd_client import SECTOR, Gone, NbdClient, is_open
-from pool_rig import UUID, VOLUME_BYTES, guest, plasma, replicated, serving
+from pool_rig import UUID, VOLUME_BYTES, guest, replicated, serving
 
 from plasmacloud.vmc.model.records import Volume, export_name
 from plasmacloud.vmc.storage.nbd import PULSE
+from support.cli import Cli
 from support.wait import wait_until_async
 
 LAST_SECTOR = VOLUME_BYTES // SECTOR - 1
@@ -76,7 +77,7 @@ def test_the_command_in_the_status_starts_a_disk_that_has_lost_a_volume(store, t
             data_file(pool).unlink()
             pool.process.start()
             problem = (await pool.export("web", lambda export: export.data_missing)).problem
-            plasma(pool, *problem.partition(": plasma ")[2].split())
+            Cli("--endpoints", store).ok(*problem.partition(": plasma ")[2].split())
             await pool.proof("web", 2)
             await pool.owner("web", 3)
             async with guest(pool, generation=3) as (root, data):
