@@ -47,6 +47,8 @@ GUEST: Final = "guest"
 """The plan option that names the guest image."""
 REFERENCE: Final = "reference-vm"
 """The plan option which says that the guest is the reference VM. Evidence from before release 0.4.0 lacks it."""
+_RECOVERY_DEADLINE_S: Final = 300.0
+"""When the lab stops waiting. On an overloaded computer, a healthy emulated guest can take two minutes to boot."""
 
 
 class VmPowerCut(VmHostDeath):
@@ -87,7 +89,7 @@ class VmPowerCut(VmHostDeath):
         return replace(
             plan,
             clients=1,
-            recovery_deadline_s=120.0,
+            recovery_deadline_s=_RECOVERY_DEADLINE_S,
             shortened="; ".join(filter(None, (plan.shortened, *self.substitutions()))),
             options={**plan.options, "vms": "1", **guest},
         )
