@@ -62,6 +62,9 @@ class Receiver(DiskExport):
         volume = connection.volume
         match message:
             case wire.Resize(size_bytes, first):
+                if first and size_bytes < volume.size_bytes and volume.stage is not None:
+                    _check_open(connection)
+                    self._files.write_note(partial=True)  # Shrinking bypasses the stage.
                 with self.group.lock:
                     _check_open(connection)
                     for other in self.connections.copy():
