@@ -7,6 +7,7 @@ import resource
 import socket
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import NamedTuple
 
@@ -109,4 +110,5 @@ def _context(env):
     """Return what a request cannot change in a forked process."""
     variables = {name: value for name, value in env.items() if name.startswith(_READ_AT_START)}
     namespaces = [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("net", "mnt", "user")]
-    return os.getpid(), os.geteuid(), namespaces, variables, env.get("PLASMA_COMPILED") == "1"
+    thread = threading.get_native_id()  # A child that dies with its parent really dies with the thread that started it.
+    return thread, os.geteuid(), namespaces, variables, env.get("PLASMA_COMPILED") == "1"

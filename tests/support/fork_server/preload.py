@@ -14,6 +14,7 @@ import tempfile
 import time
 
 import plasmacloud
+from plasmacloud.base.boot_id import boot_id
 
 _LIBRARIES = ("cedarpy", "uvloop", "uvicorn.protocols.http.h11_impl", "uvicorn.lifespan.on", "yaml", "zxcvbn")
 _LEFT_OUT = (
@@ -35,6 +36,7 @@ def import_modules():
     if importlib.util.find_spec("numba"):
         importlib.import_module("plasmacloud.flaredb.server")
     assert len(os.listdir("/proc/self/task")) == 1, "a preloaded module has started a thread, so forking is unsafe"
+    assert not boot_id.cache_info().currsize, "a module reads the boot ID at import, so it would miss simulated reboots"
     _generators.extend(each for each in gc.get_objects() if type(each) is random.Random)
     gc.freeze()
     gc.enable()

@@ -40,7 +40,6 @@ RETRY_S = 2.0
 """The delay before a failed step is retried."""
 _QUICK_S = 0.5
 """A disk that is created within this time is published without a progress report."""
-_BOOT_ID = boot_id()
 
 log = get_logger("pool")
 
@@ -93,8 +92,8 @@ class Disk:
         return {name: volume.path for name, volume in self._files.group.volumes.items()}
 
     def _lost_generation(self) -> int:
-        boot, generation = self._files.notes.unflushed or (_BOOT_ID, 0)
-        return 0 if boot == _BOOT_ID and not self.copy.lost_writes else generation
+        boot, generation = self._files.notes.unflushed or (boot_id(), 0)
+        return 0 if boot == boot_id() and not self.copy.lost_writes else generation
 
     async def do(self, step: Step, generation: int) -> None:
         """Execute a step for the owner's ``generation``. A failure is recorded, and the step is retried later."""
@@ -207,7 +206,7 @@ class Disk:
         await self.copy.use_again()  # This guest starts from what the files hold now.
         # A shared directory is write-through, because another server may take it over.
         shared = self._pool.files.shared
-        await in_thread(self._prepare, None if shared else (_BOOT_ID, generation))
+        await in_thread(self._prepare, None if shared else (boot_id(), generation))
         if ROOT not in self._files.group.volumes:
             return
         export = DiskExport(

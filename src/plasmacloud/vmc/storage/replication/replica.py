@@ -37,7 +37,6 @@ from plasmacloud.vmc.storage.replication.state import (
 _PAUSE_S: Final = 1.0
 _LONGEST_PAUSE_S: Final = 60.0
 _FORGIVE_S: Final = 600.0
-_BOOT_ID: Final = boot_id()
 
 log = get_logger("pool")
 
@@ -73,7 +72,7 @@ class Replica:
             incoming=frozenset(self._incoming),
             epoch=notes.epoch,
             copied=notes.copied,
-            intact=notes.boot_id in ("", _BOOT_ID),
+            intact=notes.boot_id in ("", boot_id()),
             failed=self._failed,
             partial=notes.partial,
             ailing=self._cannot_write or self._hangs,
@@ -211,7 +210,7 @@ class Replica:
         await self.remove_mirrors()
         await self._close_incoming(frozenset(self._incoming))
         await in_thread(self.files.group.close)
-        if self.files.notes.boot_id == _BOOT_ID and not self._failed:
+        if self.files.notes.boot_id == boot_id() and not self._failed:
             await self.files.note(boot_id="")
 
     async def _attach(self, step: Attach) -> None:
@@ -275,7 +274,7 @@ class Replica:
         if step.in_sync and (self._failed or ROOT not in files.sizes):
             return  # It now leaves the in-sync set.
         notes, exists = files.notes, ROOT in files.sizes
-        intact = notes.boot_id in ("", _BOOT_ID)
+        intact = notes.boot_id in ("", boot_id())
         kept = notes.copied and not self._failed and intact and exists
         if self._failed:
             await in_thread(files.group.reset)
@@ -283,7 +282,7 @@ class Replica:
         staged = step.keep_usable and exists and not notes.partial
         await files.note(
             epoch=step.epoch,
-            boot_id=notes.boot_id if step.in_sync and not intact else _BOOT_ID,
+            boot_id=notes.boot_id if step.in_sync and not intact else boot_id(),
             copied=True,
             shared=True,
             unflushed=None,
@@ -312,7 +311,7 @@ class Replica:
             root.resize_for_resync(max(size_bytes, root.size_bytes))
 
     def _resynced(self) -> None:
-        self.files.write_note(partial=False, boot_id=_BOOT_ID)
+        self.files.write_note(partial=False, boot_id=boot_id())
 
     def _captured(self, label: str, moment: Moment) -> None:
         self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, moment)
