@@ -4,6 +4,7 @@ import asyncio
 import random
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.operations.backup.chunks.manifest import Manifest
+from plasmacloud.operations.backup.coverage import Coverage, describe_gaps
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.integrity import check_source, due_for_scrub
@@ -21,6 +23,7 @@ from plasmacloud.operations.backup.reports import with_listings
 from plasmacloud.operations.backup.restore import by_preference
 from plasmacloud.operations.backup.schedule import due_in_s
 from plasmacloud.operations.backup.services.vms import check_complete, save_volume
+from plasmacloud.vmc.model import inventory
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
 
@@ -183,3 +186,27 @@ def test_a_restore_prefers_a_recent_backup_that_has_all_disks(tmp_path):
     complete = asyncio.run(Vm(tmp_path).back_up())
     soon, late = (replace(complete, excluded=("data",), taken_ns=complete.taken_ns + days * DAY_NS) for days in (1, 3))
     assert by_preference([late, soon, complete]) == [late, complete, soon]
+
+
+def test_the_next_run_finishes_an_interrupted_pruning(tmp_path):
+    vm = Vm(tmp_path)
+    asyncio.run(vm.back_up(1))
+    for number in range(2 * BLOCKS):
+        vm.write(number)
+    release = "plasmacloud.operations.backup.chunks.references.release"
+    with mock.patch(release, side_effect=StorageError("interrupted")), pytest.raises(StorageError, match="interrupted"):
+        asyncio.run(vm.back_up(1))
+    assert len([*tmp_path.glob("chunks/*")]) == 2
+    assert asyncio.run(vm.restores(asyncio.run(vm.back_up(1))))
+    assert [len([*tmp_path.glob(f"{folder}/*")]) for folder in ("chunks", "refs", "pruned")] == [1, 1, 0]
+
+
+def test_status_names_the_copies_that_have_never_started():
+    images = {"clone": f"snapshot:{'0' * 16}", "restored": "restore-a-1", "new": "ticker", "excluded": "restore-b-1"}
+    vms = {
+        name: inventory.Vm(name=name, spec=VmSpec(name=name, uuid=name, image=image)) for name, image in images.items()
+    }
+    gaps = describe_gaps(
+        inventory.Inventory(hosts={}, pools={}, vms=vms), (), (), Coverage(frozenset({"vms/excluded"})), 0
+    )
+    assert gaps == "not backed up until started: vms/clone, vms/restored"

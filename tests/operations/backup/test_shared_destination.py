@@ -14,7 +14,7 @@ from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.folder import Folder
 from plasmacloud.operations.backup.inventory import Incarnation, drop_inherited_exclusions, read_names
 from plasmacloud.operations.backup.ownership import CLUSTER
-from plasmacloud.operations.backup.records import EXCLUDED
+from plasmacloud.operations.backup.records import BY_USER, EXCLUDED, Trial, read_report
 from plasmacloud.operations.backup.schedule import Schedule
 from support.cli import Cli
 from support.store import ChainFire
@@ -135,3 +135,12 @@ def test_a_manual_run_keeps_the_scheduled_backups_of_an_earlier_release(store, t
     (tmp_path / "retention.json").write_text('{"last": 8}')
     back_up(store, tmp_path)
     assert old in Folder(tmp_path).backups()
+
+
+def test_a_run_rereads_old_backups_and_reports_their_damage(store, tmp_path):
+    back_up(store, tmp_path, Files("vms/a", b"old!"))
+    folder = Folder(tmp_path / "vms/a")
+    folder.describe(old := replace(folder.backups()[0], series=BY_USER, trial=Trial(at_ns=0, took_s=0)))
+    next(folder.path.glob("chunks/*/*")).write_bytes(b"rot")
+    back_up(store, tmp_path, Files("vms/a", b"new!"))
+    assert list(call(store, lambda client: read_report(client, "n1")).defects["vms/a"].damaged) == [old.name]

@@ -22,7 +22,7 @@ def status(settings: Settings) -> int:
 
     Exit code 1 means that one of them is not excluded, and that its newest backup is missing, too old or damaged.
     """
-    from plasmacloud.operations.backup.coverage import defects_of, find_uncovered, last_verified_ns
+    from plasmacloud.operations.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
     from plasmacloud.operations.backup.inventory import read_names, read_sources
     from plasmacloud.operations.backup.records import EXCLUDED, LOST
     from plasmacloud.operations.health.snapshot_watcher import read_snapshot
@@ -30,7 +30,8 @@ def status(settings: Settings) -> int:
 
     async def work(client: "Client") -> list[dict[str, Any]]:
         await remind_of_silence(client)
-        sources, reports = await read_sources(client, settings.tls), (await read_snapshot(client)).backups
+        sources, snapshot = await read_sources(client, settings.tls), await read_snapshot(client)
+        reports = snapshot.backups
         states = dict.fromkeys(sources, "ok")
         states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
         verified = {name: last_verified_ns(name, created_ns, reports) for name, created_ns in sources.items()}
@@ -40,6 +41,7 @@ def status(settings: Settings) -> int:
                 defects = defects_of(name, reports)
                 is_damaged = defects.damaged_ns > verified.setdefault(name, last_verified_ns(name, 0, reports))
                 states[name] = "damaged" if is_damaged else "failing" if defects.error else states.get(name, "ok")
+        states |= dict.fromkeys(unstarted_copies(snapshot.inventory), "not backed up until started")
         states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
         states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
         return [

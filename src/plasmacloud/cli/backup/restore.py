@@ -77,6 +77,7 @@ def restore(
     `--join`. Members of the old store cannot connect to the new one. Revisions start far above the old ones, so clients
     that have seen changes newer than the backup read everything again.
     """
+    from plasmacloud.control.silence import SILENT
     from plasmacloud.operations.backup import restore as restoring
 
     _, chosen, _ = found = find_backup(None, place, "", name, files["key_file"], files["s3_credentials"])
@@ -89,6 +90,7 @@ def restore(
         errors.say("its services will send nothing outside and take no backups until you run: plasma backup resume")
     else:
         errors.say("this backup is from an earlier release, so its services will replicate and take backups at once")
+        errors.say(f"to prevent that, run this before you start any of them: plasma kv put {SILENT} yes")
     errors.say("start it with:")
     click.echo(f"  {done['start']} --listen-client HOST:PORT")
 

@@ -6,10 +6,13 @@ from typing import Final, NamedTuple
 from plasmacloud.flaredb.records import USAGE_TENANT
 from plasmacloud.operations.backup.records import EXCLUDED, LOST, Defects, Report
 from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 
 DAY_S: Final = 86400
 BOOT_CHECK_PREFIX: Final = "boot-check-"
 """The name prefix of the temporary VMs in which backups are booted."""
+RESTORE_PREFIX: Final = "restore-"
+"""The name prefix of the temporary images from which VMs are restored."""
 _UNSCHEDULED_S: Final = 7 * DAY_S
 _FIRST_BACKUP_S: Final = 3600
 _NAMED: Final = 5
@@ -38,6 +41,17 @@ def vms_with_disks(inventory: Inventory) -> dict[str, int]:
         if vm.spec is not None and not vm.spec.deleted and vm.highest_generation
         if not vm.name.startswith(BOOT_CHECK_PREFIX)
     }
+
+
+def unstarted_copies(inventory: Inventory) -> list[str]:
+    """Return the clones and restored VMs that have data, but no disk to back up before their first start."""
+    return [
+        f"vms/{vm.name}"
+        for vm in inventory.vms.values()
+        if vm.spec is not None and not vm.spec.deleted and not vm.highest_generation
+        if parse_snapshot_image(vm.spec.image) or vm.spec.image.startswith(RESTORE_PREFIX)
+        if not vm.name.startswith(BOOT_CHECK_PREFIX)
+    ]
 
 
 def sources_of(inventory: Inventory, buckets: Mapping[str, int], tenants: Iterable[str]) -> dict[str, int]:
@@ -110,5 +124,10 @@ def describe_gaps(
     buckets = {name: created_ns for report in reports for name, created_ns in report.buckets.items()}
     left_out = coverage.excluded.union(coverage.lost)
     uncovered = find_uncovered(sources_of(inventory, buckets, tenants), reports, left_out, now_ns)
-    gaps = (("no recent backup of", uncovered), ("not restored yet:", coverage.lost))
+    unstarted = [source for source in unstarted_copies(inventory) if source not in left_out]
+    gaps = (
+        ("no recent backup of", uncovered),
+        ("not backed up until started:", unstarted),
+        ("not restored yet:", coverage.lost),
+    )
     return "; ".join(f"{what} {name_sources(sources)}" for what, sources in gaps if sources)

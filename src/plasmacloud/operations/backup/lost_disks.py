@@ -16,13 +16,12 @@ from plasmacloud.client import Client, Txn, delete, missing, put
 from plasmacloud.flaredb import records as metrics
 from plasmacloud.flaredb.operations import read_map, update_tenant
 from plasmacloud.lightningstor import records as objects
+from plasmacloud.operations.backup.coverage import unstarted_copies
 from plasmacloud.operations.backup.inventory import read_incarnations, read_names, read_sources
 from plasmacloud.operations.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS
 from plasmacloud.operations.backup.restore import PointInTime
-from plasmacloud.operations.backup.services.images import RESTORE_PREFIX
 from plasmacloud.operations.backup.services.object_settings import OBJECT_SETTINGS, without_seeding
 from plasmacloud.vmc.model import records as vm_records
-from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.service.vms import read_inventory
 
 _VMC: Final = "/plasmacloud/vmc/"
@@ -86,8 +85,8 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
     pools = {f"images/{key.partition('/')[0]}" for key in await read_names(client, vm_records.IMAGE_SERVERS)}
     # A VM that has never run needs only its definition, unless it is a restored VM or a clone.
     new = [vm.spec for vm in inventory.vms.values() if vm.spec and not vm.spec.deleted and not vm.highest_generation]
-    unused = [it.name for it in new if not (parse_snapshot_image(it.image) or it.image.startswith(RESTORE_PREFIX))]
-    copies = [f"vms/{it.name}" for it in new if it.name not in unused]
+    copies = unstarted_copies(inventory)
+    unused = [spec.name for spec in new if f"vms/{spec.name}" not in copies]
     await mark_lost(client, {*pools, *copies, *await read_sources(client)}, point, None)
     kept = [(prefix + name).encode() for name in unused for prefix in (vm_records.VMS, vm_records.SEEDS)]
     await _delete_except(client, _VMC.encode(), [(key, key + b"\0") for key in kept])

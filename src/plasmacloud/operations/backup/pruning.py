@@ -44,10 +44,13 @@ async def prune(place: BackupDestination, series: str, keep: int | Retention) ->
     expired = find_prunable(backups, series, keep, time.time_ns())
     chunked = [each.name for each in expired if each.layout]
     async with place.blobs() as blobs:
+        chunked += await references.unreleased(blobs)
         others = [each.name for each in backups if each.layout]
         unused = await references.find_unused(blobs, chunked, others) if chunked else set()
         for old in expired:
             await place.remove(old)
+            if old.layout:
+                await references.mark_pruned(blobs, old.name)
             log.info("removed old backup", backup=old.name)
         await references.release(blobs, chunked, unused)
         await record_damage(blobs, cleared=unused)

@@ -12,12 +12,13 @@ from typing import Final
 import msgspec
 import zstandard
 
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.operations.backup.chunks.blobs import Blobs, DeleteRefused
 from plasmacloud.operations.backup.chunks.manifest import Manifest
 from plasmacloud.operations.backup.records import CHUNK_NAME, NAME
 
 _UNFINISHED: Final = "unfinished"
+_PRUNED: Final = "pruned"
 
 
 async def begin(blobs: Blobs, name: str) -> None:
@@ -54,6 +55,18 @@ async def remove_unfinished(blobs: Blobs, committed: Collection[str]) -> None:
             await blobs.delete(f"{_UNFINISHED}/{name}")
 
 
+async def mark_pruned(blobs: Blobs, name: str) -> None:
+    """Record that a backup was deleted on purpose, so that its chunks are released even after an interruption."""
+    with contextlib.suppress(PlasmaError):  # A full destination must still be pruned.
+        await blobs.write(f"{_PRUNED}/{name}", b"")
+
+
+async def unreleased(blobs: Blobs) -> list[str]:
+    """Return the pruned backups whose `release` has not finished."""
+    names = filter(NAME.fullmatch, await blobs.names(_PRUNED))
+    return [name for name in names if await blobs.read(f"{name}.json") is None]
+
+
 async def find_unused(blobs: Blobs, pruned: Collection[str], kept: Iterable[str]) -> set[str]:
     """Return the chunks that only the ``pruned`` backups use. Raises `StorageError` if that cannot be known."""
     listed = set(filter(NAME.fullmatch, await blobs.names("refs")))
@@ -71,6 +84,7 @@ async def release(blobs: Blobs, pruned: Iterable[str], unused: Iterable[str]) ->
         await blobs.delete(f"chunks/{chunk}")
     for name in pruned:
         await blobs.delete(f"refs/{name}")
+        await blobs.delete(f"{_PRUNED}/{name}")
 
 
 async def read_list(blobs: Blobs, name: str) -> set[str] | None:

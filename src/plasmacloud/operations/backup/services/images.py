@@ -1,7 +1,6 @@
 """Backups of a pool's images. All are read each time, but only data that the last backup lacks is stored."""
 
 from collections.abc import Callable
-from typing import Final
 
 import msgspec
 
@@ -12,13 +11,11 @@ from plasmacloud.common.s3_protocol.client import cut
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
+from plasmacloud.operations.backup.coverage import RESTORE_PREFIX
 from plasmacloud.operations.backup.services.outcome import Outcome
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImportImage
-
-RESTORE_PREFIX: Final = "restore-"
-"""The name prefix of the temporary images from which VMs are restored."""
 
 
 class ImageSource:

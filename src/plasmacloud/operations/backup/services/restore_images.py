@@ -14,7 +14,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
-from plasmacloud.operations.backup.services.images import RESTORE_PREFIX
+from plasmacloud.operations.backup.coverage import RESTORE_PREFIX
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
