@@ -68,7 +68,8 @@ async def rebuild(client: Client, tell: Callable[[str], None], *, force: bool, w
         elif time.monotonic() - seen_s > _SERVERS_S:
             raise PlasmaError("no S3 server is running", hint="start all of them with their disks, then try again")
         if request is None and layout.servers:
-            request = report if report and not report.finished else Rebuild(id=secrets.token_hex(8), force=force)
+            new = Rebuild(id=secrets.token_hex(8), force=force, after_0_3=True)
+            request = report if report and not report.finished else new
             if request is not report:
                 await client.put(records.REBUILD, msgspec.json.encode(request))
         elif request is not None and (report is None or report.id != request.id):

@@ -153,6 +153,7 @@ class Rebuild(msgspec.Struct, kw_only=True):
     changed: int = 0
     skipped: int = 0
     aborted: int = 0
+    after_0_3: bool = False  # see `key_scopes`
 
 
 class StoreLink(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,6 +163,7 @@ class StoreLink(msgspec.Struct, frozen=True, kw_only=True):
     safe: bool = False
     serving: bool = False
     sentence: str = "The servers have not yet reported on their metadata store"
+    after_0_3: bool = False  # see `key_scopes`
 
 
 class Webhook(msgspec.Struct, frozen=True, kw_only=True):

@@ -69,7 +69,7 @@ class Rebuilder:
 
     def __init__(self, client: Client, leadership: Leadership, copies: CatalogCopies, request: Rebuild) -> None:
         self._client, self._leadership, self._copies = client, leadership, copies
-        self._report = Rebuild(id=request.id, force=request.force)
+        self._report = Rebuild(id=request.id, force=request.force, after_0_3=request.after_0_3)
         self._reported_s = 0.0
         self._disks = copies.online()
         self._highest = 0

@@ -44,7 +44,8 @@ async def link_store(main: Client, connect: Connect, endpoints: Sequence[str]) -
             "the metadata cannot move before the disks have a complete copy of it",
             hint="start all servers without --metadata-endpoints, and run: plasma s3 heal",
         )
-    await main.put(records.STORE, msgspec.json.encode(StoreLink(endpoints=list(endpoints))))
+    link = StoreLink(endpoints=list(endpoints), after_0_3=link is None or link.after_0_3)
+    await main.put(records.STORE, msgspec.json.encode(link))
 
 
 async def publish_state(main: Client, metadata: Client) -> None:
@@ -68,7 +69,7 @@ async def publish_state(main: Client, metadata: Client) -> None:
     for key, value in wanted.items():
         if key not in shown or shown[key].value != value:
             await main.put(key, value)
-    if (now := StoreLink(endpoints=link.endpoints, **health._asdict())) != link:
+    if (now := msgspec.structs.replace(link, **health._asdict())) != link:
         unchanged = mod_revision(records.STORE) == shown[records.STORE].mod_revision
         await main.txn(Txn().when(unchanged).then(put(records.STORE, msgspec.json.encode(now))))
 

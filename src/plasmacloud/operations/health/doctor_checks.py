@@ -76,7 +76,7 @@ def _of_access_keys(facts: DoctorInputs) -> Iterator[Advice]:
     for key in facts.unscoped_keys:
         yield Advice(
             subject=f"the access key {key}",
-            says="may be older than the EC2 API, so only S3 accepts it: confirm that, or add --service ec2",
+            says="does not record what it was issued for: limit it to S3, or add --service ec2 if it manages VMs",
             command=f"plasma s3 user set {key} --service s3",
             cures=True,
             runbook="access-key-without-a-scope",
