@@ -102,6 +102,13 @@ def test_afterwards_no_other_host_may_die() -> None:
     assert [advice.subject for advice in story.look().advice] == ["h3"]
 
 
+def test_a_vm_that_fits_no_host_is_reported_but_is_no_outage() -> None:
+    story = calm()
+    story.run(giant=4096)
+    assert not story.sentence.startswith("✕")
+    assert [advice.down for advice in story.look().advice if advice.subject == "giant"] == [False]
+
+
 def test_a_vm_without_room_is_down() -> None:
     story = crowded()
     story.cluster.lose("h1")

@@ -25,7 +25,7 @@ from plasmacloud.vmc.model.records import Owner, Phase
 from plasmacloud.vmc.model.replica_status import format_progress
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import join_names, vms_without_failover
-from plasmacloud.vmc.service.vm_state import reason_of, state_of
+from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 from plasmacloud.vmc.storage.placement import Placement
 
 _WORK: Final = 5_000
@@ -298,7 +298,7 @@ def _of_vms(snapshot: Snapshot) -> Iterator[Advice]:
             subject=vm.name,
             says=f"is {state}" + (f": {reason}" if reason else ""),
             command=command,
-            down=True,
+            down=not is_too_large(vm, inventory),
             runbook="plasmavmsdown",
         )
 

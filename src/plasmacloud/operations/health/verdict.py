@@ -15,7 +15,7 @@ from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import Protection, join_names
-from plasmacloud.vmc.service.vm_state import reason_of, state_of
+from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 
 _RECENT: Final = 3
 
@@ -112,7 +112,7 @@ def _say(
         return Level.FAIL, running.what, "", running.began_ns
     if not any(host.lease is not None for host in hosts):
         return Level.FAIL if wanted else Level.WARN, "No host is alive", "" if wanted else "no VM can run", 0
-    if down := [vm for vm in wanted if is_down(vm, snapshot.inventory)]:
+    if down := [vm for vm in wanted if is_down(vm, snapshot.inventory) and not is_too_large(vm, snapshot.inventory)]:
         names = [vm.name for vm in down]
         return Level.FAIL, f"{join_names(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
     if lost := MachineLosses(snapshot.inventory, snapshot.disks, store).unavailable:

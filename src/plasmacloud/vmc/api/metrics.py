@@ -21,9 +21,9 @@ from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.service.host_status import HOST_STATES, host_statuses
-from plasmacloud.vmc.service.vm_state import VM_STATES, state_of
+from plasmacloud.vmc.service.vm_state import VM_STATES, is_too_large, state_of
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
 
@@ -90,7 +90,7 @@ async def _cluster_metrics(client: Client, actor: Actor, inventory: Inventory) -
     """Read the metrics. Those that depend on all VMs are left out for a caller who may not see some."""
     visible = [vm for name, vm in inventory.vms.items() if actor.may("vm.read", name)]
     if len(visible) < len(inventory.vms):
-        return [_by_state("vms", VM_STATES, (state_of(vm, inventory) for vm in visible))]
+        return [_vms_by_state(visible, inventory)]
     what, networks = "1 if the networks can survive the loss of any one host", judge_networks(await read_state(client))
     safe = GaugeMetricFamily("plasma_network_safe", what, networks.safe)
     return [*plane_metrics(inventory, await simulate_host_loss(client)), safe]
@@ -102,7 +102,7 @@ def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:
     may_die.add_metric([], outlook.may_die)
     yield may_die
     hosts = host_statuses(inventory)
-    yield _by_state("vms", VM_STATES, (state_of(vm, inventory) for vm in inventory.vms.values()))
+    yield _vms_by_state(inventory.vms.values(), inventory)
     yield _by_state("hosts", HOST_STATES, (host.state for host in hosts))
     for name, what in (("memory_bytes", "Memory for guests"), ("memory_taken_bytes", "Memory allocated to guests")):
         family = GaugeMetricFamily(f"{_PREFIX}host_{name}", what, labels=["host"])
@@ -115,6 +115,12 @@ def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:
     for pool in inventory.pools.values():
         free.add_metric([pool.name], pool.free_bytes)
     yield free
+
+
+def _vms_by_state(vms: Iterable[Vm], inventory: Inventory) -> Metric:
+    """Count VMs by state. Those that fit no host have a label of their own, so that they raise no alert."""
+    states = ("too-large" if is_too_large(vm, inventory) else state_of(vm, inventory) for vm in vms)
+    return _by_state("vms", (*VM_STATES, "too-large"), states)
 
 
 def _by_state(what: str, states: Iterable[str], found: Iterable[str]) -> Metric:

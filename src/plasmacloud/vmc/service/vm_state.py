@@ -3,9 +3,11 @@
 from typing import Final
 
 from plasmacloud.vmc.controller.migration import transfer
+from plasmacloud.vmc.model.admission import host_refusals
 from plasmacloud.vmc.model.devices import hot_plugged
 from plasmacloud.vmc.model.hardware import OLDEST, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Phase, RunState
 
 VM_STATES: Final = (
@@ -40,6 +42,15 @@ def state_of(vm: Vm, inventory: Inventory) -> str:
         ):
             return str(report.state.value)
     return vm.owner.phase.value
+
+
+def is_too_large(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a user has asked to start a VM that fits no host. That is a mistake, and not an outage."""
+    if vm.spec is None or vm.owner is None or vm.owner.phase is not Phase.WAITING:
+        return False
+    return vm.owner.cause in (Cause.LAUNCHED.value, Cause.STARTED.value) and any(
+        host_refusals(None, vm.spec, inventory)
+    )
 
 
 def reason_of(vm: Vm, inventory: Inventory) -> str:
