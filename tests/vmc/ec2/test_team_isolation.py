@@ -21,6 +21,8 @@ from plasmacloud.lightningstor import records as objects
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
+from plasmacloud.operations.backup.quota import admit_backup
+from plasmacloud.operations.backup.records import BY_SCHEDULE, BY_USER, Backup
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import Snapshot
@@ -173,3 +175,16 @@ def test_oversized_requests_are_refused_with_their_limit(cloud, monkeypatch):
     monkeypatch.setattr(calls, "MAX_RECORD_BYTES", 10)
     with pytest.raises(ClientError, match="ResourceLimitExceeded"):
         cloud.ec2(project).create_volume(AvailabilityZone="plasmaa", Size=1)
+
+
+def test_only_requested_backups_count_against_the_backup_quota(cloud):
+    project = cloud.add_project(backup_bytes=100)
+
+    async def backups_of(_vm):
+        common = {"name": "b", "taken_ns": 1, "machine": "n1", "release": "", "sha256": "", "size_bytes": 60}
+        return [Backup(**common, series=series) for series in (BY_USER, BY_SCHEDULE)]
+
+    cloud.do(lambda client: admit_backup(client, f"first@{project}", backups_of))
+    cloud.do(lambda client: admit_backup(client, f"second@{project}", backups_of))
+    with pytest.raises(vms.QuotaExceeded, match="quota for backups"):
+        cloud.do(lambda client: admit_backup(client, f"third@{project}", backups_of))

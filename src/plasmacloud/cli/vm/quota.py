@@ -64,6 +64,7 @@ def show(settings: CloudSettings, name: str | None) -> None:
 @click.option("--disk", type=_SIZE, help="Size of all disks and images together.")
 @click.option("--snapshots", type=_SIZE, help="Size of all snapshots together. In a new project, it follows --disk.")
 @click.option("--buckets", type=_SIZE, help="Size of all buckets together. In a new project, it follows --disk.")
+@click.option("--backups", type=_SIZE, help="Size of all requested backups. In a new project, it follows --disk.")
 @click.option("--max-priority", type=click.IntRange(0, 100), help="Highest priority of a VM; initially 0.")
 @click.option(
     "--allow-network",
@@ -92,6 +93,7 @@ def set_limits(
     disk: int | str | None,
     snapshots: int | str | None,
     buckets: int | str | None,
+    backups: int | str | None,
     max_priority: int | None,
     allow_network: tuple[str, ...],
     deny_network: tuple[str, ...],
@@ -107,7 +109,7 @@ def set_limits(
 
     memory_mib = memory >> 20 if isinstance(memory, int) else memory
     given = {"vms": vms, "cpus": cpus, "memory_mib": memory_mib, "disk_bytes": disk, "max_priority": max_priority}
-    given |= {"snapshot_bytes": snapshots, "bucket_bytes": buckets}
+    given |= {"snapshot_bytes": snapshots, "bucket_bytes": buckets, "backup_bytes": backups}
     values: dict[str, Any] = {field: None if it == _UNLIMITED else it for field, it in given.items() if it is not None}
     change = LimitsChange(
         **values,
@@ -133,9 +135,9 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
             return format_amount(field, used)
         return f"{format_amount(field, used)} of {format_amount(field, limit)}{' (over)' if used > limit else ''}"
 
-    def buckets(each: "ProjectQuota") -> str:
-        limit = each.limits.bucket_bytes
-        return "-" if limit is None else f"up to {format_amount('bucket_bytes', limit)}"
+    def ceilings(each: "ProjectQuota") -> list[str]:
+        limits = each.limits.bucket_bytes, each.limits.backup_bytes
+        return ["-" if limit is None else f"up to {format_amount('disk_bytes', limit)}" for limit in limits]
 
     def allowed(each: "ProjectQuota") -> str:
         priority = [f"priority {each.limits.max_priority}"] if each.limits.max_priority else []
@@ -146,5 +148,5 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
         emit(msgspec.json.decode(msgspec.json.encode(quotas if many else quotas[0])), output)
         return
     fields = ("vms", "cpus", "memory_mib", "disk_bytes", "snapshot_bytes")
-    rows = [[each.project, *(cell(each, field) for field in fields), buckets(each), allowed(each)] for each in quotas]
-    table(["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "SNAPSHOTS", "BUCKETS", "ALLOWED"], rows)
+    rows = [[each.project, *(cell(each, field) for field in fields), *ceilings(each), allowed(each)] for each in quotas]
+    table(["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "SNAPSHOTS", "BUCKETS", "BACKUPS", "ALLOWED"], rows)

@@ -41,6 +41,7 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     ``disk_bytes`` covers the full size of every disk, once regardless of its replicas, and the files of the project's
     images. ``snapshot_bytes`` covers the full size of the disks in every snapshot, and ``bucket_bytes`` all objects.
+    ``backup_bytes`` covers the backups that members request.
     The other settings do not restrict the project ``default``, which may use all shared infrastructure.
 
     ``networks``: what VMs may attach to outside the project: ``user``, ``bridge:NAME`` (untagged), ``bridge:NAME/VLAN``
@@ -55,10 +56,11 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: Quota = None
     snapshot_bytes: Quota = None
     bucket_bytes: Quota = None
+    backup_bytes: Quota = None
     networks: tuple[str, ...] = ()
     uplink_addresses: tuple[str, ...] = ()
     max_priority: Priority = 0
-    follow_disk: tuple[Literal["snapshot_bytes", "bucket_bytes"], ...] = ()
+    follow_disk: tuple[Literal["snapshot_bytes", "bucket_bytes", "backup_bytes"], ...] = ()
 
     @property
     def has_quota(self) -> bool:
@@ -99,7 +101,7 @@ def limits_in(view: Mapping[str, KeyValue], project: str) -> ProjectLimits:
         if stored is not None:
             return msgspec.json.decode(stored.value, type=ProjectLimits)
         return ProjectLimits(
-            follow_disk=("snapshot_bytes", "bucket_bytes") if has_strict_defaults(view, project) else ()
+            follow_disk=("snapshot_bytes", "bucket_bytes", "backup_bytes") if has_strict_defaults(view, project) else ()
         )
     except (msgspec.MsgspecError, UnicodeError) as error:
         hint = f"delete the record with `plasma kv delete {LIMITS}{project}`, and set them again"

@@ -21,6 +21,7 @@ from plasmacloud.operations.backup.destinations import BackupDestination, open_d
 from plasmacloud.operations.backup.encryption import read_key
 from plasmacloud.operations.backup.inventory import project_created_ns, read_names
 from plasmacloud.operations.backup.ownership import claim_home, find_home, read_identity
+from plasmacloud.operations.backup.quota import admit_backup
 from plasmacloud.operations.backup.records import BY_USER, LOST, Backup
 from plasmacloud.operations.backup.services.restore_images import restore_images_of
 from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore
@@ -119,6 +120,11 @@ class BackupRoutes(Controller):
             raise Problem(CONFLICT, f"{name} is waiting to be restored, so its backup would be empty")
         top, key = backups.open()
         home, cluster = await claim_home(client, top, machine)
+
+        async def backups_of(vm: str) -> list[Backup]:
+            return (await backups.of_vm(client, vm))[1]
+
+        await admit_backup(client, name, backups_of)
         place = home.below(source.below)
         return _answer(
             name,

@@ -38,6 +38,9 @@ def _quota(scene: PageContext, values: Values) -> Values:
         "cpus": "" if limits.cpus is None else str(limits.cpus),
         "memory": "" if limits.memory_mib is None else size_text(limits.memory_mib << 20),
         "disk": "" if limits.disk_bytes is None else size_text(limits.disk_bytes),
+        "snapshots": "" if limits.snapshot_bytes is None else size_text(limits.snapshot_bytes),
+        "buckets": "" if limits.bucket_bytes is None else size_text(limits.bucket_bytes),
+        "backups": "" if limits.backup_bytes is None else size_text(limits.backup_bytes),
         "networks": "\n".join(limits.networks),
     }
 
@@ -157,6 +160,9 @@ IAM_FORMS: Final = (
             Field("cpus", "vCPUs", Kind.NUMBER, "--cpus", body="cpus", empty="unlimited"),
             Field("memory", "Memory", Kind.MEBIBYTES, "--memory", body="memory_mib", empty="unlimited"),
             Field("disk", "Disks and images", Kind.BYTES, "--disk", body="disk_bytes", empty="unlimited"),
+            Field("snapshots", "Snapshots", Kind.BYTES, "--snapshots", body="snapshot_bytes", empty="unlimited"),
+            Field("buckets", "Buckets", Kind.BYTES, "--buckets", body="bucket_bytes", empty="unlimited"),
+            Field("backups", "Requested backups", Kind.BYTES, "--backups", body="backup_bytes", empty="unlimited"),
             Field(
                 *("networks", "Allowed networks outside the project", Kind.LIST, "--allow-network", "--deny-network"),
                 body="networks",

@@ -61,6 +61,7 @@ class LimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     disk_bytes: Quota | UnsetType = UNSET
     snapshot_bytes: Quota | UnsetType = UNSET
     bucket_bytes: Quota | UnsetType = UNSET
+    backup_bytes: Quota | UnsetType = UNSET
     networks: tuple[str, ...] | UnsetType = UNSET
     uplink_addresses: tuple[str, ...] | UnsetType = UNSET
     max_priority: Priority | UnsetType = UNSET
