@@ -268,7 +268,7 @@ def test_subnets_groups_and_addresses_are_the_projects_topology(cloud, project, 
         run(ec2, SecurityGroupIds=[group])
     web = run(ec2, "web", NetworkInterfaces=[{"DeviceIndex": 0, "SubnetId": lan, "Groups": [group]}])
     reach(ec2, "running", web)
-    stored = topology().group[f"web@{project}"]
+    (stored,) = topology().groups_of(f"web@{project}").values()
     assert (stored.members, stored.allow[0], stored.allow_out) == ((f"web@{project}",), "tcp/22 from 10.0.0.0/8", ())
     joined = cloud.do(lambda client: client.get(network.TOPOLOGY)).first.mod_revision
     assert joined < cloud.do(lambda client: client.get(f"{records.VMS}web@{project}")).first.mod_revision, "its start"
@@ -369,7 +369,7 @@ def test_the_usual_parameters_of_modules_are_honoured_and_read_back(cloud, proje
     ec2.authorize_security_group_ingress(**rule)
     (shown,) = ec2.describe_security_groups()["SecurityGroups"][0]["IpPermissions"]
     assert (shown["Ipv6Ranges"], shown["IpRanges"]) == ([{"CidrIpv6": "::/0"}], [])
-    assert cloud.do(read_state).topology.group[f"web@{project}"].allow == ()
+    assert [it.allow for it in cloud.do(read_state).topology.of_project(project).group.values()] == [()]
     ec2.revoke_security_group_ingress(**rule)
     with refused("InvalidPermission.NotFound"):
         ec2.revoke_security_group_ingress(**rule)

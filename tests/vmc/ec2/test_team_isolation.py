@@ -188,3 +188,10 @@ def test_only_requested_backups_count_against_the_backup_quota(cloud):
     cloud.do(lambda client: admit_backup(client, f"second@{project}", backups_of))
     with pytest.raises(vms.QuotaExceeded, match="quota for backups"):
         cloud.do(lambda client: admit_backup(client, f"third@{project}", backups_of))
+
+
+def test_a_recreated_security_group_has_a_new_id(cloud):
+    ec2 = cloud.ec2(cloud.add_project())
+    first = ec2.create_security_group(GroupName="web", Description="")["GroupId"]
+    ec2.delete_security_group(GroupName="web")
+    assert ec2.create_security_group(GroupName="web", Description="")["GroupId"] != first

@@ -1,5 +1,6 @@
 """Security groups and their members."""
 
+import secrets
 from collections.abc import Collection, Sequence
 from typing import Annotated, Final
 
@@ -85,11 +86,19 @@ async def create_security_group(call: Call, asked: CreateSecurityGroup) -> Docum
     if slug(asked.group_name, 32) != asked.group_name or name in call.view.network.topology.network:
         # The ending is derived, not random, so that concurrent requests for one name conflict.
         name = call.qualify(derived_id(slug(asked.group_name, 14) or "group", asked.group_name))
+    # An ID follows from the name. A random ending gives a recreated group a new ID, and the stem reveals duplicates.
+    stem = derived_id(slug(asked.group_name, 14) or "group", asked.group_name)[:-8]
+    if call.view.has_strict_defaults:
+        name = call.qualify(stem + secrets.token_hex(4))
     call.authorize(name)
     taken = asked.group_name in map(call.view.group_name, call.view.groups.values())
 
     def created(topology: Topology) -> Topology:
-        if taken or name in topology.group:
+        if (
+            taken
+            or name in topology.group
+            or any(it.startswith(stem) for it in topology.of_project(call.project).group)
+        ):
             raise Ec2Error("InvalidGroup.Duplicate", f"the security group {asked.group_name!r} already exists")
         return topology.with_one("group", name, SecurityGroup())
 

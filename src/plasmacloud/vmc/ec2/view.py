@@ -8,7 +8,13 @@ import msgspec
 
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
 from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.project_limits import ProjectLimits, claim, keys_of, limits_in
+from plasmacloud.common.authorization.project_limits import (
+    ProjectLimits,
+    claim,
+    has_strict_defaults,
+    keys_of,
+    limits_in,
+)
 from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as network_records
@@ -111,6 +117,10 @@ class ProjectView:
     @cached_property
     def limits(self) -> ProjectLimits:
         return limits_in(self._stored, self.project)
+
+    @property
+    def has_strict_defaults(self) -> bool:
+        return has_strict_defaults(self._stored, self.project)
 
     @property
     def default_subnet(self) -> str:
