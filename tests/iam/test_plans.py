@@ -96,3 +96,15 @@ def test_a_refresh_token_is_good_once_but_for_a_lost_answer() -> None:
     assert again is not None, "the answer with the second may have been lost"
     assert rotated(again, second, fourth, NOW_S + 2) is None, "it was not: two have this login"
     assert rotated(after, first, third, NOW_S + LOST_ANSWER_S) is None
+
+
+def test_only_valid_api_tokens_count_against_their_limit(here: Installation, monkeypatch) -> None:
+    def add(name, now_s):
+        token = records.ApiToken(id=name, user="ann", digest="", created_s=now_s, expires_s=now_s + 10)
+        here.write(plans.add_api_token(here.directory, token))
+
+    monkeypatch.setattr(plans, "MAX_API_TOKENS", 1)
+    add("first", NOW_S)
+    with pytest.raises(IamError, match="at most 1 valid"):
+        add("second", NOW_S)
+    add("second", NOW_S + 11)

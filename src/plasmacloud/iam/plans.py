@@ -27,6 +27,7 @@ from plasmacloud.common.authorization.records import (
 from plasmacloud.iam.policy_references import without_entity
 
 _SHORTEST_LOGIN_S, _LONGEST_LOGIN_S = 60.0, 30 * 24 * 3600.0
+MAX_API_TOKENS = 1000
 
 Plan = dict[str, msgspec.Struct | None]
 """The records to write by store key. None deletes the key."""
@@ -249,6 +250,9 @@ def delete_policy(directory: Directory, name: str) -> Plan:
 def add_api_token(directory: Directory, token: ApiToken) -> Plan:
     """Plan a new API token for an existing user."""
     _user(directory, token.user)
+    own = (it for it in directory.api_tokens.values() if it.user == token.user)
+    if sum(not it.expires_s or it.expires_s > token.created_s for it in own) >= MAX_API_TOKENS:
+        raise IamError(f"a user can have at most {MAX_API_TOKENS} valid API tokens", hint="see `plasma token list`")
     return {records.API_TOKENS + token.id: token}
 
 

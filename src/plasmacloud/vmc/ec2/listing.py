@@ -11,6 +11,7 @@ from plasmacloud.vmc.ec2.errors import invalid, not_found
 from plasmacloud.vmc.ec2.query import Document, Parameters, text_of
 
 _TAG_FILTERS: Final = {"tag-key": "tagSet.key", "tag-value": "tagSet.value"}
+_MAX_FILTER_VALUES: Final = 200
 
 
 class Filter(Parameters, frozen=True, kw_only=True):
@@ -23,7 +24,7 @@ class Filter(Parameters, frozen=True, kw_only=True):
 class Listing(Parameters, frozen=True, kw_only=True):
     """The parameters that all Describe actions share."""
 
-    filter: tuple[Filter, ...] = ()
+    filter: Annotated[tuple[Filter, ...], msgspec.Meta(max_length=50)] = ()
     max_results: Annotated[int, msgspec.Meta(ge=0)] = 0
     next_token: str = ""
 
@@ -38,6 +39,8 @@ def select(
     asked: Listing, kind: str, documents: Mapping[str, Document], ids: Sequence[str], filters: Mapping[str, str]
 ) -> tuple[list[Document], str | None]:
     """Return one page of the matching documents, and the token of the next page. Raises `Ec2Error`."""
+    if sum(len(each.value) for each in asked.filter) > _MAX_FILTER_VALUES:
+        raise invalid(f"a request can have at most {_MAX_FILTER_VALUES} filter values")
     paths = {**_TAG_FILTERS, **filters}
     for each in asked.filter:
         if each.name not in paths and not each.name.startswith("tag:"):
