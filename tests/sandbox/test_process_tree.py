@@ -24,3 +24,19 @@ def test_orphans_are_adopted_only_until_the_end():
     parent, _ = relations()[later]
     os.kill(later, signal.SIGKILL)
     assert parent != os.getpid()
+
+
+def test_a_daemon_that_appears_during_the_search_is_found(monkeypatch):
+    orphans, daemons, listdir = Orphans(set()), [], os.listdir
+
+    def list_and_then_fork(path):
+        names = listdir(path)
+        if not daemons:
+            daemons.append(start_orphan())
+        return names
+
+    monkeypatch.setattr(os, "listdir", list_and_then_fork)
+    try:
+        assert orphans.find() == [daemons[0]]
+    finally:
+        orphans.end()

@@ -9,7 +9,7 @@ import ctypes
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,17 +19,33 @@ _WHOLE_FAMILY: Final = (signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT)
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _END_S: Final = 5.0
 _PAUSE_S: Final = 0.005
+_MAX_LISTINGS: Final = 10
 
 
 def relations(*, zombies: bool = False) -> dict[int, tuple[int, int]]:
     """Return the parent PID and session ID of every live process, and optionally of every zombie, by PID."""
     found = {}
-    for path in Path("/proc").glob("[0-9]*/stat"):
+    for pid in _pids():
         with contextlib.suppress(OSError):
-            state, parent, _, session = path.read_text(errors="replace").rpartition(")")[2].split()[:4]
+            stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+            state, parent, _, session = stat.rpartition(")")[2].split()[:4]
             if zombies or state not in "ZX":
-                found[int(path.parent.name)] = int(parent), int(session)
+                found[pid] = int(parent), int(session)
     return found
+
+
+def _pids() -> Iterator[int]:
+    """Yield every PID, including those that appear during the iteration.
+
+    A single listing would miss a daemon whose parent forks and exits between the listing and the caller's look at it.
+    """
+    seen: set[int] = set()
+    for _ in range(_MAX_LISTINGS):
+        new = {int(name) for name in os.listdir("/proc") if name.isdecimal()} - seen
+        if not new:
+            return
+        seen |= new
+        yield from sorted(new)
 
 
 def family(first: int, processes: Mapping[int, tuple[int, int]]) -> list[int]:
