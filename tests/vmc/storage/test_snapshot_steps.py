@@ -40,13 +40,17 @@ def settle(snapshot, files, *, specs=(WEB,), disks=(COPIES,), alive="abc"):
 
 
 def test_a_snapshot_follows_the_replicas():
-    moved = replace(COPIES, replica="c")
+    moved = replace(COPIES, replica="c", holders=("a", "c"))
     snapshot, files = settle(READY, "ab", disks=[moved])
     assert (snapshot.holders, snapshot.servers, files) == (("a", "c"), ("a", "c"), "ac")
 
 
 def test_an_old_replica_keeps_a_snapshot_until_the_new_one_has_it():
-    assert settle(READY, "ab", disks=[replace(COPIES, replica="c")], alive="ab") == (READY, "ab")
+    assert settle(READY, "ab", disks=[replace(COPIES, replica="c", holders=("a", "c"))], alive="ab") == (READY, "ab")
+
+
+def test_a_replica_that_falls_out_of_sync_keeps_its_snapshot():
+    assert settle(READY, "ab", disks=[replace(COPIES, replica="", in_sync=False)]) == (READY, "ab")
 
 
 def test_lost_files_are_fetched_again():

@@ -2,6 +2,7 @@
 
 Every server with a replica of the disk keeps the snapshot, and so does a server that has to create a clone's disk from
 it. Files are removed only if the record says that the snapshot is deleted, or if every replica has it elsewhere.
+An outdated replica keeps the snapshot too: it may rejoin or be promoted, and until then the disk lacks a copy.
 """
 
 from collections.abc import Collection, Iterable
@@ -83,7 +84,8 @@ def next_step(
     replicas = () if copies is None or copies.deleted else (*copies.complete, *filter(None, [copies.joining]))
     wanted = server in uses.cloners or (server in replicas and (uses.rollback or not snapshot.deleted))
     if volumes is not None and volumes >= snapshot.sizes.keys():
-        if not wanted and server not in replicas and replicas and set(replicas) <= set(snapshot.holders):
+        has_replica = server in replicas or (copies is not None and server in copies.holders)
+        if not wanted and not has_replica and replicas and set(replicas) <= set(snapshot.holders):
             return Remove()
         return _commit(snapshot, _with(snapshot.servers, server), _with(snapshot.holders, server))
     if wanted:
