@@ -44,7 +44,7 @@ def hopeless(path: Path) -> Path:
 
 
 def test_one_seed_prints_its_trace_hash() -> None:
-    first, again = sim("--seed", "6"), sim("--seed", "6")
+    first, again = sim("--seed", "11"), sim("--seed", "11")
     assert first.exit_code == 0
     assert "trace hash " in first.output
     assert "simulated hours" in first.output
@@ -54,7 +54,7 @@ def test_one_seed_prints_its_trace_hash() -> None:
 
 @pytest.mark.extended
 def test_a_range_of_seeds_has_one_hash_whatever_the_number_of_processes() -> None:
-    one, two = sim("--seeds", "5..6", "--jobs", "1"), sim("--seeds", "5..6", "--jobs", "2")
+    one, two = sim("--seeds", "10..11", "--jobs", "1"), sim("--seeds", "10..11", "--jobs", "2")
     assert one.exit_code == two.exit_code == 0
     hashes = [[line for line in result.output.splitlines() if "trace hash" in line] for result in (one, two)]
     assert hashes[0] == hashes[1]

@@ -362,7 +362,7 @@ def test_a_long_call_is_not_accompanied_by_more_pings_than_etcd_takes() -> None:
                 await asyncio.gather(copy(reader, forth, sent), copy(back, writer, bytearray()))
 
             between = await asyncio.start_server(relay, "127.0.0.1", 0)
-            options = ChannelOptions(keepalive_interval_s=0.01, keepalive_timeout_s=10.0, keepalive_gap_s=1000.0)
+            options = ChannelOptions(keepalive_interval_s=0.01, keepalive_timeout_s=5.0, keepalive_gap_s=1000.0)
             channel = Channel("127.0.0.1", between.sockets[0].getsockname()[1], options=options)
             for number in (1, 2):
                 calling = asyncio.create_task(channel.unary("/test.Echo/Keep", b"", timeout=DEADLINE_S))
