@@ -5,7 +5,15 @@ from collections import deque
 import pytest
 
 from plasmacloud.sim.vms.pool_mutants import MUTANTS, relies_on_a_copy_after_a_power_cut, takes_over_with_an_old_owner
-from plasmacloud.sim.vms.replication import Decide, World, first_world, missing_at_rest, successors, wrong
+from plasmacloud.sim.vms.replication import (
+    Decide,
+    World,
+    first_world,
+    missing_at_rest,
+    successors,
+    wrong_state,
+    wrong_step,
+)
 from plasmacloud.vmc.storage.replication.steps import next_step
 
 
@@ -19,10 +27,11 @@ def search(world: World, decide: Decide = next_step) -> tuple[int, str, list[str
         if problem:
             return len(came_from), problem, way_to(world, came_from)
         for name, after in successors(world, decide):
-            problem = wrong(world, name, after)
+            is_new = after not in came_from
+            problem = (is_new and wrong_state(after)) or wrong_step(world, name, after)
             if problem:
                 return len(came_from), problem, [*way_to(world, came_from), name]
-            if after not in came_from:
+            if is_new:
                 came_from[after] = (world, name)
                 waiting.append(after)
     return len(came_from), "", []

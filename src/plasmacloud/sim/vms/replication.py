@@ -216,10 +216,16 @@ def _mirror_acts(world: World, number: int, mirror: Mirror) -> Iterator[tuple[st
 
 def chosen(world: World, number: int, decide: Decide) -> Step | None:
     """Return the step that a server takes next, given what it has read."""
-    others = [other for other in range(len(world.servers)) if other != number and world.servers[other].lease]
-    linked = frozenset(NAMES[other] for other in others if _reaches(world, number, other))
-    local = world.servers[number]._replace(data=NOTHING, unflushed=NOTHING)  # The server cannot know these.
-    return _decided(decide, NAMES[number], local, tuple(NAMES[other] for other in others), linked, world.wanted)
+    alive: tuple[str, ...] = ()
+    linked = []
+    for other, peer in enumerate(world.servers):
+        if other != number and peer.lease:
+            alive += (NAMES[other],)
+            if _reaches(world, number, other):
+                linked.append(NAMES[other])
+    # The server cannot know which writes its disk holds.
+    local = msgspec.structs.replace(world.servers[number], data=NOTHING, unflushed=NOTHING)
+    return _decided(decide, NAMES[number], local, alive, frozenset(linked), world.wanted)
 
 
 @lru_cache(maxsize=200_000)
@@ -421,6 +427,11 @@ def _with_mirror(world: World, number: int, mirror: Mirror) -> World:
 
 def wrong(before: World, name: str, world: World) -> str:
     """Describe the invariant that this step violates, or return an empty string."""
+    return wrong_state(world) or wrong_step(before, name, world)
+
+
+def wrong_state(world: World) -> str:
+    """Check the invariants that do not depend on the last step, and so need only one check for each world."""
     copies = world.store.copies
     for each, server in zip(NAMES, world.servers, strict=False):
         if server.open and server.incoming:
@@ -430,7 +441,14 @@ def wrong(before: World, name: str, world: World) -> str:
             return f"{each} counts as in sync without the write {min(world.acknowledged - durable)}"
     if sum(server.usable for server in world.servers) < 2:
         return "the only other usable replica was destroyed"
-    at = world.store.export[1]
+    return ""
+
+
+def wrong_step(before: World, name: str, world: World) -> str:
+    """Check the invariants of a step that moves the export or acknowledges a write."""
+    if world.store.export == before.store.export and world.acknowledged == before.acknowledged:
+        return ""
+    copies, at = world.store.copies, world.store.export[1]
     failing = world.servers[at].failed and copies.in_sync and at == before.store.export[1]  # It hands over next.
     if world.store.export != before.store.export and not failing and world.acknowledged - world.servers[at].data:
         return f"hosts are sent to a disk without the write {min(world.acknowledged - world.servers[at].data)}"

@@ -139,7 +139,6 @@ def test_postgresql_under_patroni_is_written_to_in_sql_and_loses_nothing(tmp_pat
 
 
 CLIENT = """
-import sys
 from urllib.request import Request, urlopen
 from urllib.error import HTTPError
 
@@ -154,18 +153,25 @@ class Client:
         except HTTPError as error:
             if error.code == 404: return None
             raise
-
-if __name__ == "__main__":
-    port, what, *words = sys.argv[1:]
-    found = getattr(Client("127.0.0.1", port, 5), what)(*words)
-    if what == "read" and found is None: sys.exit(4)
-    print(found)
+"""
+COMMAND = r"""
+import _socket, sys  # This runs for each request, and importing urllib would take ten times as long as the rest.
+port, method, key, *value = sys.argv[1:]
+body = "".join(value).encode()
+connection = _socket.socket()
+connection.connect(("127.0.0.1", int(port)))
+connection.sendall(f"{method} /notes/{key} HTTP/1.0\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
+head, _, text = b"".join(iter(lambda: connection.recv(4096), b"")).decode().partition("\r\n\r\n")
+status = int(head.split()[1])
+if status == 404: sys.exit(4)
+assert status == 204 or (status == 200 and text), head
+print(text)
 """
 BY_COMMAND = """
 [write]
-command = "{python} -S {here}/client.py {port} write {key} {value}"
+command = "{python} -S {here}/command.py {port} PUT {key} {value}"
 [read]
-command = "{python} -S {here}/client.py {port} read {key}"
+command = "{python} -S {here}/command.py {port} GET {key}"
 absent = [4]
 [load]
 rate = 5
@@ -181,6 +187,7 @@ timeout = "5s"
 )
 def test_a_class_or_a_command_writes_and_reads(setting: str, sections: str, tmp_path: Path) -> None:
     (tmp_path / "client.py").write_text(CLIENT)
+    (tmp_path / "command.py").write_text(COMMAND)
     file, out = describe(tmp_path, "notes.main()", setting), tmp_path / "evidence"
     head = file.read_text().partition("[write]")[0]
     file.write_text(f"{head}\n[thresholds]\noutage = '20s'\n{sections}")
