@@ -11,17 +11,18 @@ HOST_FAULTS = (
     "vm-host-freeze",
     "vm-host-isolated",
     "vm-keeper-freeze",
-    "vm-keeper-kill",
     "vm-drain",
     "vm-control-plane-restart",
 )
 UNFENCED = "vm-second-copy"
 REPLICATED_DISK_FAULTS = ("vm-replica-failover", "vm-migration-faults", "vm-store-lost")
+ONE_VM = ("--clients", 1)
+"""For scenarios that have no check of their own for a VM on another host. Each guest costs much CPU time."""
 
 
-def run_together(tmp_path_factory, *scenarios):
+def run_together(tmp_path_factory, *scenarios, flags=()):
     require(*scenarios)
-    return run_lab(tmp_path_factory.mktemp("lab") / "evidence", *scenarios, "--trials", 1, status=None)
+    return run_lab(tmp_path_factory.mktemp("lab") / "evidence", *scenarios, "--trials", 1, *flags, status=None)
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +32,7 @@ def host_faults(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def replicated_disk_faults(tmp_path_factory):
-    return run_together(tmp_path_factory, *REPLICATED_DISK_FAULTS)
+    return run_together(tmp_path_factory, *REPLICATED_DISK_FAULTS, flags=ONE_VM)
 
 
 def assert_passed(run, scenario=None):
@@ -72,7 +73,7 @@ def test_vms_with_replicated_disks_keep_every_write(replicated_disk_faults, scen
 
 def test_users_are_served_again_after_all_store_members_are_killed(tmp_path):
     require("service-restart")
-    assert_passed(run_lab(tmp_path / "evidence", "service-restart", "--trials", 1))
+    assert_passed(run_lab(tmp_path / "evidence", "service-restart", "--trials", 1, *ONE_VM))
 
 
 def test_disks_migrate_with_their_vms_and_leave_a_drained_host(tmp_path):

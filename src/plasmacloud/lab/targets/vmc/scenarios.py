@@ -106,6 +106,7 @@ class VmHostDeath(Suite):
             raise ConfigError(f"{self.name} cannot run here: {problem}")
         version = importlib.metadata.version("plasmacloud")
         other = "" if store.name == "chainfire" else f", {store.version()}"
+        vms = min(VMS, request.clients or VMS)
         return ScenarioPlan(
             target=self.target,
             target_version=f"plasmacloud {version}, {find_qemu()[0]}{other}",
@@ -113,13 +114,13 @@ class VmHostDeath(Suite):
             scenario=self.name,
             trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
             nodes=len(names.HOSTS),
-            clients=VMS,
+            clients=vms,
             rate_per_s=TICKS_PER_S,
             seed=request.seed,
             thresholds=self.changed_thresholds(request),
             min_traffic=MIN_TICKS,
             shortened=request.preset.shortened,
-            options={"vms": str(VMS), "store": store.name, SUPERVISED: "yes"},
+            options={"vms": str(vms), "store": store.name, SUPERVISED: "yes"},
         )
 
     def layout(self, plan: ScenarioPlan) -> Layout:
