@@ -6,7 +6,7 @@
 
 Commands with their options, environment variables and JSON output; exit codes; HTTP and gRPC of a running member and of
 a running election server; metrics; the lab's names and evidence files; the Python API that the documentation shows.
-What needs a running cloud is collected meanwhile by components/surface.py.
+What needs a running cloud is collected by components/surface.py.
 Additions are fine, unless somebody who does not know them is refused for it: a new option that is required.
 """
 
@@ -19,7 +19,6 @@ import re
 import subprocess
 import sys
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from components import common, surface
@@ -518,12 +517,12 @@ def in_folder(kind, work):
 
 
 def everything(known):
-    with tempfile.TemporaryDirectory(prefix="released-home-") as home, ThreadPoolExecutor() as both:
+    with tempfile.TemporaryDirectory(prefix="released-home-") as home:
         common.forget_settings(Path(home))
-        first = both.submit(in_folder, Machine, lambda machine: collect(machine, known))
-        second = both.submit(in_folder, common.Cloud, lambda cloud: surface.collect(cloud, shape, metrics, open_api))
-        try:
-            return json.loads(json.dumps(first.result() | second.result()))
+        try:  # The fork server serves only the main thread.
+            first = in_folder(Machine, lambda machine: collect(machine, known))
+            second = in_folder(common.Cloud, lambda cloud: surface.collect(cloud, shape, metrics, open_api))
+            return json.loads(json.dumps(first | second))
         except Wrong as error:
             sys.exit(f"released surface: cannot be collected: {error}")
 
