@@ -60,10 +60,14 @@ def child_of(pid: int) -> int | None:
 
 def thread_states(pid: int) -> str:
     """Return one state letter per thread, from /proc/PID/task/TID/stat. The result is empty if the process is gone."""
+    try:
+        threads = sorted(Path(f"/proc/{pid}/task").iterdir())
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
     letters = []
-    for stat in sorted(Path(f"/proc/{pid}/task").glob("*/stat")):
+    for thread in threads:
         try:
-            letters.append(stat.read_text().rpartition(")")[2].split()[0])
+            letters.append((thread / "stat").read_text().rpartition(")")[2].split()[0])
         except OSError:
             continue
     return "".join(letters)
