@@ -10,6 +10,7 @@ import msgspec
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.common.authorization.records import Project
 from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
@@ -237,12 +238,12 @@ class IamRig(BaseRig):
         for name in SERVERS:
             one = Administrator(self.site.servers(name), self._login, _ASK_S)
             try:
-                found = msgspec.convert(await one.ask("GET", "/v1/projects"), list[dict[str, str]])
+                found = msgspec.convert(await one.ask("GET", "/v1/projects"), list[Project])
             except AttemptFailed as failed:
                 missing[name] = str(failed)
             else:
-                ours = [each for each in found if each["name"].startswith(KEY_PREFIX)]
-                nodes[name] = [KeyRecord(each["name"], each["description"], 1, 1, 1) for each in ours]
+                ours = [each for each in found if each.name.startswith(KEY_PREFIX)]
+                nodes[name] = [KeyRecord(each.name, each.description, 1, 1, 1) for each in ours]
             finally:
                 one.close()
         self.recorder.reading(Reading("final", KEY_PREFIX, 0, began_ns, nodes, missing))
