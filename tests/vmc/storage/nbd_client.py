@@ -37,7 +37,7 @@ class NbdClient:
             # NBD_OPT_EXPORT_NAME: the server answers with the size, or not at all.
             self._writer.write(b"IHAVEOPT" + struct.pack(">II", 1, len(self._export)) + self._export)
             (self.size_bytes,) = struct.unpack(">Q", (await self._read(134))[:8])
-        except Gone:
+        except BaseException:  # This includes a cancellation during the handshake.
             await self._close()
             raise
         return self
@@ -48,7 +48,7 @@ class NbdClient:
         await self._close()
 
     async def _close(self) -> None:
-        self._writer.close()
+        self._writer.transport.abort()
         with contextlib.suppress(ConnectionError):
             await self._writer.wait_closed()
 

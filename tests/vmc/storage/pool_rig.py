@@ -122,6 +122,7 @@ class Wire:
         self.whole = asyncio.Event()
         self.whole.set()
         self._passing: set[asyncio.Task[None]] = set()
+        self._writers: list[asyncio.StreamWriter] = []
 
     async def __aenter__(self) -> Self:
         self._server = await asyncio.start_server(self._accept, *self.address.split(":"))
@@ -132,14 +133,19 @@ class Wire:
         for task in self._passing:
             task.cancel()
         await asyncio.gather(*self._passing, return_exceptions=True)
+        for writer in self._writers:
+            writer.transport.abort()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writers.append(writer)
+        self._passing.add(asyncio.current_task())
         await self.whole.wait()
         try:
             far_reader, far_writer = await asyncio.open_connection(*self.target.split(":"))
         except OSError:
             writer.close()
             return
+        self._writers.append(far_writer)
         for one, other in ((reader, far_writer), (far_reader, writer)):
             task = asyncio.create_task(self._pass_on(one, other))
             self._passing.add(task)
