@@ -153,12 +153,13 @@ def test_users_must_sign_in_and_are_limited_by_their_roles(cloud: ScriptedCloud,
     assert [status(url + path, *as_bot) for path in ("/vms", "/identity", "/v1/vms/a/screen")] == [200, 403, 403]
     assert "ann" not in curl(url + "/live?page=/identity", *as_bot)
 
+    wait_until(lambda: "vm.resume" in curl(identities + "/v1/audit/after?after=0", *as_ann), "the action is audited")
+    made = curl(identities + "/v1/api-tokens", *as_ann, "--json", '{"description": "the wall"}')
+
     page.locator("#sign-out button").first.dispatch_event("click")
     wait_in_page(page, "location.pathname === '/login'")
+    wait_until(lambda: status(identities + "/v1/users", *as_ann) == 401, "signing out revokes the access token")
 
-    access = ["-H", f"Authorization: Bearer {cookies['plasma-access']['value']}"]
-    wait_until(lambda: "vm.resume" in curl(identities + "/v1/audit/after?after=0", *access), "the action is audited")
-    made = curl(identities + "/v1/api-tokens", *access, "--json", '{"description": "the wall"}')
     page.goto(f"{url}/wall#{json.loads(made)['token']}")
     wait_in_page(page, "location.pathname === '/' && !!document.getElementById('verdict')")
     assert page.evaluate("document.getElementById('command')") is None, "it only reads, though ann may do more"
