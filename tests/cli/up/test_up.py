@@ -127,7 +127,7 @@ def test_plasma_up_with_tls_makes_its_own_certificates(plasma, tmp_path: Path) -
         made = plasma("iam", "init", "ann", "--new-password-file", "-", *where, *files, input="correct horse")
         assert made.exit_code == 0, made.output
         login = ("--timeout", "20s", "login", "ann", "--server", cluster["iam"], "--password-file", "-")
-        entered = plasma(*login, input="correct horse", XDG_CONFIG_HOME=str(tmp_path))
+        entered = plasma(*login, input="correct horse", env={"XDG_CONFIG_HOME": tmp_path})
         assert entered.exit_code == 0, entered.output
         up.stop(signal.SIGTERM)
 
