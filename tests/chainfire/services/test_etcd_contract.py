@@ -91,6 +91,7 @@ def test_calls_are_counted_as_etcd_counts_them(member: str, tmp_path: Path) -> N
         with SyncClient(address, timeout=DEADLINE_S) as client:
             client.put("a", "1")
             client.get("a")
+            client.member_list()
             with pytest.raises(RequestRefused):
                 client.put("", "1")
             with pytest.raises(RequestRefused):
@@ -108,7 +109,8 @@ def test_calls_are_counted_as_etcd_counts_them(member: str, tmp_path: Path) -> N
 
     before = counted(member)
     with running_etcd(tmp_path) as etcd:
-        theirs = counted(etcd.address)
+        at_start = counted(etcd.address)  # This includes the calls of the readiness check, which may have failed.
+        theirs = {key for key, count in counted(etcd.address).items() if count > at_start.get(key, 0)}
     after = counted(member)
     assert {key for key in theirs if "Canceled" not in key} <= after.keys()
     for name, grown in {
