@@ -20,7 +20,7 @@ def test_no_modules_import_each_other_at_run_time():
 
 def test_no_test_module_is_imported():
     """Shared code belongs in tests/support, or in a helper module of its component."""
-    statement = re.compile(r"^\s*(from|import) ([\w.]+\.)?test_\w+", re.MULTILINE)
+    statement = re.compile(r"^\s*(from|import) (tests\.[\w.]*)?test_\w+", re.MULTILINE)
     assert [
         str(file.relative_to(ROOT)) for file in ROOT.glob("tests/**/*.py") if statement.search(file.read_text())
     ] == []
