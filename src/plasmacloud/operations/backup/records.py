@@ -141,7 +141,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool = False
     """Whether its schedule includes new VMs, buckets and tenants by itself."""
     defects: dict[str, Defects] = {}
-    """By source, for those that have any. The name of the store is empty."""
+    """The keys are source names, and the empty name is the store. Sources with nothing to list are omitted."""
     problem: str = ""
 
 

@@ -55,7 +55,7 @@ class Recovery:
         self.restored: dict[str, int] = {}
         """The time of the backup from which each source was restored."""
         self.missing: dict[str, dict[str, str]] = {}
-        """For each source that was restored in part, the reason for each missing item."""
+        """The reason for each missing item, grouped by the partly restored source."""
         self._unavailable: set[str] = set()
         self.failed: dict[str, str] = {}
         """The reason for each source that was not restored."""
