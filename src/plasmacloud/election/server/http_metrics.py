@@ -19,13 +19,13 @@ from plasmacloud.election.server.quorum import Health, Verdict
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _FAST_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
-disable_created_metrics()  # type: ignore[no-untyped-call]  # omit each counter's `_created` series
-
 
 class Metrics:
     """The metrics of one server. The ``election`` and ``node`` labels come from the scrape target."""
 
     def __init__(self) -> None:
+        # Omit each counter's `_created` series. This affects the whole process, so an import must not do it.
+        disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = registry = CollectorRegistry()
         ProcessCollector(registry=registry)
         name = "plasma_election_"
