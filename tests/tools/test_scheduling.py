@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from runner.costs import Cost, read_costs
+from runner.costs import Cost
 from runner.parallel_run import is_further_worker, port_range
 from runner.scheduling import WHOLE_CLOUDS, choose, cost_of, idlest, unit_of
 from runner.spare_cpu import spare_seconds
@@ -19,10 +19,10 @@ def test_the_longest_module_that_fits_goes_first(running: list[Cost], chosen: st
     assert choose(WAITING, running, cores=2) == chosen
 
 
-def test_whole_clouds_share_one_worker_and_go_first() -> None:
-    costs = read_costs()
-    for module in ("tests/cluster/test_whole_cloud.py", "tests/console/test_daily_work.py"):
-        assert unit_of(f"{module}::test_a") == WHOLE_CLOUDS
+def test_whole_clouds_share_one_worker_and_are_scheduled_by_their_total_cost() -> None:
+    clouds = {"tests/cluster/test_whole_cloud.py": Cost(200, 100), "tests/console/test_daily_work.py": Cost(200, 100)}
+    costs = clouds | {"tests/test_longest_single_module.py": Cost(300, 100)}
+    assert {unit_of(f"{module}::test_a") for module in clouds} == {WHOLE_CLOUDS}
     assert choose({unit: cost_of(unit, costs) for unit in map(unit_of, costs)}, [], cores=2) == WHOLE_CLOUDS
 
 
