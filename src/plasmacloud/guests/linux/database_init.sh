@@ -15,7 +15,7 @@ sql() { # Run statements that end with a query, and wait for its row. SQLite exi
 
 obey() { # Run a command from the console: `fill` writes a file of 16 MiB, and `trim` deletes it and frees its blocks.
   case "$1" in
-    fill) dd if=/dev/urandom of=/data/filler bs=1M count=16 iflag=fullblock conv=fsync 2>/dev/null ;;
+    fill) dd if=/dev/random of=/data/filler bs=1M count=16 iflag=fullblock conv=fsync 2>/dev/null ;;
     trim) rm -f /data/filler && sync && fstrim /data ;;
     *) return ;;
   esac && echo "DONE $1."
@@ -26,6 +26,8 @@ obey() { # Run a command from the console: `fill` writes a file of 16 MiB, and `
 trap '' PIPE
 mount -t devtmpfs dev /dev
 mount -t proc proc /proc
+# SQLite seeds itself from /dev/urandom, whose first read gathers entropy for over a second under emulation.
+ln -sf /proc/sys/kernel/random/uuid /dev/urandom
 for module in /modules/*; do insmod "$module"; done
 
 mkdir -p /data /sys /etc/acpi/PWRF

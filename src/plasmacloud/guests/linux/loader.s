@@ -12,11 +12,20 @@
         .set SETUP_STACK, 0xe000
         .set BUFFER_SEGMENT, 0x2000     # The BIOS reads only into the first MiB.
         .set CHUNK_SECTORS, 128         # 64 KiB, the most that SeaBIOS reads or moves in one call.
+        .set BIOS_DATA_SEGMENT, 0xe000
+        .set BIOS_DATA_START, 0x8000
         .set FIRST_SECTOR, 2048         # The parts follow each other from here on.
 
 _start: cli
         cld
         xor %ax, %ax
+        push $BIOS_DATA_SEGMENT         # Rewriting SeaBIOS's variables makes its calls cheaper; see ../ticker.s.
+        pop %ds
+        mov $BIOS_DATA_START, %bx
+1:      or %ax, (%bx)
+        add $2, %bx
+        jnz 1b
+
         mov %ax, %ds
         mov %ax, %es
         mov %ax, %ss

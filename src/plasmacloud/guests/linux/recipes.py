@@ -35,6 +35,8 @@ PAYLOAD_SQL: Final = (
 _SKIPPED_INITCALLS: Final = (
     "tracer_init_tracefs",
     "trace_eval_init",
+    "slab_sysfs_init",
+    "ftrace_check_for_weak_functions",
     "load_system_certificate_list",
 )
 _KERNEL_ARGUMENTS: Final = (
@@ -50,6 +52,7 @@ _KERNEL_ARGUMENTS: Final = (
     "cryptomgr.notests",
     "audit=0",
     "nokaslr",
+    "init_on_alloc=0",
     "mitigations=off",
     f"initcall_blacklist={','.join(_SKIPPED_INITCALLS)}",
 )
