@@ -261,7 +261,7 @@ DEMO = Preset(
         "leader-term": 3,
         "follower-kill": 2,
         "power-loss": 2,
-        "val13": 3,
+        "val13": 1,
         "vm-power-cut": 3,
         "vm-power-cut-all": 2,
         "vm-migration-under-load": 3,
