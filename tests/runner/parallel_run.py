@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from execnet import Gateway
+from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
@@ -34,8 +35,8 @@ _CORES = len(os.sched_getaffinity(0))
 class CostScheduling(LoadScopeScheduling):
     """The scheduler. A worker that got a computing module has lowered its priority, so it gets no other kind again."""
 
-    def __init__(self, config: pytest.Config, cores: int) -> None:
-        super().__init__(config)
+    def __init__(self, config: pytest.Config, log: Producer, cores: int) -> None:
+        super().__init__(config, log)
         self._cores = cores
         self._costs = read_costs()
         self._latest: dict[WorkerController, str] = {}
@@ -98,10 +99,10 @@ class Controller:
     def pytest_configure_node(self, node: WorkerController) -> None:
         node.workerinput["by_cost"] = _by_cost(node.config)
 
-    def pytest_xdist_make_scheduler(self, config: pytest.Config) -> LoadScopeScheduling | None:
+    def pytest_xdist_make_scheduler(self, config: pytest.Config, log: Producer) -> LoadScopeScheduling | None:
         if is_default_tier(config) and config.getoption("dist") == "load":
-            return DefaultTierScheduling(config)
-        return CostScheduling(config, _CORES) if _by_cost(config) else None
+            return DefaultTierScheduling(config, log)
+        return CostScheduling(config, log, _CORES) if _by_cost(config) else None
 
     def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
         """Pass Ctrl-C on: the workers have their own sessions, so the terminal does not reach them."""
