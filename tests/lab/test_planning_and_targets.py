@@ -177,9 +177,11 @@ def test_the_demo_adds_the_comparison_when_etcd_is_there(monkeypatch: pytest.Mon
     assert causes(coverage) == {"vmc/vm-power-cut": "no QEMU", f"{Val13.target}/val13": "no PostgreSQL"}
 
 
-def test_lost_hosts_come_first_and_say_what_is_missing_when_they_were_asked_for(
-    monkeypatch: pytest.MonkeyPatch,
+def test_vm_scenarios_run_first_and_name_a_missing_prerequisite(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    monkeypatch.setattr("plasmacloud.lab.targets.vmc.lifecycle.scenario._OVMF", (tmp_path,))
+    monkeypatch.setattr("plasmacloud.lab.targets.vmc.linux.storage_scenarios.syncs_problem", lambda: None)
     monkeypatch.setattr(vms, "machines_problem", lambda: None)
     monkeypatch.setattr(vms, "find_qemu", lambda: ("QEMU 9", None))
     monkeypatch.setattr(linux_suites, "guest_problem", lambda: "no apt mirror")
