@@ -1,5 +1,6 @@
 """A process from the fork server behaves like one that was executed."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -11,6 +12,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import launch
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
+from plasmacloud.sandbox.network.namespaces import NamespaceNetwork, namespaces_problem
 from support.fork_server.client import ForkedProcess
 from support.wait import DEADLINE_S, wait_until
 
@@ -50,6 +52,21 @@ def test_a_forked_process_is_a_child_with_its_own_command_line_and_environment(b
         finally:
             child.kill()
         assert child.wait(DEADLINE_S) == -signal.SIGKILL
+
+
+def test_a_forked_process_joins_the_network_namespace_of_its_host(blocking_command, tmp_path):
+    if problem := namespaces_problem():
+        pytest.skip(problem)
+    with contextlib.closing(NamespaceNetwork({"a": ()}, tmp_path)) as network:
+        network.open()
+        expected = subprocess.check_output([*network.inside("a"), "readlink", "/proc/self/ns/net"], timeout=DEADLINE_S)
+        with launch([*network.inside("a"), *blocking_command], **PIPES) as child:
+            try:
+                assert isinstance(child, ForkedProcess)
+                wait_until(lambda: psutil.Process(child.pid).cmdline() == blocking_command)
+                assert os.readlink(f"/proc/{child.pid}/ns/net") == expected.decode().strip()
+            finally:
+                child.kill()
 
 
 def test_a_forked_role_holds_its_lock(blocking_command, tmp_path):

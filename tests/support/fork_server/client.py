@@ -36,8 +36,25 @@ class Request(NamedTuple):
     ignored_signals: set
 
 
+class NamespaceEntry(NamedTuple):
+    namespaces: list
+    command: list
+
+
+def parse_nsenter(argv):
+    """Return the namespace files and the command of an ``nsenter`` call as the sandbox makes it, or else None."""
+    match argv:
+        case ["nsenter", "--target", pid, "--net", "--", *command]:
+            return NamespaceEntry([f"/proc/{pid}/ns/net"], command)
+        case ["nsenter", "--target", pid, "--user", "--preserve-credentials", "--net", "--", *command]:
+            return NamespaceEntry([f"/proc/{pid}/ns/user", f"/proc/{pid}/ns/net"], command)
+    return None
+
+
 def is_forkable(argv):
     """Return whether the command is one of our modules, possibly behind the sandbox's wrappers."""
+    if entry := parse_nsenter(argv):
+        return is_forkable(entry.command)
     if len(argv) < 3 or argv[0] != sys.executable:
         return False
     if argv[1:3] == ["-I", "-S"] and argv[3].endswith(_WRAPPERS) and sys.executable in argv[1:]:

@@ -61,6 +61,11 @@ def set_command_line(argv):
     _check(_call(_libc.prctl, _PR_SET_MM, _PR_SET_MM_MAP, ctypes.addressof(layout), len(layout), 0))
 
 
+def join_namespace(path):
+    with open(path, "rb") as namespace:
+        _check(_call(_libc.setns, namespace.fileno(), 0))
+
+
 def ignored_signals():
     return {number for number in signal.valid_signals() if signal.getsignal(number) is signal.SIG_IGN}
 

@@ -15,7 +15,7 @@ import traceback
 
 from plasmacloud.base import process
 from support.fork_server import kernel, preload
-from support.fork_server.client import ForkLauncher, is_forkable
+from support.fork_server.client import ForkLauncher, is_forkable, parse_nsenter
 
 _PARENTS = (
     " lab run ",
@@ -110,6 +110,10 @@ def _execute(program, argv):
 
 
 def _run(argv):
+    if entry := parse_nsenter(argv):
+        for namespace in entry.namespaces:
+            kernel.join_namespace(namespace)
+        _execute(entry.command[0], entry.command)
     is_wrapper = argv[1] == "-I"
     os.execvp = _execute if is_wrapper else _execvp
     if not is_wrapper and any(words in " ".join([*argv, ""]) for words in _PARENTS):
