@@ -1,5 +1,6 @@
 """The modules that the fork server imports, and the state of theirs that each process needs for itself."""
 
+import contextlib
 import functools
 import gc
 import importlib
@@ -16,7 +17,16 @@ import time
 import plasmacloud
 from plasmacloud.base.boot_id import boot_id
 
-_LIBRARIES = ("cedarpy", "uvloop", "uvicorn.protocols.http.h11_impl", "uvicorn.lifespan.on", "yaml", "zxcvbn")
+_LIBRARIES = (
+    "cedarpy",
+    "litestar.plugins.attrs",
+    "litestar.plugins.pydantic",
+    "uvloop",
+    "uvicorn.protocols.http.h11_impl",
+    "uvicorn.lifespan.on",
+    "yaml",
+    "zxcvbn",
+)
 _LEFT_OUT = (
     "plasmacloud.sim",
     "plasmacloud.lab.examples",
@@ -32,7 +42,8 @@ def import_modules():
     gc.disable()
     _import_package(plasmacloud)
     for name in _LIBRARIES:
-        importlib.import_module(name)
+        with contextlib.suppress(ImportError):  # Litestar's plugins are optional.
+            importlib.import_module(name)
     if importlib.util.find_spec("numba"):
         importlib.import_module("plasmacloud.flaredb.server")
     assert len(os.listdir("/proc/self/task")) == 1, "a preloaded module has started a thread, so forking is unsafe"
