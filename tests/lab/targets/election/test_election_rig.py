@@ -147,6 +147,7 @@ def test_the_holder_of_a_port_is_found() -> None:
 def _possible(monkeypatch: pytest.MonkeyPatch) -> None:
     """Suites can be planned, whatever this machine has, and there is a release to upgrade from."""
     monkeypatch.setattr(planner, "why_missing", lambda _: None)
+    monkeypatch.setattr("plasmacloud.lab.targets.vmc.linux.scenarios.guest_problem", lambda: None)
     monkeypatch.setattr(Val13, "missing", lambda self: None)
     monkeypatch.setattr(
         Val13,
@@ -182,7 +183,7 @@ def test_a_suite_runs_alone_when_it_is_named_and_last_with_a_preset() -> None:
     assert planned(targets=("election",)) == ["election/val13 x 1", "election/val13x x 3"]
     assert planned("leader-kill", "val13", targets=("canary",)) == ["canary/leader-kill x 20", "election/val13 x 1"]
     assert planned("leader-kill", targets=("canary",)) == ["canary/leader-kill x 20"]
-    assert [name for name in planned(preset=DEMO) if "val13" in name] == ["election/val13 x 3"]
+    assert [name for name in planned(preset=DEMO) if "val13" in name] == ["election/val13 x 1"]
     assert (
         len([name for name in planned() if not name.startswith(("vmc/", "iam/", "prismnet/", "cluster/"))])
         == len([each for each in SCENARIOS.values() if not (each.any_node or each.when_asked or each.only_on)]) + 1
