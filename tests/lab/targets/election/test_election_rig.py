@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from urllib.parse import unquote
 
 import msgspec
 import pytest
@@ -87,11 +88,13 @@ def test_writers_find_the_leader_follow_it_and_record_what_is_known(tmp_path: Pa
     """Two servers; first A leads, then A hangs and B leads. What hangs stays unknown, what is refused is no write."""
     leader = "a"
     release = asyncio.Event()
+    unanswered = set()
 
     def server(name: str) -> Answer:
         async def answer(method: str, path: str) -> tuple[int, bytes] | None:
             key = path.rpartition("/")[2]
             if leader == "hung" and name == "a":
+                unanswered.add(unquote(key).rpartition("/")[2])
                 await release.wait()
                 return None
             if leader == name:
@@ -112,7 +115,9 @@ def test_writers_find_the_leader_follow_it_and_record_what_is_known(tmp_path: Pa
             assert await writes.wait(lambda: writes.acknowledged >= 20, timeout=DEADLINE_S)
             await writes.begin_trial(1)
             leader = "hung"
-            assert await writes.wait(lambda: writes.unknown >= 2 and writes.refused >= 2, timeout=DEADLINE_S)
+            assert await writes.wait(
+                lambda: len(unanswered) >= 2 and writes.unknown >= 2 and writes.refused >= 2, timeout=DEADLINE_S
+            )
             leader = "b"
             acknowledged = writes.acknowledged
             assert await writes.wait(lambda: writes.acknowledged >= acknowledged + 20, timeout=DEADLINE_S)
@@ -122,7 +127,9 @@ def test_writers_find_the_leader_follow_it_and_record_what_is_known(tmp_path: Pa
         assert broken_assumptions(ops) == []
         assert {op.node for op in ops if op.outcome is Outcome.OK and op.revision == 1} == {"a"}
         assert {op.node for op in ops if op.outcome is Outcome.OK and op.revision == 2} == {"b"}
-        assert {op.node for op in ops if op.outcome is Outcome.INFO} == {"a"}
+        # On a starved machine, other requests may time out as well.
+        unknown = {op.key.rpartition("/")[2] for op in ops if op.outcome is Outcome.INFO and op.node == "a"}
+        assert unanswered <= unknown
         assert any(op.key.startswith(trial_prefix(1)) for op in ops)
 
     asyncio.run(life())
