@@ -1,10 +1,9 @@
 """`plasma pool serve` as hosts and the controller see it: records in, exports and records out."""
 
 import asyncio
+import fcntl
 import json
-import os
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 
 import pytest
 from nbd_client import Gone, NbdClient, is_open
@@ -41,7 +40,8 @@ def test_a_disk_is_created_fenced_and_deleted(store, tmp_path):
             await pool.owner("web", 2, "", Phase.STOPPED)
             await pool.export("web", lambda export: not export.name)
             assert not await is_open(pool.address, second.name)
-            assert str(pool.disk("web")) not in open_files(pool.process.pid), "others may use it now"
+            with pool.disk("web").open("r+b") as file:
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # Other programs may use it now.
             await pool.spec("web", deleted=True)
             await pool.export("web", lambda export: export.disk_removed)
             assert list((tmp_path / "pool" / "disks").iterdir()) == []
@@ -112,10 +112,6 @@ def test_a_directory_of_an_older_release_is_served_as_it_was(store, tmp_path):
                 assert (await guest.read(9)).startswith(b"kept")
 
     asyncio.run(main())
-
-
-def open_files(pid: int) -> set[str]:
-    return {os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()}
 
 
 def test_a_provisioning_failure_is_reported_and_retried(store, tmp_path):

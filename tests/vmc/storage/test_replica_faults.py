@@ -134,10 +134,10 @@ def test_a_full_secondary_leaves_the_in_sync_set_before_a_write_is_acknowledged_
             replicated(
                 store, tmp_path, lambda pool: pool.process.start(), lambda pool: start_inside(pool, disk.inside(None))
             ) as (primary, _),
-            Guest(primary.address, EXPORT) as guest,
+            NbdClient(primary.address, EXPORT) as guest,
         ):
             await disk.fill()
-            await guest.write(20_000, b"needs a new block")
+            await guest.fill(20_000, b"x" * (1 << 20))  # This is more than a discarded change log can free.
             assert not (await primary.copies("web", lambda copies: True)).in_sync
             await guest.write(30_000, b"the guest keeps running")
             assert not (await primary.copies("web", lambda copies: True)).in_sync

@@ -15,7 +15,9 @@ import msgspec
 import pytest
 from nbd_client import Guest, NbdClient
 from pool_rig import serving, two_servers
+from replica_rig import flip
 
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, Phase, encode_record
@@ -165,12 +167,11 @@ def test_a_replica_that_is_no_longer_wanted_is_deleted(store, tmp_path):
     asyncio.run(main())
 
 
-@pytest.fixture(scope="module")
-def release_0_2(tmp_path_factory):
-    """The command line prefix of release 0.2.0."""
-    repository, folder = Path(__file__).parents[3], tmp_path_factory.mktemp("released")
+def released(commit, folder):
+    """Unpack an earlier release, and return the prefix of its command line."""
+    repository = Path(__file__).parents[3]
     archive = subprocess.run(
-        ["git", "-C", repository, "archive", "efec9cf", "src"], capture_output=True, timeout=DEADLINE_S
+        ["git", "-C", repository, "archive", commit, "src"], capture_output=True, timeout=DEADLINE_S
     )
     if archive.returncode:
         pytest.skip("the Git history with release 0.2.0 is not available")
@@ -178,6 +179,46 @@ def release_0_2(tmp_path_factory):
         files.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         files.extractall(folder)
     return ["/usr/bin/env", f"PYTHONPATH={folder / 'src'}", sys.executable]
+
+
+@pytest.fixture(scope="module")
+def release_0_2(tmp_path_factory):
+    return released("efec9cf", tmp_path_factory.mktemp("released"))
+
+
+@pytest.mark.release("versions")
+@pytest.mark.real_starts
+def test_writes_under_release_0_3_replicate_in_both_directions_and_leave_no_stale_checksum(store, tmp_path):
+    prefix = released("147f9a1", tmp_path / "released")
+
+    async def scrub(pool):
+        result = await asyncio.to_thread(pool.cli, "pool", "scrub", "--wait", "60s", "-o", "json")
+        servers = msgspec.json.decode(result.stdout)["servers"].values()
+        return result.exit_code, sum(server["last"]["repaired_chunks"] for server in servers if server)
+
+    async def main():
+        async with two_servers(store, tmp_path, disk_bytes=256 * MIB) as (first, second):
+            async with NbdClient(first.address, EXPORT) as guest:
+                await guest.fill(2048, noise(1))
+                await guest.fill(100 * 2048, noise(1))
+            assert await scrub(first) == (0, 0)
+            copies = await first.copies("web", bool)
+            for step, (pool, is_old) in enumerate([(second, True), (first, False), (second, False)], 1):
+                pool.process.kill()
+                await first.copies("web", lambda now: not now.in_sync)
+                argv = [*prefix, *pool.server().argv[1:]] if is_old else pool.server().argv
+                pool.process = ManagedProcess("pool", argv, log_path=pool.directory / "pool.log")
+                pool.process.start()
+                copies = await first.copies("web", lambda now, then=copies: now.in_sync and now.epoch > then.epoch)
+                async with NbdClient((first if pool is second else second).address, EXPORT) as guest:
+                    await guest.write(2048 + 128 * step, b"step %d" % step)
+                assert same(first, second)
+                assert await scrub(first) == (0 if step == 3 else ExitCode.INCOMPLETE, 0)
+            flip(second.disk("web"), 100 * MIB)
+            assert await scrub(first) == (0, 1)
+            assert same(first, second)
+
+    asyncio.run(main())
 
 
 @pytest.mark.extended

@@ -11,10 +11,18 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.storage.promote import promote
+from plasmacloud.cli.storage.scrub import scrub
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.storage.placement import Placement
+
+
+class _Interval(Duration):
+    """A duration, or 0 for never."""
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        return 0.0 if str(value) in ("0", "0s") else super().convert(value, param, ctx)
 
 
 @click.group(
@@ -26,6 +34,7 @@ def pool() -> None:
 
 
 pool.add_command(promote)
+pool.add_command(scrub)
 
 
 @pool.command(
@@ -91,6 +100,22 @@ pool.add_command(promote)
     metavar="SIZE",
     help="Most data per second that this server sends for resyncs. 0 means no limit.",
 )
+@click.option(
+    "--scrub-rate",
+    type=Size(),
+    default="50MiB",
+    show_default=True,
+    metavar="SIZE",
+    help="Most data per second that this server's scrub reads from each copy. 0 means no limit.",
+)
+@click.option(
+    "--scrub-interval",
+    type=_Interval(),
+    default="30d",
+    show_default=True,
+    metavar="TIME",
+    help="Time between this server's scheduled scrubs. 0 turns them off.",
+)
 @cluster_command
 def serve(
     settings: Settings,
@@ -106,6 +131,8 @@ def serve(
     replicas: int,
     overcommit: float,
     resync_rate: int,
+    scrub_rate: int,
+    scrub_interval: float,
 ) -> None:
     """Run a storage server, which creates disks from images and exports them over NBD.
 
@@ -130,7 +157,13 @@ def serve(
         host=host,
         shared=shared,
         files=settings.tls,
-        settings=PoolSettings(replicas=replicas, overcommit=overcommit, resync_rate=resync_rate),
+        settings=PoolSettings(
+            replicas=replicas,
+            overcommit=overcommit,
+            resync_rate=resync_rate,
+            scrub_rate=scrub_rate,
+            scrub_interval_s=scrub_interval,
+        ),
     )
     settings.run(lambda client: run(config, client), service=True)
 

@@ -11,6 +11,7 @@ from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.replica_status import ReplicaMove
+from plasmacloud.vmc.model.scrubs import describe_scrub
 from plasmacloud.vmc.storage.placement import Placement
 
 
@@ -46,6 +47,11 @@ def print_pools(placement: Placement) -> None:
         click.echo()
         servers_rows = [_server_row(placement, server) for _, server in sorted(places.servers.items())]
         table(["SERVER", "POOL", "HOST", "SIZE", "FREE", "PROMISED", "REPLICAS", "STATE"], servers_rows)
+    scrubs = {name: server.scrub for name, server in sorted(places.servers.items()) if server.scrub}
+    if any(status.running or status.last or status.damage for status in scrubs.values()):
+        click.echo("\nScrubs:")
+        for name, status in scrubs.items():
+            click.echo(safe(f"  {name}  {describe_scrub(status)}"))
     if degraded := [(disk, it) for disk, it in sorted(places.copies.items()) if placement.is_degraded(it)]:
         click.echo("\nDisks that lack an in-sync replica:")
         for disk, copies in degraded:

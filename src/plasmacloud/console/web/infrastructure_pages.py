@@ -7,6 +7,7 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
+from plasmacloud.vmc.model.scrubs import describe_scrub
 from plasmacloud.vmc.storage.placement import Placement
 
 
@@ -21,6 +22,8 @@ def storage_page(scene: PageContext) -> Page:
     full = [pool for pool in scene.snapshot.inventory.pools if disks.is_full(pool)]
     said += "".join(f"; the pool {pool} is full" for pool in full)
     healthy = safe == len(found) and not full and not any(server.problem for server in disks.servers.values())
+    if any(server.scrub and server.scrub.damage for server in disks.servers.values()):
+        said, healthy = f"{said}; some data is damaged", False
     servers: list[list[Child]] = [
         [
             name,
@@ -29,6 +32,7 @@ def storage_page(scene: PageContext) -> Page:
             format_size(server.free_bytes),
             format_size(placement.loads(server.pool).promised[name]),
             placement.state_of(server),
+            "" if server.stands_in_for else describe_scrub(server.scrub),
         ]
         for name, server in sorted(disks.servers.items())
     ]
@@ -42,7 +46,10 @@ def storage_page(scene: PageContext) -> Page:
             **viewers.pool_parts(scene),
             "pools": components.panel("Pools", pool_table(scene.snapshot)),
             "servers": components.listing(
-                "Servers", ["server", "pool", "host", "free", "provisioned", "state"], servers, "No server is online."
+                "Servers",
+                ["server", "pool", "host", "free", "provisioned", "state", "scrub"],
+                servers,
+                "No server is online.",
             ),
             "tools": components.panel("Disks", paging.search_box(scene, "Search disks")),
             "disks": paging.paged_table(

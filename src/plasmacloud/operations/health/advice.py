@@ -220,6 +220,13 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
             runbook="plasmapoolfull",
         )
     for name, server in sorted(disks.servers.items()):
+        for damage in server.scrub.damage[:_SAID] if server.scrub else ():
+            yield Advice(
+                subject=name,
+                says=f"has found damage that it cannot repair in the {damage.subject} ({damage.problem.value})",
+                command=f"plasma pool scrub {quote(server.pool)} --status",
+                runbook="damaged-data",
+            )
         if server.problem:
             yield Advice(
                 subject=name,

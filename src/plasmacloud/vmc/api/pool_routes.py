@@ -11,6 +11,7 @@ from plasmacloud.common.authorization.guard import actor_of, lists, needs
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
 from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.model.scrubs import ScrubRequest
 from plasmacloud.vmc.service.promotion import promote_replica
 from plasmacloud.vmc.service.requests import pool_requests
 from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest, RebalancePlan
@@ -19,12 +20,26 @@ from plasmacloud.vmc.service.vms import read_inventory
 
 _REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 _DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only report which replicas would move.")]
+_Cancel = Annotated[bool, QueryParameter(name="cancel", description="Stop the running scrub instead.")]
 
 
 @get("/v1/pools", summary="List online pools", responses=refusals(STORE), opt=lists("vm.read"), tags=["pools"])
 async def list_pools(client: Client, scope: Scope) -> list[PoolRecord]:
     """Return the pools that have a running server, with the images that the caller may see."""
     return [visible_pool(pool, actor_of(scope)) for pool in (await read_inventory(client)).pools.values()]
+
+
+@post(
+    "/v1/pools/{name:str}/scrub",
+    status_code=200,
+    summary="Scrub a pool",
+    responses=_REFUSALS,
+    opt=needs("cluster.change"),
+    tags=["pools"],
+)
+async def scrub_pool(name: str, client: Client, cancel: _Cancel = False) -> ScrubRequest:
+    """Ask the pool's servers to verify all disks, snapshots and images, and to repair damage from other copies."""
+    return await pool_requests.scrub_pool(client, name, cancel=cancel)
 
 
 @post(
@@ -55,4 +70,4 @@ async def promote_vm_replica(name: str, data: PromotionRequest, client: Client) 
     return PromotionAnswer(await promote_replica(client, name, data.server, dry_run=not data.accept_data_loss))
 
 
-POOL_ROUTES = (list_pools, rebalance_pool, promote_vm_replica)
+POOL_ROUTES = (list_pools, scrub_pool, rebalance_pool, promote_vm_replica)

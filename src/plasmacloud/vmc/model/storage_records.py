@@ -8,6 +8,8 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.vmc.model.scrubs import ScrubStatus
+
 ROOT: Final = ""
 """The name of the volume that every VM has."""
 
@@ -65,6 +67,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
     images: tuple[str, ...] = ()  # the images that it has; not reported by protocol 1
     protocol: int = 1  # the newest replication protocol that it speaks; see `PROTOCOL`
+    scrub: ScrubStatus | None = None  # not reported before release 0.4.0
     renames: bool = False  # whether it understands `Copies.original_name`
 
 

@@ -21,6 +21,7 @@ from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
+from plasmacloud.vmc.model.scrubs import ScrubRun, ScrubStatus
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.service.events import InventoryEvent
 
@@ -163,6 +164,17 @@ def _visible_server(
         server,
         images=tuple(filter(_image_filter(actor, project), server.images)),
         resyncs={disk: it for disk, it in server.resyncs.items() if sees_disk(disk)},
+        scrub=server.scrub if server.scrub is None or sees_cluster(actor) else _visible_scrub(server.scrub, sees_disk),
+    )
+
+
+def _visible_scrub(status: ScrubStatus, sees_disk: Callable[[str], bool]) -> ScrubStatus:
+    def without_names(run: ScrubRun | None) -> ScrubRun | None:
+        return msgspec.structs.replace(run, skipped=("some files were skipped",)) if run and run.skipped else run
+
+    damage = tuple(each for each in status.damage if each.subject.kind == "disk" and sees_disk(each.subject.name))
+    return msgspec.structs.replace(
+        status, running=without_names(status.running), last=without_names(status.last), damage=damage
     )
 
 

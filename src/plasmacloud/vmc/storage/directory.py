@@ -32,7 +32,7 @@ from plasmacloud.base.files.durable_file import sync_directory
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _DISK = re.compile(r".+-[0-9a-f]{8}")
-_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|staged?|json|json\.new|aside-\d+)")
+_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|sums|staged?|json|json\.new|aside-\d+)")
 _NOTES_BYTES = 512
 _ENDING_S = 3.0
 """How long to wait for the lock. The child processes of a killed server exit within this time."""

@@ -248,7 +248,16 @@ class Disk:
         files, qemu = self._pool.files, self._pool.qemu
         try:
             target = files.path(self.name)
-            await make_disk(qemu, files.images, image, size_bytes, target, progress=self._set_progress, lock=files.lock)
+            await make_disk(
+                qemu,
+                files.images,
+                image,
+                size_bytes,
+                target,
+                progress=self._set_progress,
+                lock=files.lock,
+                verifier=self._pool.stored,
+            )
             await in_thread(self._files.adopt, ROOT)
         except (PlasmaError, OSError) as error:
             self._failed(error, generation)

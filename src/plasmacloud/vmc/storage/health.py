@@ -8,6 +8,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.directory import PoolDirectory
+from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.workers import in_thread
 
 _EVERY_S: Final = 1.0
@@ -57,6 +58,7 @@ class DiskHealth:
     def _check(self) -> str:
         try:
             self.free_bytes, self.total_bytes = self._files.space()
+            reserve.reclaim_if_low(self._files.directory / "disks")
             if self.problem or time.monotonic() > self._written_at + _WRITE_EVERY_S:
                 self._write()
                 self._written_at = time.monotonic()

@@ -9,6 +9,7 @@ from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.moment import Moment
+from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.replication.resync import RateLimit
 from plasmacloud.vmc.storage.tls import PoolTls
 
@@ -32,6 +33,8 @@ class Pool:
     exports: dict[str, DiskExport] = field(default_factory=dict)
     """The open exports by name, which the listener reads."""
     tls: PoolTls = field(default_factory=PoolTls)
+    stored: StoredFiles | None = None
+    """Verifies and repairs the snapshots and images that are read."""
     limit: RateLimit = field(default_factory=lambda: RateLimit(0))
     captured: Callable[[str, str, Moment], None] = lambda _disk, _label, moment: moment.close()
     """Called on a secondary with a disk, the label of its primary's capture, and the moment, which it must close."""

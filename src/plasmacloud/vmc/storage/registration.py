@@ -16,6 +16,7 @@ from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
+from plasmacloud.vmc.model.scrubs import ScrubStatus
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.engine.workers import in_thread
@@ -48,6 +49,7 @@ class Registration:
         health: DiskHealth,
         settings: PoolSettings,
         resyncs: Callable[[], dict[str, ResyncProgress]],
+        scrub: Callable[[], ScrubStatus | None] = lambda: None,
     ) -> None:
         self.held = asyncio.Event()
         self.leads = False
@@ -58,6 +60,7 @@ class Registration:
         self._images = files.images
         self._health = health
         self._resyncs = resyncs
+        self._scrub = scrub
         self._pool = PoolRecord(
             name=server.pool,
             address=server.address,
@@ -144,6 +147,7 @@ class Registration:
             full=health.is_full,
             problem=health.problem,
             resyncs=self._resyncs(),
+            scrub=self._scrub(),
             images=self._pool.images,
         )
         return server, msgspec.structs.replace(self._pool, free_bytes=free)

@@ -28,10 +28,12 @@ from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage import placement
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.listener import NbdListener
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.grant_server import GrantServer
 from plasmacloud.vmc.storage.health import DiskHealth
+from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.pool import Pool
 from plasmacloud.vmc.storage.record_view import RETRY_S, RecordView, vm_of
 from plasmacloud.vmc.storage.registration import Registration
@@ -41,6 +43,7 @@ from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
 from plasmacloud.vmc.storage.replication.resync import RateLimit
 from plasmacloud.vmc.storage.replication.state import Commit, MirrorState, PoolView, Step, StepDown
 from plasmacloud.vmc.storage.replication.steps import is_surplus, next_step
+from plasmacloud.vmc.storage.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.settings import PoolSettings
 from plasmacloud.vmc.storage.shared_directory import watch_lock
 from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
@@ -90,11 +93,17 @@ class PoolServer:
         own = DiskServer(
             name=self._server, pool=name, address=address, host=host, tls=tls.required, protocol=PROTOCOL, renames=True
         )
-        self._registration = Registration(client, own, files, self._health, settings, self._resyncs)
+        self.disks: dict[str, Disk] = {}
+        self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
+        self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
+        self._registration = Registration(
+            client, own, files, self._health, settings, self._resyncs, self._scrubber.status
+        )
         self._probes = PeerProbes(self._link_changed, tls)
         self._errors = ErrorThrottle("read the store")
-        self.disks: dict[str, Disk] = {}
-        self.snapshots = SnapshotManager(client, name, self._server, files.directory, qemu, tls, self.disks)
+        self.snapshots = SnapshotManager(
+            client, name, self._server, files.directory, qemu, tls, self.disks, self.stored
+        )
         self._pool.term_of = self._read_term
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
         self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
@@ -117,6 +126,7 @@ class PoolServer:
     async def run(self) -> None:
         """Serve until cancelled. Raises `PlasmaError` if the server cannot start."""
         self._listener.options[GRANT_OPTION] = self._grants.option_handler()
+        self._listener.options[wire.OPT_STORED_FILE] = self.stored.respond
         files = self._pool.files
         volumes = files.volumes()
         for name, notes in files.notes().items():
@@ -129,6 +139,7 @@ class PoolServer:
                 for job in (self._registration.run(), self._health.run(), self._follow(), self._watch(), self._mark()):
                     tasks.create_task(job)
                 tasks.create_task(self.snapshots.run())
+                tasks.create_task(self._scrubber.run())
                 if files.shared:
                     tasks.create_task(watch_lock(files))
                 if self._pool.tls.required:
@@ -141,6 +152,10 @@ class PoolServer:
             for problem in await asyncio.gather(*stops, return_exceptions=True):
                 if problem is not None:
                     log.warning("cannot sync a replica at shutdown", problem=str(problem) or "timeout")
+
+    def _linked_addresses(self) -> list[str]:
+        view = self._pool_view
+        return [view.alive[name] for name in view.linked]
 
     async def _read_term(self, disk: str) -> int | None:
         stored = (await self._client.get(COPIES + disk)).first

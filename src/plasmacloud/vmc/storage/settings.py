@@ -8,6 +8,8 @@ from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_RE
 
 DEFAULT_RESYNC_RATE: Final = 100 << 20
 """Bytes per second. This is most of a 1 Gbit/s link, and less than a hard disk's sequential rate."""
+DEFAULT_SCRUB_RATE: Final = 50 << 20
+DEFAULT_SCRUB_INTERVAL_S: Final = 30 * 86_400.0
 
 
 class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -17,3 +19,7 @@ class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
     overcommit: float = DEFAULT_OVERCOMMIT
     resync_rate: int = DEFAULT_RESYNC_RATE
     """The limit on the bytes per second that all resyncs of this server send together. 0 means no limit."""
+    scrub_rate: int = DEFAULT_SCRUB_RATE
+    """The limit on the bytes per second that a scrub reads, and separately on those read for new checksums."""
+    scrub_interval_s: float = DEFAULT_SCRUB_INTERVAL_S
+    """The time from the end of one scrub to the start of the next. 0 turns the schedule off."""

@@ -19,7 +19,7 @@ from plasmacloud.vmc.storage.images.provisioning import make_disk
 from plasmacloud.vmc.storage.pool import Pool
 from plasmacloud.vmc.storage.replication.replica import Replica
 from plasmacloud.vmc.storage.replication.state import Grow, MakeVolume, RemoveVolume, ReplicaState, Restore, VolumeStep
-from plasmacloud.vmc.storage.rollback import restore_volume
+from plasmacloud.vmc.storage.rollback import restore_volume, verify_source
 
 _RETRY_S: Final = 2.0
 _QUICK_S: Final = 0.2
@@ -113,6 +113,7 @@ class VolumeTasks:
             progress=progress,
             lock=files.lock,
             must_boot=False,
+            verifier=self._pool.stored,
         )
         await in_thread(self._files.adopt, step.name)
         self._made |= {step.name}
@@ -125,11 +126,15 @@ class VolumeTasks:
         def progress(percent: int) -> None:
             loop.call_soon_threadsafe(self._report, run, f"rolling back to the snapshot: {percent // 10 * 10} %")
 
+        targets, since, stored = {}, parse_checkpoint(checkpoint), self._pool.stored
         for name, source in sources.items():
             volume = group.volumes.get(name)
             # A volume cannot shrink, so a smaller one has replaced the one in the snapshot.
             if volume is not None and (await in_thread(source.stat)).st_size <= volume.size_bytes:
-                await in_thread(restore_volume, group, run, volume, source, parse_checkpoint(checkpoint), progress)
+                await in_thread(verify_source, run, volume, source, since, stored)
+                targets[volume] = source
+        for volume, source in targets.items():
+            await in_thread(restore_volume, group, run, volume, source, since, progress, stored)
         self._restored = rollback
         log.info("rolled a disk back to a snapshot", disk=self._files.name, rollback=rollback)
 

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.configuration import WantedNic
     from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.model.scrubs import ScrubRequest
     from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
     from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan
@@ -200,6 +201,11 @@ class DirectCloud(Cloud):
         from plasmacloud.vmc.service.requests.image_requests import delete_image
 
         await delete_image(self._client, name, pool, self._tls, force=force)
+
+    async def scrub(self, pool: str, *, cancel: bool) -> "ScrubRequest":
+        from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
+
+        return await scrub_pool(self._client, pool, cancel=cancel)
 
     async def rebalance(self, pool: str, *, dry_run: bool) -> "RebalancePlan":
         from plasmacloud.vmc.service.requests.pool_requests import rebalance_pool

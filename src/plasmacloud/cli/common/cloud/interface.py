@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.configuration import WantedNic
     from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.model.scrubs import ScrubRequest
     from plasmacloud.vmc.service.apply import Step
     from plasmacloud.vmc.service.console_location import VmLocation
     from plasmacloud.vmc.service.host_details import HostDetails
@@ -216,6 +217,9 @@ class Cloud(ABC):
 
     @abstractmethod
     async def delete_image(self, name: str, pool: str, *, force: bool) -> None: ...
+
+    @abstractmethod
+    async def scrub(self, pool: str, *, cancel: bool) -> "ScrubRequest": ...
 
     @abstractmethod
     async def rebalance(self, pool: str, *, dry_run: bool) -> "RebalancePlan": ...

@@ -27,6 +27,7 @@ from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part
 from plasmacloud.vmc.model.configuration import WantedNic
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.scrubs import ScrubRequest
 from plasmacloud.vmc.service.apply import Action, Step
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.service.host_details import HostDetails
@@ -290,6 +291,10 @@ class RemoteCloud(Cloud):
 
     async def delete_image(self, name: str, pool: str, *, force: bool) -> None:
         await self._api.call("DELETE", at("images", name), object, query={"pool": pool, "force": force})
+
+    async def scrub(self, pool: str, *, cancel: bool) -> ScrubRequest:
+        path = at("pools", pool, "scrub")
+        return await self._api.call("POST", path, ScrubRequest, query={"cancel": cancel}, repeatable=True)
 
     async def rebalance(self, pool: str, *, dry_run: bool) -> RebalancePlan:
         path = at("pools", pool, "rebalance")

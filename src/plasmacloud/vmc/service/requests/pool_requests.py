@@ -1,10 +1,12 @@
-"""Requests to rebalance a pool and to promote a replica."""
+"""Requests to rebalance or scrub a pool, and to promote a replica."""
 
+import secrets
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from plasmacloud.vmc.model.replica_status import ReplicaMove
+from plasmacloud.vmc.model.replica_status import ReplicaMove, read_replica_status
+from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest
 from plasmacloud.vmc.service.pool_capacity import start_rebalance
 from plasmacloud.vmc.service.vms import NoSuchPool, VmError
 from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance, read_placement
@@ -31,6 +33,18 @@ class PromotionAnswer(msgspec.Struct, frozen=True):
     """The storage server whose replica is, or would be, the new primary."""
 
     server: str
+
+
+async def scrub_pool(client: "Client", pool: str, *, cancel: bool = False) -> ScrubRequest:
+    """Ask a pool's servers to start a scrub unless they are running one, or to cancel it. Raises `VmError`."""
+    servers = (await read_replica_status(client)).active(pool).values()
+    if not servers:
+        raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint="see `plasma pool list`")
+    if all(server.scrub is None for server in servers):
+        raise VmError(f"the servers of the pool {pool!r} run a release without scrubs", hint="upgrade them first")
+    request = ScrubRequest(id=secrets.token_hex(8), cancel=cancel)
+    await client.put(SCRUB_REQUESTS + pool, msgspec.json.encode(request))
+    return request
 
 
 async def rebalance_pool(client: "Client", pool: str, *, dry_run: bool) -> RebalancePlan:

@@ -9,19 +9,21 @@ never too old. Chunk stamps are saved only when a period ends. After a crash, al
 stamp count as written::
 
     0             the header: a CRC-32, a length, and `_Header` as MessagePack
+    8 KiB - 32    the `Seal`, which release 0.3.0 leaves alone
     8 KiB         a 32-bit stamp for each region
     8 KiB + 4 MiB for each region, a page with a 32-bit stamp for each chunk
 
-The log only saves work. Without it, a resync compares the whole volume, so on any error the file is deleted.
+Without the log, a resync compares the whole volume and its checksums are computed anew. So on any error it is deleted.
 """
 
 import os
+import secrets
 import struct
 import threading
 import zlib
 from array import array
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -34,6 +36,8 @@ _MAX_REGIONS: Final = 1 << 20
 _PAGES_AT: Final = _HEADER_BYTES + 4 * _MAX_REGIONS
 _PAGE_BYTES: Final = 4 * REGION_CHUNKS
 _PREFIX: Final = struct.Struct("<II")
+_SEAL: Final = struct.Struct("<16sIIq")
+_SEAL_AT: Final = _HEADER_BYTES - _SEAL.size
 _KEPT: Final = 192
 """How many pinned checkpoints, and how many others, are remembered."""
 
@@ -49,6 +53,18 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
     """The chunk stamps of all earlier periods are durable."""
     checkpoints: tuple[tuple[int, int, bool], ...] = ()
     """The ID and first period of each checkpoint, and whether it is pinned. The oldest comes first."""
+
+
+class Seal(NamedTuple):
+    """Ties the volume's checksums to this log. See `integrity.volume_checksums`."""
+
+    identity: bytes
+    period: int = 0
+    """The writes and the stamps of all earlier periods are durable, so their checksums may be computed."""
+    complete_below: int = 0
+    """The checksums of all earlier periods have been computed."""
+    modified_ns: int = 0
+    """The volume's modification time when ``period`` began."""
 
 
 class ChangeLog:
@@ -75,6 +91,17 @@ class ChangeLog:
         for region, stamp in enumerate(self._regions):
             if stamp >= header.saved_below:
                 self._pages[region] = array("I", [stamp]) * REGION_CHUNKS
+        self.seal = Seal(*_SEAL.unpack(read_at(self._file.fileno(), _SEAL_AT, _SEAL.size)))
+        is_edited = (
+            not header.modified_ns
+            and volume.st_mtime_ns > self.seal.modified_ns
+            and max(self._regions, default=0) < self.seal.period
+        )
+        if is_edited or self.seal.period > header.saved_below:  # Another program has changed a file after a crash.
+            self._write_seal(Seal(bytes(16)))
+            os.fdatasync(self._file.fileno())
+        if not self.seal.period:
+            self.seal = Seal(secrets.token_bytes(16))
 
     def checkpoints(self) -> list[int]:
         """Return the IDs of the known checkpoints, oldest first."""
@@ -82,14 +109,20 @@ class ChangeLog:
 
     def regions_since(self, checkpoint: int) -> list[int]:
         """Return the regions that may have been written since a known checkpoint."""
-        period = self._period_of(checkpoint)
+        return self.regions_from(self._period_of(checkpoint))
+
+    def regions_from(self, period: int) -> list[int]:
+        """Return the regions that may have been written in this period or later."""
         return [region for region, stamp in enumerate(self._regions) if stamp >= period]
 
     def chunks_since(self, checkpoint: int, region: int) -> list[int]:
         """Return the chunks of a region that may have been written since a known checkpoint."""
         period = self._period_of(checkpoint)
-        page = self._pages.get(region) or self._read_page(region)
-        return [chunk for chunk, stamp in enumerate(page, region * REGION_CHUNKS) if stamp >= period]
+        return [chunk for chunk, stamp in enumerate(self.stamps(region), region * REGION_CHUNKS) if stamp >= period]
+
+    def stamps(self, region: int) -> "array[int]":
+        """Return, for each chunk of a region, the last period in which it may have been written."""
+        return self._pages.get(region) or self._read_page(region)
 
     def _period_of(self, checkpoint: int) -> int:
         """Return the first period of a checkpoint. For one that was forgotten meanwhile, everything counts."""
@@ -132,6 +165,25 @@ class ChangeLog:
             kept = tuple(each for each in known if each not in too_old)
             os.fdatasync(self._file.fileno())
             self._save(_Header(self._header.inode, 0, max(period, self._header.saved_below), kept))
+
+    def record_seal(self, period: int, modified_ns: int) -> None:
+        """Allow checksums of the writes before ``period``, which must have been synced."""
+        with self._saving:
+            if not self._header.modified_ns and period > self.seal.period:
+                os.fdatasync(self._file.fileno())
+                self._save(msgspec.structs.replace(self._header, saved_below=max(period, self._header.saved_below)))
+                self._write_seal(self.seal._replace(period=period, modified_ns=modified_ns))
+                os.fdatasync(self._file.fileno())
+
+    def record_complete(self, period: int) -> None:
+        """Note that the writes before ``period`` have checksums. If the note is lost, only work is repeated."""
+        with self._saving:
+            if not self._header.modified_ns and period != self.seal.complete_below:
+                self._write_seal(self.seal._replace(complete_below=period))
+
+    def _write_seal(self, seal: Seal) -> None:
+        self._write(_SEAL_AT, _SEAL.pack(*seal))
+        self.seal = seal
 
     def close(self, volume: os.stat_result) -> None:
         """Save everything. The volume must have been synced. The file closes when the last reader drops the log."""

@@ -19,6 +19,10 @@ class Channel:
     def __init__(self, connection: socket.socket, handshake_s: float) -> None:
         self.number = next(_numbers)
         """A later connection has a higher number."""
+        self.peer = ""
+        """The address that was dialled."""
+        self.has_queries = False
+        """Whether the dialled server has acknowledged `wire.OPT_QUERIES`."""
         self._socket = connection
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -58,6 +62,12 @@ class Channel:
         with self._sending:
             for part in parts:
                 self._socket.sendall(part if self._tls is None else self._tls.encrypt(part))
+
+    def end_tls(self) -> None:
+        """Tell the peer that the TLS session ends here, if there is one."""
+        if self._tls is not None:
+            with self._sending:
+                self._socket.sendall(self._tls.close_notify())
 
     def shut_down(self) -> None:
         """Make all current and future reads and sends fail. This never blocks."""
@@ -119,6 +129,12 @@ class _Tls(io.RawIOBase):
     def encrypt(self, data: bytes | bytearray) -> bytes:
         with self._lock:
             self._session.write(data)
+            return self._outgoing.read()
+
+    def close_notify(self) -> bytes:
+        with self._lock:
+            with contextlib.suppress(ssl.SSLWantReadError):  # The peer's reply is not awaited.
+                self._session.unwrap()
             return self._outgoing.read()
 
     def _receive(self) -> None:

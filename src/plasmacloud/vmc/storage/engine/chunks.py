@@ -25,6 +25,16 @@ def chunks_of(offset: int, length: int) -> range:
     return range(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES + 1)
 
 
+def chunk_range(chunk: int, size_bytes: int) -> Range:
+    """Return the part of a file of this size that a chunk covers."""
+    return chunk * CHUNK_BYTES, max(0, min(CHUNK_BYTES, size_bytes - chunk * CHUNK_BYTES))
+
+
+def region_chunks(region: int, size_bytes: int) -> range:
+    """Return the chunks of a region that lie within a file of this size."""
+    return range(region * REGION_CHUNKS, min((region + 1) * REGION_CHUNKS, -(-size_bytes // CHUNK_BYTES)))
+
+
 def runs(chunks: Iterable[int], size_bytes: int) -> Iterator[Range]:
     """Merge ascending chunk numbers into ranges of at most `RUN_CHUNKS` chunks that end within ``size_bytes``."""
     first = count = 0
@@ -69,6 +79,28 @@ def extents(descriptor: int, start: int, end: int) -> Iterator[Range]:
         if start < stop:
             yield start, stop - start
         start = max(stop, start)
+
+
+def allocated_units(descriptor: int, start: int, end: int, unit_bytes: int) -> Iterator[int]:
+    """Yield the numbers of the units of a file that have data between two offsets.
+
+    Unlike `extents`, this takes no longer if the file is fragmented, or if the next hole is far away.
+    """
+    while start < end:
+        try:
+            start = os.lseek(descriptor, start, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        if start < end:
+            yield start // unit_bytes
+        start = (start // unit_bytes + 1) * unit_bytes
+
+
+def allocated_chunks(descriptor: int, chunks: range) -> Iterator[int]:
+    """Yield those of the chunks that are not holes."""
+    return allocated_units(descriptor, chunks.start * CHUNK_BYTES, chunks.stop * CHUNK_BYTES, CHUNK_BYTES)
 
 
 def read_at(descriptor: int, offset: int, length: int) -> bytes:

@@ -1,9 +1,11 @@
 """An NBD export of a disk, and the connections that carry its requests."""
 
+import collections
 import contextlib
 import errno
 import functools
 import threading
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -15,6 +17,8 @@ from plasmacloud.vmc.storage.engine.workers import spawn
 
 _IN_FLIGHT: Final = 64
 """The limit on the requests of one connection that occupy a thread. QEMU sends at most 16."""
+_DISCONNECT_S: Final = 600.0
+_POLL_S: Final = 0.005
 
 
 class DiskExport:
@@ -64,6 +68,14 @@ class DiskExport:
         """Begin a control message, and return the rest of its work, which runs in another thread."""
         raise ConnectionError("hosts may not send control messages")
 
+    def query(self, connection: "Connection", payload: bytes) -> Callable[[], object]:
+        """Return the work that answers a primary's query, which runs in another thread."""
+        raise ConnectionError("hosts may not send queries")
+
+    def has_space_for(self, volume: Volume, offset: int, length: int) -> bool:
+        """Return whether a write may take the space that it needs. A guest may use all of it."""
+        return True
+
     def failed(self, connection: "Connection") -> None:
         """React to a failed write. A guest has been told, and will repeat it."""
 
@@ -75,6 +87,8 @@ class DiskExport:
         self.closed = True
         for connection in self.connections.copy():
             connection.cut()
+        if self.guest is not None:
+            self.group.on_fence()
 
 
 class Connection:
@@ -90,6 +104,7 @@ class Connection:
         self._group = export.group
         self._is_cut = False
         self._turns = threading.Semaphore(_IN_FLIGHT)
+        self._unanswered = collections.deque[None]()  # one item for each request; a counter would need a lock
 
     @property
     def closed(self) -> bool:
@@ -110,37 +125,60 @@ class Connection:
 
     def _serve_one(self) -> bool:
         magic, flags, command, handle, offset, length = wire.REQUEST.unpack(self._channel.read(wire.REQUEST.size))
-        has_payload = command in (wire.WRITE, wire.CONTROL)
+        has_payload = command in (wire.WRITE, wire.CONTROL, wire.QUERY)
         too_long = length > wire.MAX_PAYLOAD_BYTES and (has_payload or command == wire.READ)
-        if magic != wire.REQUEST_MAGIC or too_long or command == wire.DISCONNECT:
+        if magic != wire.REQUEST_MAGIC or too_long:
             return False
+        if command == wire.DISCONNECT:
+            self._disconnect()
+            return False
+        self._unanswered.append(None)
         data = self._channel.read(length) if has_payload else None
         if command == wire.CONTROL:
             self._in_thread(self._control, handle, self._export.control(self, data or b""))
+        elif command == wire.QUERY:
+            self._in_thread(self._control, handle, self._export.query(self, data or b""))
         elif command == wire.FLUSH:
             self._take_turn()
             self._group.flush(self.volume, functools.partial(self._end_turn, handle))
         elif command not in (wire.READ, wire.WRITE, wire.TRIM, wire.WRITE_ZEROES):
             self._reply(handle, errno.EINVAL)
         elif not length or offset + length > self.volume.size_bytes:
-            self._reply(handle, errno.EINVAL)
-            self._export.failed(self)
+            is_write = length and command in (wire.WRITE, wire.WRITE_ZEROES)
+            self._refuse(handle, errno.ENOSPC if is_write else errno.EINVAL)
         elif command != wire.READ:
-            self._write(handle, offset, length, data, fua=bool(flags & wire.FUA) or self._export.write_through)
+            fua = bool(flags & wire.FUA) or self._export.write_through
+            allocate = command == wire.WRITE_ZEROES and bool(flags & wire.NO_HOLE)
+            self._write(handle, offset, length, data, fua=fua, allocate=allocate)
         elif (cached := self.volume.read_cached(offset, length)) is not None:
             self._reply(handle, 0, cached)
         else:
             self._in_thread(self._read, handle, offset, length)
         return True
 
-    def _write(self, handle: int, offset: int, length: int, data: bytes | None, *, fua: bool) -> None:
+    def _disconnect(self) -> None:
+        """Answer all outstanding requests, as the protocol requires before the connection is closed."""
+        deadline = time.monotonic() + _DISCONNECT_S
+        while self._unanswered and not self.closed and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        if not self._unanswered:
+            self._channel.end_tls()
+
+    def _refuse(self, handle: int, error: int) -> None:
+        self._reply(handle, error)
+        self._export.failed(self)
+
+    def _write(self, handle: int, offset: int, length: int, data: bytes | None, *, fua: bool, allocate: bool) -> None:
+        if (data or allocate) and not self._export.has_space_for(self.volume, offset, length):
+            self._refuse(handle, errno.ENOSPC)
+            return
         if not self._has_written:
             self._has_written = True
             self._export.admit_writer(self)
         if fua:
             self._take_turn()
         reply = functools.partial(self._end_turn if fua else self._reply, handle)
-        if self._group.write(self, self.volume, offset, length, data, reply, fua=fua):
+        if self._group.write(self, self.volume, offset, length, data, reply, fua=fua, allocate=allocate):
             self._export.failed(self)
 
     def _read(self, offset: int, length: int) -> bytes:
@@ -175,3 +213,4 @@ class Connection:
     def _reply(self, handle: int, error: int, data: bytes | bytearray = b"") -> None:
         with contextlib.suppress(OSError):  # The connection's thread notices that the client has gone.
             self._channel.send(wire.REPLY.pack(wire.REPLY_MAGIC, error, handle), data)
+        self._unanswered.pop()

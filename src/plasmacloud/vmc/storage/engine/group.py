@@ -14,11 +14,13 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Protocol
 
-from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine import reserve, wire
 from plasmacloud.vmc.storage.engine.chunks import sparse_parts
 from plasmacloud.vmc.storage.engine.link import ANSWER_S, Answer, Link
 from plasmacloud.vmc.storage.engine.moment import Moment, VolumeView
 from plasmacloud.vmc.storage.engine.volume import Activity, Fault, Volume
+from plasmacloud.vmc.storage.integrity import queries
+from plasmacloud.vmc.storage.integrity.volume_repair import recover_chunk
 
 
 class Writer(Protocol):
@@ -53,7 +55,10 @@ class VolumeGroup:
     """The open state of a disk. Methods block unless they say otherwise, and raise ``OSError``."""
 
     def __init__(self, on_fault: Callable[[Fault, OSError], None]) -> None:
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
+        """The write lock. It is reentrant, because a read under it may have to repair a chunk."""
+        self.on_fence: Callable[[], object] = lambda: None
+        """Called in the event loop when a guest's export is closed."""
         self.activity = Activity()
         self.volumes: dict[str, Volume] = {}
         """The volumes by name. The dictionary is replaced, never changed, so any thread may iterate over it."""
@@ -63,7 +68,7 @@ class VolumeGroup:
 
     def add(self, name: str, path: Path, size_bytes: int) -> Volume:
         """Add an existing file. This does not block."""
-        volume = Volume(path, size_bytes, self.activity, self._on_fault)
+        volume = Volume(path, size_bytes, self.activity, self._on_fault, self.lock, self._recover)
         with self._linking:
             self.volumes = {**self.volumes, name: volume}
         return volume
@@ -81,6 +86,8 @@ class VolumeGroup:
         with self.lock:
             if not link.legacy:
                 link.control(wire.Resize(volume.size_bytes, first=True))
+            if link.has_queries:
+                queries.send(link, queries.Announce(reserve.allocated_bytes(volume.file().fileno())))
             with self._linking:
                 if not link.is_released:
                     self._links[volume] = (*self._links.get(volume, ()), link)
@@ -92,12 +99,20 @@ class VolumeGroup:
             if left := tuple(each for each in self._links.pop(volume, ()) if each is not link):
                 self._links[volume] = left
 
+    def links(self, volume: Volume) -> tuple[Link, ...]:
+        """Return the links that a volume's writes are forwarded to. This does not block."""
+        return self._links.get(volume, ())
+
+    def _recover(self, volume: Volume, chunk: int) -> bytes:
+        with self.lock:
+            return recover_chunk(volume, self.links(volume), chunk)
+
     def copy(self, volume: Volume, link: Link, offset: int, length: int) -> list[tuple[Answer, int]]:
         """Send a range to one secondary, in order with the guest's writes. Return each answer with its bytes."""
         with self.lock:
             return [
                 (link.ask(wire.WRITE, at, count, data), count) if data else (link.ask(wire.WRITE_ZEROES, at, count), 0)
-                for at, count, data in sparse_parts(offset, volume.read(offset, length))
+                for at, count, data in sparse_parts(offset, volume.read_verified(offset, length))
             ]
 
     def barrier(self) -> None:
@@ -117,18 +132,22 @@ class VolumeGroup:
         reply: Callable[[int], object],
         *,
         fua: bool = False,
+        allocate: bool = False,
     ) -> int:
         """Write ``data`` or zeros, and return the errno of the local write. ``reply`` is called when all is done."""
         command, error = wire.WRITE_ZEROES if data is None else wire.WRITE, 0
         with self.lock:
             if writer.closed:
                 raise ConnectionAbortedError("the export is closed")
+            if volume.observers:  # This comes first, while the secondaries can still supply a damaged chunk.
+                volume.preserve(offset, length)
             links = self._links.get(volume, ())
             request = Request(len(links) + 1, reply)
             for link in links:
-                link.forward(request, command, wire.FUA if fua and link.strict else 0, offset, length, data or b"")
+                flags = (wire.FUA if fua and link.strict else 0) | (wire.NO_HOLE if allocate else 0)
+                link.forward(request, command, flags, offset, length, data or b"")
             try:
-                volume.write(offset, length, data)
+                volume.write(offset, length, data, allocate=allocate)
             except OSError as problem:
                 error = error_code(problem)
                 for link in links:  # They have a write that this replica lacks.
@@ -179,8 +198,6 @@ class VolumeGroup:
         """Return a view of these volumes as they are now. With a ``label``, the secondaries capture it too."""
         message = wire.Checkpoint(_new_checkpoint(), pinned=True, label=label, volumes=list(names))
         volumes = {name: self.volumes[name] for name in names}
-        for volume in volumes.values():
-            volume.sync()  # A reflink would otherwise do this while writes wait.
         views: dict[str, VolumeView] = {}
         try:
             with self.lock:

@@ -1,6 +1,7 @@
 """The primary's NBD connection to one volume of a secondary replica."""
 
 import concurrent.futures
+import contextlib
 import errno
 import itertools
 import socket
@@ -8,7 +9,7 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 import msgspec
@@ -19,6 +20,7 @@ from plasmacloud.vmc.storage.engine.channel import Channel
 from plasmacloud.vmc.storage.engine.workers import spawn
 
 _HANDSHAKE_S: Final = 3.0
+_MESSAGES: Final = (wire.CONTROL, wire.QUERY)
 ANSWER_S: Final = 600.0
 """The deadline of a request that no guest waits for, such as hashing a region."""
 
@@ -33,6 +35,9 @@ class Waiter(Protocol):
 
 class Answer(concurrent.futures.Future[bytes]):
     """The reply to a request of the server itself. It fails as soon as the link breaks."""
+
+    read_bytes = 0
+    """The length of the data that follows the reply to a read."""
 
     def get(self) -> bytes:
         """Wait for the reply. Raises ``OSError``."""
@@ -54,6 +59,8 @@ class Link:
         """Whether the resync has ended, so that the secondary takes part in checkpoints."""
         self.diverged = False
         """Whether the secondary has a write that has failed on the primary."""
+        self.peer = channel.peer
+        self.has_queries = channel.has_queries
         self._channel = channel
         self._on_break = on_break
         self._lock = threading.Lock()
@@ -78,6 +85,7 @@ class Link:
     def ask(self, command: int, offset: int = 0, length: int = 0, data: bytes = b"") -> Answer:
         """Send a request of the server itself."""
         answer = Answer()
+        answer.read_bytes = length if command == wire.READ else 0
         with self._lock:
             if self._problem:
                 answer.set_exception(ConnectionError(self._problem))
@@ -97,7 +105,7 @@ class Link:
         with self._lock:
             if self._replying or self._problem:  # A host that does not read its replies is no fault of the secondary.
                 return 0.0
-            return now - next((at for _, command, at in self._pending.values() if command != wire.CONTROL), now)
+            return now - next((at for _, command, at in self._pending.values() if command not in _MESSAGES), now)
 
     def diverge(self) -> None:
         """Note a failed write on the primary. A strict secondary stays connected, because it will take over."""
@@ -158,7 +166,10 @@ class Link:
             raise ConnectionError("the secondary sent an unexpected reply")
         if error:
             raise OSError(error, "its disk is full" if error == errno.ENOSPC else "its disk has failed")
-        data = self._channel.read(int.from_bytes(self._channel.read(4))) if found[1] == wire.CONTROL else b""
+        data = b""
+        if isinstance(found[0], Answer):
+            length = int.from_bytes(self._channel.read(4)) if found[1] in _MESSAGES else found[0].read_bytes
+            data = self._channel.read(length)
         with self._lock:
             if self._pending.pop(handle, None) is None:
                 return
@@ -170,9 +181,11 @@ class Link:
             self._replying = False
 
 
-def dial(address: Address, export: str, tls: ssl.SSLContext | None) -> Channel:
-    """Connect to an export. Raises `NoSuchExport` and ``OSError``."""
-    channel = Channel(socket.create_connection((address.host, address.port), _HANDSHAKE_S), _HANDSHAKE_S)
+@contextlib.contextmanager
+def _greeted(address: Address, tls: ssl.SSLContext | None, timeout_s: float) -> Iterator[Channel]:
+    """Yield a connection in the option phase, and close it if the block fails."""
+    channel = Channel(socket.create_connection((address.host, address.port), _HANDSHAKE_S), timeout_s)
+    channel.peer = str(address)
     try:
         channel.read(wire.GREETING.size)
         channel.send(struct.pack(">I", wire.FIXED_NEWSTYLE))
@@ -180,14 +193,31 @@ def dial(address: Address, export: str, tls: ssl.SSLContext | None) -> Channel:
             if not _negotiate(channel, wire.OPT_STARTTLS, b""):
                 raise ConnectionError("the NBD server does not support TLS")
             channel.start_tls(tls, address.host)
-        name = export.encode()
-        if not _negotiate(channel, wire.OPT_GO, struct.pack(">I", len(name)) + name + bytes(2)):
-            raise NoSuchExport(f"the secondary has not opened the export {export}")
+        yield channel
     except OSError:
         channel.close()
         raise
+
+
+def dial(address: Address, export: str, tls: ssl.SSLContext | None) -> Channel:
+    """Connect to an export. Raises `NoSuchExport` and ``OSError``."""
+    with _greeted(address, tls, _HANDSHAKE_S) as channel:
+        channel.has_queries = _negotiate(channel, wire.OPT_QUERIES, b"")
+        name = export.encode()
+        if not _negotiate(channel, wire.OPT_GO, struct.pack(">I", len(name)) + name + bytes(2)):
+            raise NoSuchExport(f"the secondary has not opened the export {export}")
     channel.end_handshake()
     return channel
+
+
+def ask_option(address: Address, tls: ssl.SSLContext | None, option: int, data: bytes, timeout_s: float) -> bytes:
+    """Return a server's reply to a private option. Raises ``OSError``, also if the server does not know the option."""
+    with _greeted(address, tls, timeout_s) as channel, contextlib.closing(channel):
+        channel.send(wire.OPTION.pack(wire.OPTION_MAGIC, option, len(data)), data)
+        _, _, kind, length = wire.OPTION_REPLY.unpack(channel.read(wire.OPTION_REPLY.size))
+        if kind != option or length > wire.MAX_PAYLOAD_BYTES:
+            raise ConnectionError("the server runs an earlier release")
+        return channel.read(length)
 
 
 def _negotiate(channel: Channel, option: int, data: bytes) -> bool:

@@ -1,6 +1,7 @@
 """Accepts NBD connections, negotiates TLS and an export, and hands each connection to its export."""
 
 import contextlib
+import itertools
 import socket
 import struct
 import threading
@@ -12,6 +13,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.guest_certificates import guest_of
+from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.channel import Channel
 from plasmacloud.vmc.storage.engine.export import Connection, DiskExport
@@ -24,6 +26,8 @@ _HANDSHAKE_S: Final = 10.0
 _HANDSHAKES: Final = 256
 """The limit on connections that have not chosen an export yet, and so may not have authenticated."""
 _MAX_OPTIONS: Final = 32
+_OPTIONS_PER_EXPORT: Final = 4
+"""A client that has listed the exports may go on to ask about each."""
 _MAX_OPTION_BYTES: Final = 64 << 10
 _PULSE_BYTES: Final = 512
 
@@ -101,23 +105,33 @@ class NbdListener:
         """Return the volume that the client has chosen, or None for `PULSE`. Raises ``OSError``."""
         channel.send(wire.GREETING.pack(wire.SERVER_MAGIC, wire.OPTION_MAGIC, wire.FIXED_NEWSTYLE | wire.NO_ZEROES))
         flags = int.from_bytes(channel.read(4))
+        if flags & ~(wire.FIXED_NEWSTYLE | wire.NO_ZEROES):
+            raise ConnectionAbortedError("the client sent unknown flags")
         guest: str | None = None
-        for _ in range(_MAX_OPTIONS):
+        listed: list[str] = []
+        for count in itertools.count():
+            if count >= _MAX_OPTIONS + _OPTIONS_PER_EXPORT * len(listed):
+                break
             magic, option, length = wire.OPTION.unpack(channel.read(wire.OPTION.size))
-            if magic != wire.OPTION_MAGIC or length > _MAX_OPTION_BYTES or option == wire.OPT_ABORT:
+            if magic != wire.OPTION_MAGIC or length > _MAX_OPTION_BYTES:
                 break
             data = channel.read(length)
-            if option == wire.OPT_STARTTLS:
-                usable = self._tls is not None and not channel.is_encrypted
-                _answer(channel, option, wire.REP_ACK if usable else wire.ERR_POLICY)
-                if self._tls is not None and usable:
-                    channel.start_tls(self._tls.latest())
-                    assert channel.peer_certificate is not None, "the context requires a certificate"
-                    guest = guest_of(channel.peer_certificate)
+            if option == wire.OPT_ABORT:
+                _answer(channel, option, wire.REP_ACK)
+                channel.end_tls()
+                break
+            if option == wire.OPT_STARTTLS and (data or channel.is_encrypted):
+                _answer(channel, option, wire.ERR_INVALID)
+            elif option == wire.OPT_STARTTLS:
+                guest = self._start_tls(channel)
             elif self._tls is not None and not channel.is_encrypted:
                 if option == wire.OPT_EXPORT_NAME:
                     break
                 _answer(channel, option, wire.ERR_TLS_REQUIRED, b"this server requires TLS")
+            elif _is_malformed(option, data):
+                _answer(channel, option, wire.ERR_INVALID)
+            elif option == wire.OPT_LIST:
+                listed = self._list(channel, guest)
             elif option in (wire.OPT_EXPORT_NAME, wire.OPT_INFO, wire.OPT_GO):
                 name = data if option == wire.OPT_EXPORT_NAME else data[4 : 4 + int.from_bytes(data[:4])]
                 found = self._find(name.decode(errors="replace"), guest)
@@ -132,8 +146,30 @@ class NbdListener:
             elif option in self.options and guest is None:
                 _answer(channel, option, option, self.options[option](data))
             else:
-                _answer(channel, option, wire.ERR_UNSUPPORTED)
+                _answer(channel, option, wire.REP_ACK if option == wire.OPT_QUERIES else wire.ERR_UNSUPPORTED)
         raise ConnectionAbortedError("the client chose no open export")
+
+    def _start_tls(self, channel: Channel) -> str | None:
+        """Start TLS if this server offers it, and return the VM whose guest certificate the client has presented."""
+        _answer(channel, wire.OPT_STARTTLS, wire.ERR_POLICY if self._tls is None else wire.REP_ACK)
+        if self._tls is None:
+            return None
+        channel.start_tls(self._tls.latest())
+        assert channel.peer_certificate is not None, "the context requires a certificate"
+        return guest_of(channel.peer_certificate)
+
+    def _list(self, channel: Channel, guest: str | None) -> list[str]:
+        """Send and return the names of the guests' volumes that the client may open."""
+        names = sorted(
+            volume_export_name(export.name, volume)
+            for export in self.exports.copy().values()
+            if export.guest is not None and not export.closed and guest in (None, export.guest)
+            for volume in export.group.volumes
+        )
+        for name in map(str.encode, names):
+            _answer(channel, wire.OPT_LIST, wire.REP_SERVER, len(name).to_bytes(4) + name)
+        _answer(channel, wire.OPT_LIST, wire.REP_ACK)
+        return names
 
     def _find(self, name: str, guest: str | None) -> _Found | None:
         """Look up a volume. To the QEMU of the VM ``guest``, the exports of other VMs and of replicas do not exist."""
@@ -143,6 +179,13 @@ class NbdListener:
             return None
         volume = export.find(volume_name)
         return None if volume is None else (export, volume_name, volume)
+
+
+def _is_malformed(option: int, data: bytes) -> bool:
+    if option not in (wire.OPT_INFO, wire.OPT_GO):
+        return option == wire.OPT_LIST and bool(data)
+    requests = data[4 + int.from_bytes(data[:4]) :]
+    return len(requests) != 2 + 2 * int.from_bytes(requests[:2])
 
 
 def _describe(channel: Channel, option: int, client_flags: int, found: _Found | None) -> None:

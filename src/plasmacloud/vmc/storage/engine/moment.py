@@ -1,33 +1,45 @@
 """A read-only view of all volumes of a disk at one point in time, while the guest keeps writing.
 
-Where the file system has reflinks, the view is a clone of each file. Elsewhere, each chunk is copied to a temporary
-file before it is first overwritten. If that fails, the view fails, and the guest's write goes ahead.
+Each chunk is copied to a temporary file before it is first overwritten. If that fails or would use the reserve, the
+view fails, and the guest's write goes ahead. Whatever is copied is verified, and repaired if it is damaged.
+
+A reflink takes time in proportion to the file's extents, and blocks writes meanwhile. So a view never clones a whole
+file: it is saved in small pieces, outside the write lock, and the chunks that were overwritten are then put back.
 """
 
 import contextlib
 import fcntl
-import os
+import struct
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.files.durable_file import durable_file
+from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
+    RUN_CHUNKS,
     Range,
+    allocated_chunks,
+    chunk_range,
     chunks_of,
-    extents,
+    digest,
+    marked,
     read_at,
+    region_chunks,
     runs,
     sparse_parts,
     write_at,
 )
 from plasmacloud.vmc.storage.engine.volume import Volume
+from plasmacloud.vmc.storage.integrity.checksum_file import SNAPSHOT_IDENTITY, SUFFIX, UNKNOWN, ChecksumFile
 
-_FICLONE: Final = 0x40049409
+_FICLONERANGE: Final = 0x4020940D
+_CLONE_CHUNKS: Final = 128
+"""A piece of this size has at most 2,048 extents, so a write waits for its reflink for less than about 0.1 s."""
 _observing = threading.Lock()
 
 
@@ -55,73 +67,145 @@ class VolumeView:
         self._volume = volume
         self._live = volume.file()
         self._kept = tempfile.TemporaryFile(dir=volume.path.parent, buffering=0)  # noqa: SIM115 - until `close`
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # never held while the volume is read, because a repair needs the write lock
         self._error: OSError | None = None
-        self._is_clone = _clone(self._live.fileno(), self._kept.fileno())
-        self._preserved = bytearray(0 if self._is_clone else -(-self.size_bytes // CHUNK_BYTES))
-        if not self._is_clone:
-            with _observing:
-                volume.observers = (*volume.observers, self)
+        self._preserved = bytearray(-(-self.size_bytes // CHUNK_BYTES))
+        reserve.register(self, self._kept.fileno())
+        with _observing:
+            volume.observers = (*volume.observers, self)
 
     def preserve(self, offset: int, length: int) -> None:
         chunks = chunks_of(offset, length)
-        with self._lock:
-            try:
-                start = chunks.start
-                while self._error is None and (start := self._preserved.find(0, start, chunks.stop)) >= 0:
-                    stop = self._preserved.find(1, start, chunks.stop)
-                    stop = min(chunks.stop, len(self._preserved)) if stop < 0 else stop
-                    for at, count in self._allocated(self._live.fileno(), start * CHUNK_BYTES, stop * CHUNK_BYTES):
-                        write_at(self._kept.fileno(), at, count, read_at(self._live.fileno(), at, count))
-                    self._preserved[start:stop] = b"\1" * (stop - start)
-            except OSError as error:
-                self._error = error
+        start = chunks.start
+        try:
+            while self._error is None and (start := self._preserved.find(0, start, chunks.stop)) >= 0:
+                stop = self._preserved.find(1, start, chunks.stop)
+                stop = min(chunks.stop, len(self._preserved)) if stop < 0 else stop
+                self._keep(range(start, stop))
+                self._preserved[start:stop] = b"\1" * (stop - start)
+        except OSError as error:
+            with contextlib.suppress(OSError):
+                self._fail(error)
 
-    def read(self, offset: int, length: int) -> bytes:
-        with self._lock:
-            self._check()
-            if self._is_clone or not length:
-                return read_at(self._kept.fileno(), offset, length)
-            parts = []
-            for chunk in chunks_of(offset, length):
-                start, end = max(offset, chunk * CHUNK_BYTES), min(offset + length, (chunk + 1) * CHUNK_BYTES)
-                source = self._live if self._preserved[chunk : chunk + 1] == b"\0" else self._kept
-                parts.append(read_at(source.fileno(), start, end - start))
-            return b"".join(parts)
-
-    def extents(self) -> Iterator[Range]:
-        for start in range(0, self.size_bytes, REGION_BYTES):
+    def _keep(self, chunks: range) -> None:
+        call = self._volume.call
+        for offset, length in runs(self._live_chunks(chunks), self.size_bytes):
+            reserve.require(self._live.fileno(), length)
             with self._lock:
                 self._check()
-                files = (self._kept,) if self._is_clone else (self._kept, self._live)
-                found = [each for file in files for each in extents(file.fileno(), start, start + REGION_BYTES)]
-            yield from runs(sorted({chunk for each in found for chunk in chunks_of(*each)}), self.size_bytes)
+                # A large TRIM would wait too long for a copy.
+                if len(chunks) > 4 * RUN_CHUNKS and call(
+                    _clone, self._live.fileno(), self._kept.fileno(), offset, length
+                ):
+                    continue
+            data = self._volume.read_verified(offset, length)
+            with self._lock:
+                self._check()
+                call(write_at, self._kept.fileno(), offset, length, data)
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Read the live volume first. A chunk that is still not preserved afterwards was not written meanwhile."""
+        chunks = chunks_of(offset, length)
+        base, data = chunks.start * CHUNK_BYTES, bytearray(len(chunks) * CHUNK_BYTES)
+        unchanged = (chunk for chunk in chunks if self._preserved[chunk : chunk + 1] == b"\0")
+        for start, count in runs(unchanged, self.size_bytes):
+            data[start - base : start - base + count] = self._volume.read_verified(start, count)
+        with self._lock:
+            self._check()
+            for start, count in runs(self._overwritten(chunks), self.size_bytes):
+                data[start - base : start - base + count] = read_at(self._kept.fileno(), start, count)
+        return bytes(memoryview(data)[offset - base : offset - base + length])
+
+    def extents(self) -> Iterator[Range]:
+        for _, chunks in self._regions():
+            yield from runs(chunks, self.size_bytes)
 
     def save(self, path: Path, progress: Callable[[int, int], None] | None) -> None:
+        checksums = ChecksumFile(path.with_suffix(SUFFIX), SNAPSHOT_IDENTITY)
+        checksums.path.unlink(missing_ok=True)
+        checksums.create()
+        report = progress or (lambda _done, _total: None)
         with durable_file(path) as target:
-            if self._is_clone and _clone(self._kept.fileno(), target.fileno()):
-                return
+            has_reflinks = _clone(self._live.fileno(), target.fileno(), *chunk_range(0, self.size_bytes))
+            target.truncate(0)
             target.truncate(self.size_bytes)
-            ranges, done = list(self.extents()), 0
-            total = sum(length for _, length in ranges)
-            for offset, length in ranges:
-                for part in sparse_parts(offset, self.read(offset, length)):
-                    if part[2] is not None:
-                        write_at(target.fileno(), *part)
-                done += length
-                if progress is not None:
-                    progress(done, total)
+            done, total = 0, 0 if has_reflinks else sum(length for _, length in self.extents())
+            for region, chunks in self._regions():
+                digests = dict.fromkeys(chunks, UNKNOWN) | self._checksums(region)
+                to_copy = self._clone_into(target.fileno(), chunks) if has_reflinks else chunks
+                report(done, total)
+                for offset, length in runs(to_copy, self.size_bytes):
+                    self._copy_into(target.fileno(), offset, length, digests)
+                    done = min(total, done + length)
+                    report(done, total)
+                checksums.write(region, self.size_bytes, digests)
+
+    def _clone_into(self, target: int, chunks: list[int]) -> list[int]:
+        """Share these chunks of one region with ``target``, and return those that must still be copied."""
+        to_copy: list[int] = []
+        for first in sorted({chunk - chunk % _CLONE_CHUNKS for chunk in chunks}):
+            piece, offset = range(first, first + _CLONE_CHUNKS), first * CHUNK_BYTES
+            length = min(len(piece) * CHUNK_BYTES, self.size_bytes - offset)
+            to_copy += self._overwritten(piece) if _clone(self._live.fileno(), target, offset, length) else piece
+        self._check()  # A failed view no longer notices writes.
+        return to_copy
+
+    def _copy_into(self, target: int, offset: int, length: int, digests: dict[int, bytes]) -> None:
+        reserve.require(target, length)
+        data = self.read(offset, length)
+        for part in sparse_parts(offset, data):
+            write_at(target, *part)
+        for index, chunk in enumerate(chunks_of(offset, length)):
+            if digests.get(chunk) == UNKNOWN:
+                digests[chunk] = digest(data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
+
+    def give_way(self) -> int:
+        with self._lock:
+            size_bytes = 0 if self._kept.closed else reserve.allocated_bytes(self._kept.fileno())
+        if size_bytes:
+            self._fail(reserve.ReserveError())
+        return size_bytes
 
     def close(self) -> None:
+        with self._lock:
+            self._error = OSError("the point-in-time view is closed")
         with _observing:
             self._volume.observers = tuple(each for each in self._volume.observers if each is not self)
         with self._lock, contextlib.suppress(OSError):
-            self._error = OSError("the point-in-time view is closed")
             self._kept.close()
 
-    def _allocated(self, descriptor: int, start: int, end: int) -> Iterator[Range]:
-        found = {chunk for each in extents(descriptor, start, end) for chunk in chunks_of(*each)}
-        return runs(sorted(found), self.size_bytes)
+    def _fail(self, error: OSError) -> None:
+        with self._lock:
+            if self._error is None:
+                self._error = OSError(*error.args)
+                self._kept.truncate(0)
+
+    def _overwritten(self, chunks: range) -> Iterable[int]:
+        return marked(self._preserved, chunks.start, chunks.stop)
+
+    def _checksums(self, region: int) -> dict[int, bytes]:
+        """Return those checksums of the live volume that also describe this view."""
+        checksums = self._volume.valid_checksums(region_chunks(region, self.size_bytes), self.size_bytes)
+        return {chunk: checksum for chunk, checksum in checksums.items() if not self._preserved[chunk]}
+
+    def _live_chunks(self, chunks: range) -> list[int]:
+        """Return the chunks that hold data, or that should: damage may have turned a chunk into a hole."""
+        allocated = set(allocated_chunks(self._live.fileno(), chunks))
+        if len(allocated) < len(chunks):
+            checksums = self._volume.valid_checksums(chunks, self.size_bytes)
+            allocated.update(chunk for chunk, checksum in checksums.items() if checksum)
+        return sorted(allocated)
+
+    def _regions(self) -> Iterator[tuple[int, list[int]]]:
+        """Yield each region that may hold data, with those of its chunks that may."""
+        for region in range(-(-self.size_bytes // REGION_BYTES)):
+            chunks = region_chunks(region, self.size_bytes)
+            live = self._live_chunks(chunks)
+            with self._lock:
+                self._check()
+                kept = list(allocated_chunks(self._kept.fileno(), chunks))
+            if live or kept:
+                yield region, sorted({*live, *kept})
 
     def _check(self) -> None:
         if self._error is not None:
@@ -150,7 +234,7 @@ class Moment:
         return None if ranges is None else iter(ranges)
 
     def save(self, volume: str, path: Path, progress: Callable[[int, int], None] | None = None) -> None:
-        """Write a volume durably to a new sparse file. ``progress`` gets the bytes done and their total."""
+        """Write a volume durably to a new sparse file, with checksums. ``progress`` gets the bytes copied and due."""
         self._views[volume].save(path, progress)
 
     def close(self) -> None:
@@ -159,11 +243,10 @@ class Moment:
             view.close()
 
 
-def _clone(source: int, target: int) -> bool:
-    """Make ``target`` a reflink of ``source``, and return whether the file system could do that."""
+def _clone(source: int, target: int, offset: int, length: int) -> bool:
+    """Make a range of ``target`` a reflink of the same range of ``source``, and return whether that was possible."""
     try:
-        fcntl.ioctl(target, _FICLONE, source)
+        fcntl.ioctl(target, _FICLONERANGE, struct.pack("qQQQ", source, offset, length, offset))
     except OSError:
-        os.ftruncate(target, 0)
         return False
     return True

@@ -1,4 +1,4 @@
-"""One volume's file on this server, with its change log and its stage."""
+"""One volume's file on this server, with its change log, its checksums and its stage."""
 
 import contextlib
 import errno
@@ -14,16 +14,22 @@ from typing import Final, Protocol, TypeVar
 
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.storage.engine import chunks
+from plasmacloud.vmc.storage.engine import chunks, reserve
 from plasmacloud.vmc.storage.engine.change_log import MAX_VOLUME_BYTES, ChangeLog
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, read_at, write_at
 from plasmacloud.vmc.storage.engine.shared_file import SharedFile
 from plasmacloud.vmc.storage.engine.staging import Stage
 from plasmacloud.vmc.storage.engine.workers import spawn
+from plasmacloud.vmc.storage.integrity.checksum_file import SUFFIX, mismatches
+from plasmacloud.vmc.storage.integrity.damage_log import DamageLog
+from plasmacloud.vmc.storage.integrity.drive_reads import BLOCK_BYTES, read_blocks
+from plasmacloud.vmc.storage.integrity.volume_checksums import VolumeChecksums
 
 _BACKLOG_BYTES: Final = 64 << 20
 """A background sync starts at this much unsynced data, and writes wait at twice as much. Each write counts as a chunk
 more than its length, for its seek. So no flush takes long enough to make a slow disk look hung."""
+_SEAL_BYTES: Final = 1 << 20
+"""With less free space, a seal is not attempted, because its failure would cost the change log."""
 _QEMU_WRITE_LOCKS: Final = (101, 201)
 """The bytes that QEMU locks for "I write" and "nobody else may write". NFS fails all I/O once such a lock is lost."""
 
@@ -35,7 +41,7 @@ class Fault(Enum):
     """What the local disk has failed to do."""
 
     WRITE = "write"  # Everything that was acknowledged is still there.
-    READ = "read"  # Some data is unreadable.
+    READ = "read"  # Some data is unreadable, and rewriting it has not helped or was not possible.
     SYNC = "sync"  # Any write since the last successful sync may be lost.
 
 
@@ -64,14 +70,26 @@ class Activity:
         return now - min(self._began.copy().values(), default=now)
 
 
+def _set_qemu_locks(file: SharedFile, kind: int) -> None:
+    for byte in _QEMU_WRITE_LOCKS:
+        fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, byte, 1, 0))
+
+
 class Volume:
     """A raw file that is opened on first use. Methods raise ``OSError``, after telling ``on_fault``.
 
-    Methods that change the volume, and `close`, must be called under the write lock of its group.
+    Methods that change the volume, and `close`, must be called under ``lock``, the write lock of its group.
+    ``recover`` returns a chunk that seems damaged, after repairing it from other replicas.
     """
 
     def __init__(
-        self, path: Path, size_bytes: int, activity: Activity, on_fault: Callable[[Fault, OSError], None]
+        self,
+        path: Path,
+        size_bytes: int,
+        activity: Activity,
+        on_fault: Callable[[Fault, OSError], None],
+        lock: contextlib.AbstractContextManager[object],
+        recover: Callable[["Volume", int], bytes],
     ) -> None:
         self.path = path
         self.size_bytes = size_bytes
@@ -79,8 +97,15 @@ class Volume:
         self.is_changed = False
         """Whether it was written since the last checkpoint."""
         self.observers: tuple[Observer, ...] = ()
-        self._call = activity.call
-        self._on_fault = on_fault
+        self.checksums: VolumeChecksums | None = None
+        """They are available while the file is open and has a change log."""
+        self.damage = DamageLog(path)
+        self.primary_bytes: int | None = None
+        """On a secondary: the space that the volume took on the primary when the last resync began."""
+        self._lock = lock
+        self._recover = recover
+        self.call = activity.call
+        self.on_fault = on_fault
         self._file: SharedFile | None = None
         self._log: ChangeLog | None = None
         self._error: OSError | None = None
@@ -98,21 +123,31 @@ class Volume:
         """Return the open file. After a failed sync it is refused until `reset`, because its content is unknown."""
         if self._error is not None:
             raise OSError(self._error.errno, self._error.strerror)
-        return self._file or self._call(self._open)
+        return self._file or self.call(self._open)
 
     def _open(self) -> SharedFile:
         with self._opening:
             if self._file is None:
                 file = SharedFile(self.path)
-                for byte in _QEMU_WRITE_LOCKS:
-                    fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
+                _set_qemu_locks(file, fcntl.F_RDLCK)
                 with self._logging():
                     self._log = self._open_log(file)
                 self._file = file
             return self._file
 
     def _open_log(self, file: SharedFile) -> ChangeLog:
-        return ChangeLog(self.path.with_suffix(".changes"), os.fstat(file.fileno()))
+        changes = ChangeLog(self.path.with_suffix(".changes"), os.fstat(file.fileno()))
+        self.checksums = VolumeChecksums(self.path.with_suffix(SUFFIX), file, changes)
+        return changes
+
+    @property
+    def is_open(self) -> bool:
+        return self._file is not None and self._error is None
+
+    @property
+    def version(self) -> int:
+        """A number that grows with every change."""
+        return self._written
 
     @property
     def is_dirty(self) -> bool:
@@ -122,14 +157,32 @@ class Volume:
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def read(self, offset: int, length: int, *, report: bool = True) -> bytes:
-        """Read a range. Without ``report``, a failure is no fault, because the caller will overwrite the range."""
+        """Read a range, and repair it if it is unreadable. Without ``report``, the caller will overwrite it instead."""
         file = self.file()
         try:
-            return self._call(read_at, file.fileno(), offset, length)
-        except OSError as error:
-            if report:
-                self._on_fault(Fault.READ, error)
-            raise
+            return self.call(read_at, file.fileno(), offset, length)
+        except OSError:
+            if not report:
+                raise
+        data = b"".join(self._recover(self, chunk) for chunk in chunks.chunks_of(offset, length))
+        return data[offset % CHUNK_BYTES :][:length].ljust(length, b"\0")
+
+    def read_verified(self, offset: int, length: int) -> bytes:
+        """Read a range that is about to be copied, and also repair the chunks that differ from their checksums."""
+        touched, size_bytes = chunks.chunks_of(offset, length), self.size_bytes
+        start = touched.start * CHUNK_BYTES
+        data = self.read(start, max(0, min(touched.stop * CHUNK_BYTES, size_bytes) - start))
+        for chunk in mismatches(start, data, self.call(self.valid_checksums, touched, size_bytes)):
+            position = chunk * CHUNK_BYTES - start
+            data = data[:position] + self._recover(self, chunk) + data[position + CHUNK_BYTES :]
+        return data[offset - start :][:length].ljust(length, b"\0")
+
+    def valid_checksums(self, numbers: range, size_bytes: int) -> dict[int, bytes]:
+        """Return the checksums that are known for these chunks. This does not raise."""
+        with contextlib.suppress(OSError):
+            if (checksums := self.checksums) is not None:
+                return checksums.valid(numbers, size_bytes)
+        return {}
 
     def read_cached(self, offset: int, length: int) -> bytearray | None:
         """Return a range if that does not have to wait for the disk."""
@@ -153,12 +206,7 @@ class Volume:
         every = range(-(-self.size_bytes // REGION_BYTES))
         if checkpoint:
             return list(every) if changes is None else changes.regions_since(checkpoint)
-        found: list[int] = []
-        start = 0
-        while extent := next(chunks.extents(file.fileno(), start, self.size_bytes), None):
-            found.append(extent[0] // REGION_BYTES)
-            start = (found[-1] + 1) * REGION_BYTES
-        return found
+        return list(chunks.allocated_units(file.fileno(), 0, self.size_bytes, REGION_BYTES))
 
     def chunks(self, checkpoint: int, region: int) -> list[int]:
         """Return the chunks of a region that were written since a checkpoint or, if that is 0, that hold data."""
@@ -171,15 +219,30 @@ class Volume:
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
-    def write(self, offset: int, length: int, data: bytes | None, *, staged: bool = True) -> None:
-        """Write ``data``, or zeros. Without ``staged``, the write bypasses the stage."""
+    def preserve(self, offset: int, length: int) -> None:
+        """Let the open views keep a range that is about to be overwritten. This does not raise."""
+        for observer in self.observers:
+            observer.preserve(offset, length)
+
+    def write(
+        self, offset: int, length: int, data: bytes | None, *, staged: bool = True, allocate: bool = False
+    ) -> None:
+        """Write ``data`` or zeros, which take space only with ``allocate``. Without ``staged``, bypass the stage."""
         if self._written - self._synced > 2 * _BACKLOG_BYTES:
             self.sync()
         file = self.file()
+        arguments = file, offset, length, data, self.stage if staged else None, allocate
         try:
-            self._call(self._write, file, offset, length, data, self.stage if staged else None)
+            try:
+                self.call(self._write, *arguments)
+            except OSError as error:
+                if not self._remedy(error, offset, length):
+                    raise
+                self.call(self._write, *arguments)
+        except reserve.ReserveError:
+            raise
         except OSError as error:
-            self._on_fault(Fault.WRITE, error)
+            self.on_fault(Fault.WRITE, error)
             raise
         finally:
             self._written += CHUNK_BYTES + (0 if data is None else length)
@@ -187,27 +250,64 @@ class Volume:
             self._sync_due = self._written + _BACKLOG_BYTES
             spawn(self.sync_quietly)
 
-    def _write(self, file: SharedFile, offset: int, length: int, data: bytes | None, stage: Stage | None) -> None:
+    def _remedy(self, error: OSError, offset: int, length: int) -> bool:
+        """Try to remove the cause of a failed write, and return whether to repeat the write."""
+        if isinstance(error, reserve.ReserveError):
+            return False
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            self.call(reserve.reclaim, self.path.parent)
+            return True
+        repaired_chunks = self.damage.repaired_chunks
+        if error.errno == errno.EIO:  # The kernel must read a block in order to write a part of it.
+            for chunk in {edge // CHUNK_BYTES for edge in (offset, offset + length) if edge % BLOCK_BYTES}:
+                self._recover(self, chunk)
+        return self.damage.repaired_chunks > repaired_chunks
+
+    def _write(
+        self, file: SharedFile, offset: int, length: int, data: bytes | None, stage: Stage | None, allocate: bool
+    ) -> None:
         if stage is not None:
             stage.write(file.fileno(), offset, length, data)
             if not stage.sealed:
                 return
+        if self.observers:
+            self.preserve(offset, length)
+        self._mark(offset, length)
+        write_at(file.fileno(), offset, length, data)
+        if allocate:
+            os.posix_fallocate(file.fileno(), offset, length)
+
+    def _mark(self, offset: int, length: int) -> None:
         self.is_changed = True
-        for observer in self.observers:
-            observer.preserve(offset, length)
         try:
             if (changes := self._log) is not None:
                 changes.mark(offset, length)
         except OSError as error:
             self._lose_log(error)
-        write_at(file.fileno(), offset, length, data)
+
+    def rewrite(self, chunk: int, data: bytes) -> None:
+        """Replace a damaged chunk durably with what it should contain, and check that the drive returns it.
+
+        The change is logged last, so that a resync does not mistake a torn repair for a guest's write.
+        """
+        file, offset = self.file(), chunk * CHUNK_BYTES
+        try:
+            self.call(write_at, file.fileno(), offset, len(data), data)
+            self._written += len(data)
+            self.sync()
+            if b"".join(filter(None, self.call(read_blocks, file.fileno(), offset, len(data)))) != data:
+                raise OSError(errno.EIO, "the drive does not return repaired data")
+        except OSError as error:
+            self.on_fault(Fault.READ, error)
+            raise
+        self.call(self._mark, offset, len(data))
 
     def grow(self, size_bytes: int) -> None:
         """Make the volume at least this large."""
         if size_bytes > MAX_VOLUME_BYTES:
             raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
         if size_bytes > self.size_bytes:
-            self._call(self.file().truncate, size_bytes)
+            self.call(self.file().truncate, size_bytes)
             self.size_bytes = size_bytes
             self._written += 1
 
@@ -220,10 +320,9 @@ class Volume:
             return
         file = self.file()
         self.forget_changes()
-        self._log = None
         if size_bytes < self.size_bytes:
             self.write(size_bytes, self.size_bytes - size_bytes, None, staged=False)  # Open views keep their data.
-            self._call(file.truncate, size_bytes)
+            self.call(file.truncate, size_bytes)
             self.size_bytes = size_bytes
         self.grow(size_bytes)
 
@@ -239,10 +338,10 @@ class Volume:
             file, stage, written = self.file(), self.stage, self._written
             try:
                 for each in (file,) if stage is None else (file, stage.file):
-                    self._call(os.fdatasync, each.fileno())
+                    self.call(os.fdatasync, each.fileno())
             except OSError as error:
                 self._error = error
-                self._on_fault(Fault.SYNC, error)
+                self.on_fault(Fault.SYNC, error)
                 raise
             self._synced = written
 
@@ -282,17 +381,42 @@ class Volume:
         file = self.file()
         period, self.is_changed = 0, False
         with self._logging():
-            self._log = self._log or self._call(self._open_log, file)
-            period = self._call(self._log.end_period)
+            self._log = self._log or self.call(self._open_log, file)
+            period = self.call(self._log.end_period)
         changes = self._log
 
         def record() -> None:
             self.sync()
             if period and changes is self._log:
                 with self._logging():
-                    self._call(lambda: changes.record(checkpoint, period, pinned=pinned))
+                    self.call(lambda: changes.record(checkpoint, period, pinned=pinned))
 
         return record
+
+    def seal(self) -> int:
+        """Make all writes so far eligible for checksums, and return the period that begins, or 0 if the file is closed.
+
+        The caller need not hold the lock. The next write to each region costs a sync of the change log.
+        """
+        with self._lock:
+            if (file := self._file) is None or self._error is not None:
+                return 0
+            if self.call(reserve.space, file.fileno())[0] < _SEAL_BYTES:
+                raise reserve.ReserveError
+            self._log = changes = self._log or self.call(self._open_log, file)
+            if (checksums := self.checksums) is not None and not checksums.file.path.exists():
+                self.call(changes.record_complete, 0)
+                self.call(checksums.file.create)
+            period, modified_ns = self.call(changes.end_period), os.fstat(file.fileno()).st_mtime_ns
+        self.sync()
+        try:
+            changes.record_seal(period, modified_ns)
+        except OSError as error:
+            with self._lock:
+                if self._error is None:
+                    self._lose_log(error)
+            raise
+        return period
 
     def close(self) -> None:
         """Sync and close the file, so that other programs may use it."""
@@ -301,8 +425,9 @@ class Volume:
             with self._opening:
                 with self._logging():
                     if self._log is not None:
-                        self._call(self._log.close, os.fstat(file.fileno()))
-                self._file = self._log = None
+                        self.call(self._log.close, os.fstat(file.fileno()))
+                self._file = self._log = self.checksums = None
+                _set_qemu_locks(file, fcntl.F_UNLCK)  # A background reader may keep the file open a little longer.
 
     def reset(self) -> None:
         """Stop trusting what is known about the file after a fault, and allow its use again.
@@ -314,15 +439,19 @@ class Volume:
             self.forget_changes()
             file = SharedFile(self.path)
             with contextlib.suppress(OSError):
-                self._call(os.fdatasync, file.fileno())
+                self.call(os.fdatasync, file.fileno())
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             self._error = None
 
     def forget_changes(self) -> None:
-        """Delete the change log durably."""
+        """Delete the change log durably, and the checksums that depend on it."""
+        self.checksums = None
         with contextlib.suppress(FileNotFoundError):
-            self._call(self.path.with_suffix(".changes").unlink)
-            self._call(sync_directory, self.path.parent)
+            self.call(self.path.with_suffix(".changes").unlink)
+            self.call(sync_directory, self.path.parent)
+        self._log = None
+        with contextlib.suppress(OSError):
+            self.call(self.path.with_suffix(SUFFIX).unlink)
 
     def retire(self) -> None:
         """Fail all further requests, because the file is about to be deleted or renamed."""
@@ -340,4 +469,3 @@ class Volume:
     def _lose_log(self, error: OSError) -> None:
         log.warning("cannot track changes; the next resync compares everything", file=self.path.name, error=str(error))
         self.forget_changes()
-        self._log = None

@@ -25,14 +25,21 @@ REQUEST_MAGIC: Final = 0x25609513
 REPLY_MAGIC: Final = 0x67446698
 
 FIXED_NEWSTYLE, NO_ZEROES = 1, 2
-OPT_EXPORT_NAME, OPT_ABORT, OPT_STARTTLS, OPT_INFO, OPT_GO = 1, 2, 5, 6, 7
-REP_ACK, REP_INFO = 1, 3
+OPT_EXPORT_NAME, OPT_ABORT, OPT_LIST, OPT_STARTTLS, OPT_INFO, OPT_GO = 1, 2, 3, 5, 6, 7
+OPT_QUERIES: Final = 0x50435131
+"""A private option that a server acknowledges if it understands `QUERY`. Release 0.3.0 does not."""
+OPT_STORED_FILE: Final = 0x50435132
+"""A private option that asks about a snapshot or an image. See `integrity.stored_files`."""
+REP_ACK, REP_SERVER, REP_INFO = 1, 2, 3
 ERR_UNSUPPORTED, ERR_POLICY, ERR_INVALID, ERR_TLS_REQUIRED, ERR_UNKNOWN = (1 << 31 | code for code in (1, 2, 3, 5, 6))
 INFO_EXPORT, INFO_DESCRIPTION, INFO_BLOCK_SIZE = 0, 2, 3
 
 READ, WRITE, DISCONNECT, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 2, 3, 4, 6
 CONTROL: Final = 0x5043
+QUERY: Final = 0x5051
+"""A private command that is framed like `CONTROL`. See `integrity.queries`."""
 FUA: Final = 1
+NO_HOLE: Final = 2
 
 TRANSMISSION_FLAGS: Final = 1 | 4 | 8 | 32 | 64
 """HAS_FLAGS, SEND_FLUSH, SEND_FUA, SEND_TRIM and SEND_WRITE_ZEROES. A volume has one writing connection at a time."""

@@ -1,7 +1,4 @@
-"""Keeps a server's image directory and the pool's catalog in step, by the rules of `catalog_steps`.
-
-``DIR/image-versions.json`` remembers the version of each file, so that a file is hashed at most once.
-"""
+"""Keeps a server's image directory and the pool's catalog in step, by the rules of `catalog_steps`."""
 
 import asyncio
 import contextlib
@@ -27,7 +24,8 @@ from plasmacloud.vmc.storage.images.formats import ENDINGS, image_of_file
 from plasmacloud.vmc.storage.images.peers import Peers
 from plasmacloud.vmc.storage.images.protocol import IMAGE_NAME, READ_BYTES, ImageRefused, ReadImage
 from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, files_of, list_images
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, copy_volume, split_extents
+from plasmacloud.vmc.storage.images.versions import read_versions, versions_path
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, Verifier, copy_volume, split_extents
 
 _LOOK_S: Final = 2.0
 _SETTLED_S: Final = 5.0
@@ -40,10 +38,13 @@ log = get_logger("pool")
 class ImageCatalog:
     """The images of one server. Methods raise `OSError` and `PlasmaError`."""
 
-    def __init__(self, client: Client, pool: str, directory: Path, peers: Peers) -> None:
+    def __init__(
+        self, client: Client, pool: str, directory: Path, peers: Peers, verifier: Verifier | None = None
+    ) -> None:
         for unfinished in directory.glob(".*.part*"):
             unfinished.unlink()
         self.directory = directory
+        self.verifier = verifier
         self.conflicts: set[str] = set()
         self._client = client
         self._prefix = f"{IMAGES}{pool}/"
@@ -51,11 +52,7 @@ class ImageCatalog:
         self._lock = asyncio.Lock()
         self._drafts: list[str] = []  # the names of the images that are arriving
         self._errors: dict[str, ErrorThrottle] = {}
-        self._versions_path = directory.parent / "image-versions.json"
-        try:
-            self._versions = msgspec.json.decode(self._versions_path.read_bytes(), type=dict[str, LocalImage])
-        except (OSError, msgspec.MsgspecError):
-            self._versions = {}
+        self._versions = dict(read_versions(directory))
 
     @contextlib.contextmanager
     def draft(self, name: str, ending: str = "") -> Iterator[Path]:
@@ -107,7 +104,7 @@ class ImageCatalog:
         files, local = files_of(self.directory, request.name), self._known(request.name)
         if not files or (request.version and (local is None or local.version != request.version)):
             raise ImageRefused(f"no online server has the image {request.name!r}")
-        return FileSource({"": files[0]})
+        return FileSource({"": files[0]}, self.verifier)
 
     async def follow(self) -> None:
         """Fetch, publish and delete images until cancelled."""
@@ -126,8 +123,12 @@ class ImageCatalog:
         for name in sorted(filter(IMAGE_NAME.fullmatch, names)):
             errors = self._errors.setdefault(name, ErrorThrottle(f"replicate the image {name}"))
             try:
-                if name not in self._drafts and await self._identify(name):
-                    action = next_action(self._known(name), _decode(view.get(self._prefix + name)))
+                entry = _decode(view.get(self._prefix + name))
+                if name not in self._drafts and entry is not None and self._is_truncated(name):
+                    if entry.version:
+                        await self._fetch(name, entry, None)
+                elif name not in self._drafts and await self._identify(name):
+                    action = next_action(self._known(name), entry)
                     (self.conflicts.add if action is Action.CONFLICT else self.conflicts.discard)(name)
                     if action not in (Action.NONE, Action.CONFLICT):
                         await self._act(name)
@@ -165,9 +166,13 @@ class ImageCatalog:
             async with self._lock:
                 unchanged = self._known(name) == before and bool(files_of(self.directory, name)) == bool(before)
                 # An import that is in progress would find its name taken.
-                if unchanged and self._drafts.count(name) == 1:
+                if (unchanged or self._is_truncated(name)) and self._drafts.count(name) == 1:
                     await self._install(name, draft, entry.file, entry.version)
                     log.info("copied an image from another server", image=name)
+
+    def _is_truncated(self, name: str) -> bool:
+        local = self._versions.get(name)
+        return local is not None and any(local.is_truncated(path.stat()) for path in files_of(self.directory, name)[:1])
 
     def _known(self, name: str) -> LocalImage | None:
         """Return the version of the image's file, or None if there is no file or it has not been hashed."""
@@ -238,7 +243,7 @@ class ImageCatalog:
         self._versions.pop(name, None)
         if local is not None:
             self._versions[name] = local
-        await asyncio.to_thread(write_durably, self._versions_path, msgspec.json.encode(self._versions))
+        await asyncio.to_thread(write_durably, versions_path(self.directory), msgspec.json.encode(self._versions))
 
 
 def _decode(kv: KeyValue | None) -> CatalogEntry | None:

@@ -4,6 +4,7 @@ A file is replaced or deleted only if the catalog names its version as an earlie
 operator has copied into the directory nor one that a restored store does not know is ever lost.
 """
 
+import os
 from enum import Enum
 
 import msgspec
@@ -18,6 +19,10 @@ class LocalImage(msgspec.Struct, frozen=True, kw_only=True):
     agreed: str = ""  # the last version that both this server and the catalog had
     size_bytes: int = 0
     mtime_ns: int = 0
+
+    def is_truncated(self, status: os.stat_result) -> bool:
+        """Return whether the file has lost its end. Replacing it would also have changed its modification time."""
+        return status.st_mtime_ns == self.mtime_ns and status.st_size < self.size_bytes
 
 
 class Action(Enum):

@@ -26,6 +26,7 @@ from plasmacloud.guests import caller, linux, ticker
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.directory import write_durably
+from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.images.formats import (
     ENDINGS,
@@ -37,7 +38,8 @@ from plasmacloud.vmc.storage.images.formats import (
     recognise,
 )
 from plasmacloud.vmc.storage.images.linux_image import obtain_linux_image
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, clone_file
+from plasmacloud.vmc.storage.images.protocol import IMAGE_NAME, PART_BYTES
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, Verifier, clone_file, verify_file
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 
 BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
@@ -114,6 +116,7 @@ async def make_disk(
     progress: Progress,
     lock: int,
     must_boot: bool = True,
+    verifier: Verifier | None = None,
 ) -> None:
     """Create the disk ``target`` from an image, durably. If ``size_bytes`` is 0, it is as large as the image.
 
@@ -133,7 +136,7 @@ async def make_disk(
         elif (cloned := parse_snapshot_image(name)) is not None:
             source = await _await_snapshot(SnapshotFiles(directory.parent), *cloned, progress)
             size_bytes = _size(name, source.stat().st_size, size_bytes)
-            await _clone(source, draft, "a snapshot", progress)
+            await _clone(source, draft, "a snapshot", progress, verifier)
             await asyncio.to_thread(_finish, draft, size_bytes)
         elif is_built_in(directory, name):
             source = await obtain_linux_image(progress)
@@ -142,13 +145,13 @@ async def make_disk(
             await asyncio.to_thread(copy_sparse, source, draft)
             await asyncio.to_thread(_finish, draft, size_bytes)
         else:
-            image = find_image(directory, name)
+            image = await _find_verified(directory, name, verifier)
             least = await disk_size(qemu, image) if image.size_bytes is None else image.size_bytes
             size_bytes = _size(name, least, size_bytes)
             if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
                 await asyncio.to_thread(check_bootable, qemu, image)
             if image.format == "raw":
-                await _clone(image.path, draft, f"the image {image.path.name}", progress)
+                await _clone(image.path, draft, f"the image {image.path.name}", progress, verifier)
             else:
                 await _convert(qemu, image, draft, progress, lock)
             await asyncio.to_thread(_finish, draft, size_bytes)
@@ -159,6 +162,17 @@ async def make_disk(
         raise ImageError(f"cannot create the disk from the image {name!r}: {error.strerror}") from error
     finally:
         draft.unlink(missing_ok=True)
+
+
+async def _find_verified(directory: Path, name: str, verifier: Verifier | None) -> Image:
+    """Find an image, and verify what QEMU will read of it. A raw image is verified while it is copied."""
+    if verifier is not None and IMAGE_NAME.fullmatch(name):
+        for path in files_of(directory, name)[:1]:
+            await asyncio.to_thread(verifier.read, path, 0, PART_BYTES)  # The header decides the format.
+    image = find_image(directory, name)
+    if image.format != "raw":
+        await verify_file(image.path, verifier)
+    return image
 
 
 async def _await_snapshot(files: SnapshotFiles, snapshot_id: str, volume: str, progress: Progress) -> Path:
@@ -174,12 +188,12 @@ async def _await_snapshot(files: SnapshotFiles, snapshot_id: str, volume: str, p
     return path
 
 
-async def _clone(source: Path, draft: Path, origin: str, progress: Progress) -> None:
+async def _clone(source: Path, draft: Path, origin: str, progress: Progress, verifier: Verifier | None) -> None:
     def report(copy: CopyProgress) -> None:
         progress(f"creating the disk from {origin}: {copy.done_bytes * 10 // copy.total_bytes * 10} %")
 
     progress(f"creating the disk from {origin}: 0 %")
-    await clone_file(source, draft, CopyProgress(report))
+    await clone_file(source, draft, CopyProgress(report), verifier)
 
 
 def _size(name: str, least: int, wanted: int) -> int:
@@ -273,6 +287,7 @@ async def _convert(qemu: Qemu, image: Image, draft: Path, progress: Progress, lo
     process.start()
     try:
         while process.running:
+            await asyncio.to_thread(reserve.require, draft, 0)
             done = _PROGRESS.findall(log.read_bytes())
             percent = int(done[-1]) // 10 * 10 if done else 0
             progress(f"creating the disk from the image {image.path.name}: {percent} %")

@@ -40,7 +40,7 @@ from plasmacloud.vmc.storage.images.protocol import (
 from plasmacloud.vmc.storage.images.provisioning import find_image, is_built_in, list_images
 from plasmacloud.vmc.storage.images.session import Session
 from plasmacloud.vmc.storage.images.unbootable import UnbootableImages
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, clone_file
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, Verifier, clone_file
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.tls import PoolTls
 
@@ -75,12 +75,13 @@ async def receiving_images(
     name: str = "",
     snapshots: SnapshotHandler | None = None,
     copy_disk: CopyDisk | None = None,
+    stored: Verifier | None = None,
 ) -> AsyncIterator[None]:
     """Serve image requests until the block ends. Port 0 means any free port, and ``tls=None`` means plaintext.
 
     ``name`` is the name of this storage server. Raises `ConfigError`.
     """
-    catalog = ImageCatalog(client, pool, directory, Peers(client, pool, name, peer_tls or PoolTls()))
+    catalog = ImageCatalog(client, pool, directory, Peers(client, pool, name, peer_tls or PoolTls()), stored)
     handler = _RequestHandler(catalog, qemu, snapshots, copy_disk)
     try:
         server = await asyncio.start_server(
@@ -187,7 +188,7 @@ class _RequestHandler:
         source = SnapshotFiles(self._directory.parent).path(request.id, request.volume)
         with self._catalog.draft(request.name) as draft:
             progress = CopyProgress()
-            await session.reporting(clone_file(source, draft, progress), progress)
+            await session.reporting(clone_file(source, draft, progress, self._catalog.verifier), progress)
             await self._catalog.add(request.name, draft, VOLUME_ENDING, secrets.token_hex(16), replace=request.replace)
 
     async def _send(self, disk: str, session: Session) -> None:

@@ -21,6 +21,8 @@ KEPT_FREE_BYTES: Final = 1 << 30
 SYNC_BYTES: Final = 64 << 20
 """A copy syncs this often, because syncing gigabytes at once would stall the guests."""
 _BLOCK_BYTES: Final = 64 << 10
+_VERIFY_REFLINK_BYTES: Final = 4 << 30
+"""A file with more data is not read before it is reflinked, so that its clone stays fast."""
 _FICLONE: Final = 0x40049409
 _NO_REFLINKS: Final = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
 
@@ -41,28 +43,43 @@ class VolumeSource(Protocol):
     async def read(self, volume: str, offset: int, length: int) -> bytes: ...
 
 
+class Verifier(Protocol):
+    """Reads the files of snapshots and images, and repairs their damage. Methods block, and raise `OSError`."""
+
+    def extents(self, path: Path) -> list[Extent]: ...
+    def read(self, path: Path, offset: int, length: int) -> bytes: ...
+
+
 class FileSource:
     """Volumes in local files. Raises `OSError`, also when a file is replaced while it is being read."""
 
-    def __init__(self, paths: Mapping[str, Path]) -> None:
+    def __init__(self, paths: Mapping[str, Path], verifier: Verifier | None = None) -> None:
         found = {volume: path.stat() for volume, path in paths.items()}
         self.sizes = {volume: status.st_size for volume, status in found.items()}
         self.incremental = frozenset[str]()
         self._inodes = {volume: status.st_ino for volume, status in found.items()}
         self._paths = paths
+        self._verifier = verifier
 
     async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
+        if self._verifier is not None:
+            return await asyncio.to_thread(self._verifier.extents, self._paths[volume])
         return await asyncio.to_thread(data_extents, self._paths[volume], self.sizes[volume])
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
         return await asyncio.to_thread(self._read, volume, offset, length)
 
     def _read(self, volume: str, offset: int, length: int) -> bytes:
-        with self._paths[volume].open("rb") as file:
-            file.seek(offset)
-            data = file.read(length)
-            if len(data) != length or os.fstat(file.fileno()).st_ino != self._inodes[volume]:
-                raise OSError(errno.ESTALE, "the file was replaced while it was being read")
+        path = self._paths[volume]
+        if self._verifier is not None:
+            data = self._verifier.read(path, offset, length)
+        else:
+            with path.open("rb") as file:
+                file.seek(offset)
+                data = file.read(length)
+        status = path.stat()
+        if len(data) != length or status.st_size < offset + length or status.st_ino != self._inodes[volume]:
+            raise OSError(errno.ESTALE, "the file was replaced while it was being read")
         return data
 
 
@@ -120,12 +137,23 @@ def check_space(directory: Path, size_bytes: int) -> None:
         raise ImageRefused(f"the copy needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
 
 
-async def clone_file(source: Path, target: Path, progress: CopyProgress) -> None:
+async def verify_file(path: Path, verifier: Verifier | None) -> None:
+    """Read and repair a whole file before the kernel or another program copies it. Raises `OSError`."""
+    if verifier is not None:
+        for offset, length in await asyncio.to_thread(verifier.extents, path):
+            await asyncio.to_thread(verifier.read, path, offset, length)
+
+
+async def clone_file(source: Path, target: Path, progress: CopyProgress, verifier: Verifier | None = None) -> None:
     """Copy a file by reflink, or else block by block, and sync it. Raises `OSError` and `ImageRefused`."""
-    if await asyncio.to_thread(reflink, source, target):
-        await asyncio.to_thread(sync_path, target)
-    else:
-        await copy_volume(FileSource({"": source}), "", target, progress)
+    if not await asyncio.to_thread(reflink, source, target):
+        await copy_volume(FileSource({"": source}, verifier), "", target, progress)
+        return
+    status = await asyncio.to_thread(source.stat)
+    if verifier is not None and status.st_blocks * 512 <= _VERIFY_REFLINK_BYTES:
+        await verify_file(source, verifier)
+        await asyncio.to_thread(reflink, source, target)  # The first one lacks any repairs.
+    await asyncio.to_thread(sync_path, target)
 
 
 async def copy_volume(

@@ -6,13 +6,15 @@ from collections.abc import Callable
 
 import msgspec
 
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.disk_files import DiskFiles
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, digest
+from plasmacloud.vmc.storage.engine import reserve, wire
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, allocated_chunks, chunks_of, digest
 from plasmacloud.vmc.storage.engine.export import Connection, DiskExport
 from plasmacloud.vmc.storage.engine.moment import Moment, VolumeView
 from plasmacloud.vmc.storage.engine.volume import Volume
+from plasmacloud.vmc.storage.integrity import queries
 
 _UNREADABLE = b"?"
 
@@ -37,6 +39,7 @@ class Receiver(DiskExport):
         self._files = files
         self._resynced = resynced
         self._captured = captured
+        self._sizes = files.sizes  # A volume that is created or resized later has no acknowledged data at first.
         self._views: dict[int, dict[str, VolumeView]] = {}  # by checkpoint: moments that still lack a volume
 
     def find(self, volume: str) -> Volume | None:
@@ -47,6 +50,24 @@ class Receiver(DiskExport):
     def failed(self, connection: Connection) -> None:
         """Accept nothing after a failed write, so that no later checkpoint calls the replicas identical."""
         connection.cut()
+
+    def has_space_for(self, volume: Volume, offset: int, length: int) -> bool:
+        """Keep a resync out of the reserve. A stage sees to that itself, and an in-sync replica serves a guest."""
+        if volume.stage is not None or not (self._files.notes.partial or self._files.staged.is_active):
+            return True
+        file, chunks = volume.file(), chunks_of(offset, length)
+        free_bytes, reserve_bytes = reserve.space(file.fileno())
+        if free_bytes - length >= reserve_bytes:
+            return True
+        # Overwriting needs no space, unless a snapshot shares the blocks.
+        is_allocated = len(list(allocated_chunks(file.fileno(), chunks))) == len(chunks)
+        return is_allocated and free_bytes - length >= reserve_bytes // 2
+
+    def query(self, connection: Connection, payload: bytes) -> Callable[[], object]:
+        notes = self._files.notes
+        has_lost_nothing = notes.boot_id in ("", boot_id()) and not (notes.failed or notes.partial)
+        is_current = has_lost_nothing and self._sizes.get(connection.name) == connection.volume.size_bytes
+        return functools.partial(queries.respond, connection.volume, payload, is_current=is_current)
 
     def drop_unfinished_moments(self) -> None:
         with self.group.lock:

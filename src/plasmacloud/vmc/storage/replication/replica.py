@@ -280,6 +280,7 @@ class Replica:
             await in_thread(files.group.reset)
             await in_thread(files.staged.recover)
         staged = step.keep_usable and exists and not notes.partial
+        staged = staged and not await in_thread(files.staged.choose_in_place)
         await files.note(
             epoch=step.epoch,
             boot_id=notes.boot_id if step.in_sync and not intact else boot_id(),

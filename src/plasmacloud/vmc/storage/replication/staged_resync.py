@@ -5,7 +5,10 @@ So a resync writes to a sparse *stage* file beside each volume. When all is ther
 syncs them, and writes one index of their chunks. Then it copies these chunks to the volumes. After a crash, it repeats
 that copy if the index exists, and discards the stages otherwise. Either way the disk is whole.
 
-Between the seal and the end of the copy, writes go to both files, so repeating the copy undoes none of them.
+Between the seal and the end of the copy, writes go to both files, so repeating the copy undoes none of them. If
+space is short, the chunks that are durable in the volumes are removed from the index, and then freed in the stages.
+
+A stage respects the reserve (`engine.reserve`). If it does not fit, the next resync writes to the volumes directly.
 """
 
 import threading
@@ -15,11 +18,15 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
-from plasmacloud.vmc.storage.engine.chunks import Range, read_at, sparse_parts
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.storage.engine import reserve
+from plasmacloud.vmc.storage.engine.chunks import Range, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.engine.staging import Stage
 
 _Index = dict[str, list[Range]]
+
+log = get_logger("pool")
 
 
 class StagedResync:
@@ -29,6 +36,29 @@ class StagedResync:
         self._group = group
         self._index = index
         self._lock = threading.Lock()
+        self._has_overflowed = False
+
+    @property
+    def is_active(self) -> bool:
+        return any(volume.stage is not None for volume in self._group.volumes.values())
+
+    def choose_in_place(self) -> bool:
+        """Return whether the next resync must do without stages. Call `recover` first.
+
+        That is so if the last stages did not fit, but the new replica will. Otherwise the old one would be given up for
+        nothing. A primary of release 0.3.0 does not announce its size, so its volumes count as fully allocated.
+        """
+        has_overflowed, self._has_overflowed = self._has_overflowed, False
+        if not has_overflowed:
+            return False
+        growth_bytes = 0
+        for volume in self._group.volumes.values():
+            needed_bytes = volume.size_bytes if volume.primary_bytes is None else volume.primary_bytes
+            growth_bytes += max(0, needed_bytes - reserve.allocated_bytes(volume.file().fileno()))
+        if growth_bytes > reserve.spare_bytes(self._index.parent):
+            return False
+        log.warning("no space to stage a resync; overwriting the outdated replica in place", disk=self._index.stem)
+        return True
 
     def begin(self) -> None:
         """Divert all writes to new stages. Call `recover` first."""
@@ -47,6 +77,8 @@ class StagedResync:
                 if writer.closed:
                     raise ConnectionAbortedError("the resync was interrupted")
                 self._group.sync()
+                for stage in filter(None, (volume.stage for volume in staged.values())):
+                    stage.pin()
                 index = {name: it.stage.ranges(it.size_bytes) for name, it in staged.items() if it.stage is not None}
                 write_durably(self._index, msgspec.msgpack.encode(index))
                 for volume in staged.values():
@@ -69,8 +101,7 @@ class StagedResync:
             for name in index.keys() & self._group.volumes.keys():
                 volume = self._group.volumes[name]
                 volume.path.with_suffix(".stage").stat()  # A new stage would replace the chunks with zeros.
-                volume.stage = Stage(volume.path.with_suffix(".stage"))
-                volume.stage.sealed = True
+                volume.stage = Stage(volume.path.with_suffix(".stage"), sealed=True)
             self._copy(index)
 
     def discard(self) -> None:
@@ -79,15 +110,32 @@ class StagedResync:
             self._remove()
 
     def _copy(self, index: _Index) -> None:
+        remaining = dict(index)
         for name, volume in self._group.volumes.items():
-            for offset, length in index.get(name, ()):
+            ranges, freed, copied_bytes = index.get(name, []), 0, 0
+            for done, (offset, length) in enumerate(ranges, 1):
                 with self._group.lock:
-                    if (stage := volume.stage) is not None:
-                        data = self._group.activity.call(read_at, stage.file.fileno(), offset, length)
-                        for part in sparse_parts(offset, data):
-                            volume.write(*part, staged=False)
+                    if (stage := volume.stage) is None:
+                        break
+                    data = self._group.activity.call(read_at, stage.file.fileno(), offset, length)
+                    for part in sparse_parts(offset, data):
+                        volume.write(*part, staged=False)
+                copied_bytes += length
+                free_bytes, reserve_bytes = reserve.space(stage.file.fileno())
+                is_due = free_bytes < reserve_bytes and copied_bytes >= free_bytes // 4
+                if is_due or (done == len(ranges) and len(index) > 1):
+                    remaining[name] = ranges[done:]
+                    self._free(stage, ranges[freed:done], remaining)
+                    freed, copied_bytes = done, 0
         self._group.sync()
         self._remove()
+
+    def _free(self, stage: Stage, copied: list[Range], remaining: _Index) -> None:
+        """Free ranges of a stage. In this order, a repeated copy never reads the holes."""
+        self._group.sync()
+        write_durably(self._index, msgspec.msgpack.encode(remaining))
+        for offset, length in copied:
+            write_at(stage.file.fileno(), offset, length, None)
 
     def _remove(self) -> None:
         with self._group.lock:
@@ -95,6 +143,7 @@ class StagedResync:
                 self._index.unlink()
                 sync_directory(self._index.parent)
             for volume in self._group.volumes.values():
+                self._has_overflowed |= volume.stage is not None and volume.stage.has_overflowed
                 volume.stage = None
         for volume in self._group.volumes.values():
             volume.path.with_suffix(".stage").unlink(missing_ok=True)

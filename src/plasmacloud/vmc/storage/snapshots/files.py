@@ -5,12 +5,14 @@
     DIR/snapshots/ID/disk               the name of the disk that it was taken of
     DIR/snapshots/ID/root.raw           the root volume
     DIR/snapshots/ID/volume-NAME.raw    each other volume
+    DIR/snapshots/ID/*.sums             the checksums of each volume
 
 A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
 """
 
 import re
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +21,10 @@ from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID
 
 _VOLUME: Final = re.compile(r"[a-z0-9_.-]*")
+
+
+def volume_of_file(path: Path) -> str:
+    return "" if path.stem == "root" else path.stem.removeprefix("volume-")
 
 
 class SnapshotFiles:
@@ -36,13 +42,14 @@ class SnapshotFiles:
         """Return whether the snapshot is being written."""
         return self._directory_of(snapshot_id, draft=True).exists()
 
-    def stored(self) -> dict[str, tuple[str, frozenset[str]]]:
-        """Return, by ID, the disk of each snapshot and the volumes whose files are present."""
+    def stored(self, sizes: Mapping[str, Mapping[str, int]] | None = None) -> dict[str, tuple[str, frozenset[str]]]:
+        """Return, by ID, the disk of each snapshot and the volumes whose files are not shorter than ``sizes``."""
         found = {}
         for marker in self.directory.glob("*/disk"):
             if SNAPSHOT_ID.fullmatch(marker.parent.name):
-                names = (path.stem for path in marker.parent.glob("*.raw"))
-                volumes = frozenset("" if name == "root" else name.removeprefix("volume-") for name in names)
+                expected = (sizes or {}).get(marker.parent.name, {})
+                actual = {volume_of_file(path): path.stat().st_size for path in marker.parent.glob("*.raw")}
+                volumes = frozenset(name for name, size in actual.items() if size >= expected.get(name, 0))
                 found[marker.parent.name] = marker.read_text(errors="replace").strip(), volumes
         return found
 

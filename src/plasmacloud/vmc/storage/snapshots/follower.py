@@ -102,7 +102,7 @@ class SnapshotFollower:
                 if bool(snapshots) != while_any:
                     return
                 try:
-                    stored = await asyncio.to_thread(self._files.stored)
+                    stored = await asyncio.to_thread(self._files.stored, {each.id: each.sizes for each in snapshots})
                 except OSError as error:
                     log.warning("cannot list the snapshots", problem=str(error))
                 else:

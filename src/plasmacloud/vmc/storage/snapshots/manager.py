@@ -39,7 +39,8 @@ from plasmacloud.vmc.storage.images.protocol import (
 )
 from plasmacloud.vmc.storage.images.provisioning import write_image
 from plasmacloud.vmc.storage.images.session import Session
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, reflink
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, Verifier, check_space, reflink
+from plasmacloud.vmc.storage.integrity.checksum_file import SUFFIX
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.snapshots.importing import receive_snapshot
@@ -74,11 +75,13 @@ class SnapshotManager:
         qemu: Qemu,
         tls: PoolTls,
         disks: Mapping[str, LocalDisk],
+        verifier: Verifier | None = None,
     ) -> None:
         self._client = client
         self._server = server
         self._qemu = qemu
         self._disks = disks
+        self._verifier = verifier
         self._files = SnapshotFiles(directory)
         self._files.discard_drafts()
         peers = Peers(client, pool, server, tls)
@@ -119,7 +122,8 @@ class SnapshotManager:
                 await receive_snapshot(self._follower, self._files, request, session)
             case ReadSnapshot():
                 with self._follower.in_use(request.id):
-                    await session.serve_volumes(FileSource(self._paths(await self._find(request.id))))
+                    paths = self._paths(await self._find(request.id))
+                    await session.serve_volumes(FileSource(paths, self._verifier))
             case ReadDisk():
                 async with using(await self._capture(request.disk, since=request.since)) as source:
                     if request.since:
@@ -145,6 +149,7 @@ class SnapshotManager:
         async def copy() -> None:
             async with using(moment) as source:
                 await source.save({ROOT: raw}, CopyProgress())
+            check_space(target.parent, (await asyncio.to_thread(raw.stat)).st_blocks * 512)
             await write_image(self._qemu, raw, target, "qcow2")
 
         task = asyncio.create_task(copy())
@@ -154,7 +159,8 @@ class SnapshotManager:
             task.result()
         finally:
             await cancel_all(task)
-            await asyncio.to_thread(raw.unlink, missing_ok=True)
+            for path in (raw, raw.with_suffix(SUFFIX)):
+                await asyncio.to_thread(path.unlink, missing_ok=True)
         return True
 
     async def _take(self, request: TakeSnapshot, session: Session) -> None:
@@ -255,7 +261,7 @@ class SnapshotManager:
             if path.stat().st_size < snapshot.sizes[volume]:
                 raise ImageRefused(
                     f"the snapshot {snapshot.name} is damaged on {self._server}: {path} is truncated",
-                    hint="replace the file with its copy from another storage server",
+                    hint="try again when it has been fetched from another storage server",
                 )
         return paths
 

@@ -1,0 +1,44 @@
+"""`plasma pool scrub`: start, cancel or show the verification of a pool's data."""
+
+import click
+
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Duration
+
+
+@click.command(epilog=examples("plasma pool scrub", "plasma pool scrub fast --wait 12h", "plasma pool scrub --status"))
+@click.argument("name", default="default")
+@click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Follow the scrub for up to this long.")
+@click.option("--status", is_flag=True, help="Show the progress or the last result, and start nothing.")
+@click.option("--cancel", is_flag=True, help="Stop the running scrub.")
+@cloud_command
+def scrub(settings: CloudSettings, name: str, wait_s: float | None, status: bool, cancel: bool) -> None:
+    """Read all disks, snapshots and images of the pool NAME, and repair damage from other copies.
+
+    The scrub runs in the background while the VMs keep running, and continues if this command is interrupted. If it
+    cannot tell which copy is right, it reports the damage and overwrites nothing. Storage servers also scrub on a
+    schedule: see --scrub-interval and --scrub-rate of `plasma pool serve`.
+
+    With --wait or --status, the exit code is 7 if damage remains. With --wait, it is 9 if some data was not checked.
+    """
+    from plasmacloud.cli.storage.scrub_report import read_report, wait_for_scrub
+
+    if cancel and (status or wait_s is not None):
+        raise click.UsageError("--cancel cannot be combined with --status or --wait")
+    request = "" if status else settings.run(lambda cloud: cloud.scrub(name, cancel=cancel)).id
+    if request:
+        say(f"asked the servers of the pool {name} to {'stop scrubbing' if cancel else 'scrub it'}")
+    if wait_s is not None:
+        report = settings.run(lambda cloud: wait_for_scrub(cloud, name, request, wait_s))
+    elif status:
+        report = settings.run(lambda cloud: read_report(cloud, name))
+    else:
+        say(f"see: plasma pool scrub {name} --status")
+        if settings.output != "table":
+            emit({"pool": name, "request": request}, settings.output)
+        return
+    report.print(settings.output)
+    report.check(must_be_complete=wait_s is not None)

@@ -1,0 +1,1 @@
+"""The background tasks that compute a storage server's checksums and scrub its data."""

@@ -1,0 +1,283 @@
+"""Runs a storage server's scrubs, on request and on a schedule, and reports their progress and results.
+
+A server scrubs its own snapshots and images, and all in-sync replicas of the disks whose primary it is.
+"""
+
+import asyncio
+import contextlib
+import copy
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.units import format_size
+from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.vmc.model.records import COPIES, Copies, DiskServer, decode_record
+from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.scrubs import (
+    SCRUB_REQUESTS,
+    DataDamage,
+    Problem,
+    ScrubRequest,
+    ScrubRun,
+    ScrubStatus,
+    ScrubSubject,
+)
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.engine.volume import Volume
+from plasmacloud.vmc.storage.engine.workers import in_thread
+from plasmacloud.vmc.storage.integrity.damage_log import DamageLog
+from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.scrub.checksummer import Checksummer
+from plasmacloud.vmc.storage.scrub.state import load_state
+from plasmacloud.vmc.storage.scrub.walks import Walk, walk_file, walk_volume
+from plasmacloud.vmc.storage.settings import PoolSettings
+
+_LOOK_S: Final = 2.0
+_PROGRESS_S: Final = 3.0
+_SAVE_S: Final = 30.0
+_SETTLE_S: Final = 30.0
+"""How long to wait for a disk's secondaries to be connected, as after a restart."""
+_MAX_REPORTED: Final = 50
+
+log = get_logger("pool")
+
+
+class Scrubber:
+    """The scrubs of ``server``, whose pool has this ``directory``. ``disks`` is by name."""
+
+    def __init__(
+        self,
+        client: Client,
+        server: DiskServer,
+        directory: Path,
+        disks: Mapping[str, Disk],
+        stored: StoredFiles,
+        settings: PoolSettings,
+    ) -> None:
+        self._client = client
+        self._server = server
+        self._disks = disks
+        self._stored = stored
+        self._settings = settings
+        self._path = directory / "scrub.json"
+        self._state = load_state(self._path)
+        self._task: asyncio.Task[None] | None = None
+        self._saved_at = 0.0
+        self._progress: ScrubRun | None = None
+        self._progress_at = 0.0
+
+    def status(self) -> ScrubStatus:
+        """Return what to publish. The progress changes only now and then, because many processes watch the record."""
+        state = self._state
+        if state.running is None or self._progress is None or time.monotonic() >= self._progress_at + _PROGRESS_S:
+            self._progress, self._progress_at = copy.copy(state.running), time.monotonic()
+        logs = self._stored.damage.copy()
+        for name, disk in self._disks.items():
+            if not disk.copy.files.notes.copied:  # A secondary cannot know whether its primary has a good copy.
+                volumes = disk.copy.files.group.volumes
+                logs |= {ScrubSubject("disk", name, key): volume.damage for key, volume in volumes.items()}
+        damage = {each.subject: each for each in state.damage}
+        damage |= {subject: summary for subject, each in logs.items() if (summary := _summarise(subject, each))}
+        return ScrubStatus(
+            request=state.request,
+            running=self._progress,
+            last=state.last,
+            cancelled=state.cancelled,
+            damage=tuple(damage[subject] for subject in sorted(damage)[:_MAX_REPORTED]),
+        )
+
+    async def run(self) -> None:
+        """Compute checksums and scrub until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(Checksummer(self._disks, self._stored, self._settings.scrub_rate).run())
+                await self._save()
+                await self._follow_requests()
+        finally:
+            await self._interrupt()
+
+    async def _follow_requests(self) -> None:
+        while True:
+            with contextlib.suppress(ClientError):  # The storage server logs that the store is unreachable.
+                async with self._client.mirror([SCRUB_REQUESTS]) as mirror:
+                    while True:
+                        revision = mirror.revision
+                        await self._decide(_decode_request(mirror.view.get(SCRUB_REQUESTS + self._server.pool)))
+                        await mirror.changed(revision, _LOOK_S)
+            await asyncio.sleep(_LOOK_S)
+
+    async def _decide(self, request: ScrubRequest | None) -> None:
+        state = self._state
+        if request is not None and request.id != state.request:
+            if request.cancel:
+                await self._interrupt()
+                state.end(time.time_ns(), cancelled=True)
+            elif state.running is None:
+                state.start(time.time_ns())
+            state.request = request.id
+            await self._save()
+        elif state.is_due(time.time_ns(), self._settings.scrub_interval_s):
+            state.start(time.time_ns())
+        if state.running is not None and (self._task is None or self._task.done()):
+            self._task = asyncio.create_task(self._scrub(state.running))
+
+    async def _interrupt(self) -> None:
+        if self._task is not None:
+            await cancel_all(self._task)
+
+    async def _scrub(self, run: ScrubRun) -> None:
+        state = self._state
+        try:
+            if state.pending is None:
+                state.pending = await self._plan(run)
+                log.info("starting a scrub", files=len(state.pending), size=format_size(run.total_bytes))
+            while state.pending:
+                subject = state.pending[0]
+                try:
+                    await (self._scrub_volume if subject.kind == "disk" else self._scrub_file)(subject, run)
+                except FileNotFoundError:  # It was deleted meanwhile.
+                    self._set_damage(subject, None)
+                except OSError as error:
+                    _skip(run, subject, error.strerror or str(error) or "timeout")
+                state.pending, state.region = state.pending[1:], 0
+        except ClientError:
+            return  # The scrub continues when the store is reachable again.
+        except Exception as error:
+            log.error("a scrub has failed", exc_info=error)
+            _skip(run, "all remaining files", str(error))
+        state.end(time.time_ns())
+        facts = {
+            "repaired_chunks": run.repaired_chunks,
+            "damaged_files": len(state.damage),
+            "skipped": len(run.skipped),
+        }
+        log.info("finished a scrub", read=format_size(run.done_bytes), **facts)
+        await self._save()
+
+    async def _plan(self, run: ScrubRun) -> list[ScrubSubject]:
+        """Return the files to scrub, and estimate their size."""
+        disks = (await read_replica_status(self._client)).of(self._server.pool)
+        volumes = [
+            ScrubSubject("disk", name, volume)
+            for name, copies in sorted(disks.items())
+            if copies.server == self._server.name
+            for volume in (ROOT, *copies.volumes)
+        ]
+        files = await in_thread(self._stored.scan)
+        run.total_bytes = sum(status.st_blocks * 512 for status in files.values())
+        for volume in filter(None, map(self._volume, volumes)):
+            with contextlib.suppress(OSError):
+                run.total_bytes += (await in_thread(volume.path.stat)).st_blocks * 512
+        subjects = [*volumes, *sorted(files)]
+        self._state.damage = [each for each in self._state.damage if each.subject in subjects]
+        return subjects
+
+    def _volume(self, subject: ScrubSubject) -> Volume | None:
+        disk = self._disks.get(subject.name)
+        return None if disk is None else disk.copy.files.group.volumes.get(subject.volume)
+
+    async def _scrub_volume(self, subject: ScrubSubject, run: ScrubRun) -> None:
+        deadline = time.monotonic() + _SETTLE_S
+        while True:
+            copies, volume = await self._find_primary(subject)
+            disk = self._disks[subject.name]
+            group = disk.copy.files.group
+            links = [link for link in group.links(volume) if link.identical]
+            if len(links) >= len(copies.synced) or time.monotonic() > deadline:
+                break
+            await asyncio.sleep(_LOOK_S)
+        links = [link for link in links if link.has_queries]
+        if len(links) < len(copies.synced):
+            _skip(run, subject, "a secondary replica is not connected, or runs an earlier release")
+        async with disk.lock:
+            if self._volume(subject) is not volume:
+                raise FileNotFoundError
+            await disk.copy.files.note()  # This discards the checksums that release 0.2.0 has made invalid.
+        try:
+            await self._walk(subject, walk_volume(group, volume, links, self._state.region), volume.damage, run)
+        except OSError:
+            await self._find_primary(subject)  # This raises a clearer error if the disk was deleted or has moved.
+            raise
+        if not (disk.state().open or disk.copy.mirrors or disk.replica_state().incoming):
+            await in_thread(group.close)
+
+    async def _find_primary(self, subject: ScrubSubject) -> tuple[Copies, Volume]:
+        """Return a disk's record and the local volume. Raises ``OSError`` unless this server is the primary."""
+        stored, volume = (await self._client.get(COPIES + subject.name)).first, self._volume(subject)
+        copies = None if stored is None else decode_record(stored.value, Copies)
+        if copies is None or copies.deleted or subject.volume not in (ROOT, *copies.volumes):
+            raise FileNotFoundError
+        if copies.server != self._server.name:
+            raise OSError(f"its primary has moved to {copies.server}")
+        if volume is None:
+            raise OSError("its file is missing") if copies.size_bytes else FileNotFoundError()
+        return copies, volume
+
+    async def _scrub_file(self, subject: ScrubSubject, run: ScrubRun) -> None:
+        if subject.kind == "snapshot":
+            size_bytes = (await in_thread(self._stored.path(subject).stat)).st_size
+            for snapshot in decode_snapshots(await self._client.get(SNAPSHOTS, prefix=True)):
+                if snapshot.id == subject.name and (lost := snapshot.sizes.get(subject.volume, 0) - size_bytes) > 0:
+                    chunks = -(-lost // CHUNK_BYTES)
+                    self._set_damage(
+                        subject,
+                        DataDamage(subject=subject, problem=Problem.TRUNCATED, offset=size_bytes, chunks=chunks),
+                    )
+                    return
+        walk = walk_file(self._stored, subject, self._state.region)
+        await self._walk(subject, walk, self._stored.damage_of(subject), run)
+
+    async def _walk(self, subject: ScrubSubject, walk: Walk, damage: DamageLog, run: ScrubRun) -> None:
+        earlier_repairs, rate = run.repaired_chunks - damage.repaired_chunks, self._settings.scrub_rate
+        while True:
+            began = time.monotonic()
+            if (step := await in_thread(lambda: next(walk, None))) is None:
+                break
+            region, read_bytes = step
+            run.done_bytes += read_bytes
+            run.repaired_chunks = earlier_repairs + damage.repaired_chunks
+            if not damage.unrepaired:
+                self._state.region = region
+            if began > self._saved_at + _SAVE_S:
+                await self._save()
+            if rate:
+                await asyncio.sleep(began + read_bytes / rate - time.monotonic())
+        self._set_damage(subject, _summarise(subject, damage))
+
+    def _set_damage(self, subject: ScrubSubject, damage: DataDamage | None) -> None:
+        others = [each for each in self._state.damage if each.subject != subject]
+        self._state.damage = others if damage is None else [*others, damage]
+
+    async def _save(self) -> None:
+        self._saved_at = time.monotonic()
+        with contextlib.suppress(OSError):  # A full drive is scrubbed all the same.
+            await in_thread(write_durably, self._path, msgspec.json.encode(self._state))
+
+
+def _skip(run: ScrubRun, subject: ScrubSubject | str, reason: str) -> None:
+    log.warning("a scrub could not check a file completely", file=str(subject), reason=reason)
+    run.skipped = (*run.skipped, f"{subject}: {reason}")[:_MAX_REPORTED]
+
+
+def _summarise(subject: ScrubSubject, damage: DamageLog) -> DataDamage | None:
+    if not (chunks := damage.unrepaired.copy()):
+        return None
+    first = min(chunks)
+    return DataDamage(subject=subject, problem=chunks[first], offset=first * CHUNK_BYTES, chunks=len(chunks))
+
+
+def _decode_request(stored: KeyValue | None) -> ScrubRequest | None:
+    try:
+        return None if stored is None else msgspec.json.decode(stored.value, type=ScrubRequest)
+    except msgspec.MsgspecError:
+        return None

@@ -1,0 +1,115 @@
+"""Replicas of one volume in this process, with real links between them, and drives that have bad sectors."""
+
+import contextlib
+import errno
+import os
+import random
+from types import SimpleNamespace
+
+from volume_files import SIZE
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.process import free_ports
+from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.disk_files import DiskFiles
+from plasmacloud.vmc.storage.engine.link import Answer, Link, dial
+from plasmacloud.vmc.storage.engine.listener import NbdListener
+from plasmacloud.vmc.storage.replication.receiver import Receiver
+from plasmacloud.vmc.storage.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.scrub.checksummer import checksum_volume
+from plasmacloud.vmc.storage.scrub.walks import walk_volume
+
+DATA = random.Random(0).randbytes(SIZE)
+OPEN = SimpleNamespace(closed=False)
+BLOCK = 4096
+
+
+def write(group, offset, data):
+    """Write as a guest does, and return the error number of the reply."""
+    answer = Answer()
+    group.write(OPEN, group.volumes[""], offset, len(data), data, answer.set_result)
+    return answer.get()
+
+
+def checksum(*volumes):
+    for volume in volumes:
+        volume.file()
+        list(checksum_volume(volume))
+
+
+def flip(path, offset, mask=1):
+    """Change a byte as a failing drive does, without a new modification time."""
+    status = path.stat()
+    with path.open("r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ mask]), offset)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+class BadSectors:
+    """Blocks that can be neither read nor partly written, until they are overwritten as a whole."""
+
+    def __init__(self, monkeypatch):
+        self.blocks = set()
+        self._read, self._write = os.pread, os.pwrite
+        monkeypatch.setattr(os, "pread", self._pread)
+        monkeypatch.setattr(os, "pwrite", self._pwrite)
+
+    def add(self, path, offset):
+        flip(path, offset)
+        self.blocks.add((path.stat().st_ino, offset // BLOCK * BLOCK))
+
+    def _touched(self, descriptor, offset, length):
+        inode = os.fstat(descriptor).st_ino
+        return {each for each in self.blocks.copy() if each[0] == inode and offset - BLOCK < each[1] < offset + length}
+
+    def _pread(self, descriptor, length, offset):
+        if self._touched(descriptor, offset, length):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return self._read(descriptor, length, offset)
+
+    def _pwrite(self, descriptor, data, offset):
+        touched, size = self._touched(descriptor, offset, len(data)), os.fstat(descriptor).st_size
+        if any(start < offset or min(start + BLOCK, size) > offset + len(data) for _, start in touched):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        self.blocks -= touched
+        return self._write(descriptor, data, offset)
+
+
+class Replicas(contextlib.ExitStack):
+    """Replicas that all hold `DATA`. The first is the primary, and `link` connects it to another."""
+
+    def __init__(self, directory, count=3):
+        super().__init__()
+        self.faults, self.files = [], []
+        self.address = Address("127.0.0.1", free_ports(1)[0])
+        self.listener = self.enter_context(contextlib.closing(NbdListener(self.address)))
+        for index in range(count):
+            pool = self.enter_context(contextlib.closing(PoolDirectory(directory / str(index))))
+            notes = DiskMetadata(vm="web", uuid="01234567", tracked=True)
+            files = DiskFiles(pool, notes, {}, lambda fault, _: self.faults.append(fault))
+            files.create("", SIZE)
+            assert not write(files.group, 0, DATA)
+            self.files.append(files)
+            self.listener.exports[str(index)] = Receiver(str(index), files, "", lambda: None, None)
+        self.group = self.files[0].group
+        self.volumes = [files.group.volumes[""] for files in self.files]
+        self.paths = [volume.path for volume in self.volumes]
+        self.primary = self.volumes[0]
+
+    def link(self, index, *, in_sync=True):
+        link = Link(dial(self.address, str(index), None), lambda _: None, strict=in_sync, legacy=False)
+        link.identical = in_sync
+        self.group.link(self.primary, link)
+        self.callback(self.group.unlink, self.primary, link)
+        return link
+
+    def resync(self, index):
+        VolumeResync(self.group, self.primary, self.link(index, in_sync=False), RateLimit(0), Progress()).run()
+
+    def scrub(self):
+        """Scrub the linked replicas, and return the damage that remains."""
+        list(walk_volume(self.group, self.primary, self.group.links(self.primary)))
+        return self.primary.damage.unrepaired
+
+    def intact(self, expected=DATA):
+        return [path.read_bytes() == expected for path in self.paths]

@@ -1,0 +1,126 @@
+"""`plasma pool scrub` on real storage servers, and the repair of snapshots and images when they are used."""
+
+import asyncio
+import json
+import os
+
+from nbd_client import SECTOR, NbdClient
+from pool_rig import guest, replicated, serving
+from replica_rig import DATA, flip
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.vmc.model.records import Phase, Volume
+from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.service.snapshots import operations, rollback
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+from support.wait import DEADLINE_S, wait_until_async
+
+
+async def scrub(pool, *flags):
+    """Run a scrub, and return the exit code, the number of repaired chunks, and the kinds of damaged files."""
+    result = await asyncio.to_thread(pool.cli, "pool", "scrub", "--wait", f"{DEADLINE_S}s", "-o", "json", *flags)
+    servers = json.loads(result.stdout)["servers"].values()
+    damaged = {damage["subject"]["kind"] for server in servers for damage in server["damage"]}
+    return result.exit_code, sum(server["last"]["repaired_chunks"] for server in servers), damaged
+
+
+async def status_when(pool, condition):
+    async def look():
+        servers = (await read_replica_status(pool.client)).servers.values()
+        return next((server.scrub for server in servers if condition(server.scrub)), None)
+
+    return await wait_until_async(look, explain=pool.log)
+
+
+def copies_on(pool):
+    """Return a server's files of the volume, the snapshot and the image that hold `DATA`."""
+    patterns = ("disks/web-*@data.raw", "snapshots/*/volume-data.raw", "images/noise*")
+    return [path for pattern in patterns for path in (pool.directory / "pool").glob(pattern)]
+
+
+def intact(pool):
+    try:
+        return [path.read_bytes().startswith(DATA) for path in copies_on(pool)]
+    except FileNotFoundError:  # A file is being replaced.
+        return []
+
+
+def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_used(store, tmp_path):
+    async def main():
+        async with replicated(store, tmp_path) as (first, second):
+
+            async def all_intact():
+                return intact(first) == intact(second) == [True] * 3
+
+            async with guest(first) as (_, data):
+                await data.fill(0, DATA)
+            await operations.create_snapshot(first.client, "web", "one", None)
+            (tmp_path / "noise.raw").write_bytes(DATA)
+            await asyncio.to_thread(
+                first.cli.ok, "image", "import", tmp_path / "noise.raw", "--as=noise", "--data-disk"
+            )
+            await wait_until_async(all_intact, explain=second.log)
+            assert await scrub(first) == (0, 0, set())
+
+            for pool, offset in ((first, 9), (second, CHUNK_BYTES)):
+                for path in copies_on(pool):
+                    flip(path, offset)
+            assert await scrub(first) == (0, 6, set())
+            assert await all_intact()
+
+            async with guest(first) as (_, data):
+                await data.write(0, b"later")
+            for path in copies_on(first)[1:]:
+                flip(path, 9)
+            volumes = (await operations.read_spec(first.client, "web"))[0].volumes
+            await first.spec("web", running=False, volumes=(*volumes, Volume(name="new", image="noise")))
+            await first.copies("web", lambda copies: "new" in copies.volumes)
+            assert next(first.disk("web").parent.glob("*@new.raw")).read_bytes() == DATA
+            await first.owner("web", 2, host="", phase=Phase.STOPPED)
+            await rollback.request_rollback(first.client, "web", "one", None)
+            await first.copies("web", lambda copies: copies.restored)
+            assert await all_intact()
+
+            for path in copies_on(second)[1:]:
+                status = path.stat()
+                os.truncate(path, SECTOR)
+                os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+            await wait_until_async(all_intact, explain=second.log)
+
+            for pool, mask in ((first, 1), (second, 2)):
+                for path in copies_on(pool):
+                    flip(path, 2 * CHUNK_BYTES, mask)
+            assert await scrub(first) == (ExitCode.STORAGE, 0, {"disk", "snapshot", "image"})
+            assert "3 chunks DAMAGED" in await asyncio.to_thread(first.cli.ok, "pool", "list")
+            assert "internal error" not in first.log() + second.log()
+
+    asyncio.run(main())
+
+
+def test_a_scrub_obeys_its_rate_can_be_cancelled_survives_a_restart_and_runs_on_a_schedule(store, tmp_path):
+    def restart(pool, *flags):
+        pool.process.stop()
+        pool.process = pool.server(*flags)
+        pool.process.start()
+
+    async def main():
+        async with serving(store, tmp_path) as pool:
+            restart(pool, "--scrub-rate", "1B", "--scrub-interval", "0")
+            await pool.spec("web")
+            await pool.owner("web", 1)
+            async with NbdClient(pool.address, (await pool.proof("web", 1)).name) as disk:
+                await disk.write(1, b"data")
+            assert "does not exist" in await asyncio.to_thread(pool.cli.fails, "pool", "scrub", "other")
+            await asyncio.to_thread(pool.cli.ok, "pool", "scrub")
+            await status_when(pool, lambda status: status.running and status.running.done_bytes)
+            await asyncio.to_thread(pool.cli.ok, "pool", "scrub", "--cancel")
+            assert (await status_when(pool, lambda status: status.cancelled)).last is None
+            assert "its scrub was cancelled" in await asyncio.to_thread(pool.cli.ok, "pool", "scrub", "--status")
+            await asyncio.to_thread(pool.cli.ok, "pool", "scrub")
+            interrupted = (await status_when(pool, lambda status: status.running and status.running.done_bytes)).running
+            restart(pool)
+            assert (await status_when(pool, lambda status: status.last)).last.started_ns == interrupted.started_ns
+            restart(pool, "--scrub-interval", "1s")
+            await status_when(pool, lambda status: status.last.started_ns != interrupted.started_ns)
+
+    asyncio.run(main())
