@@ -178,6 +178,7 @@ def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> Non
         "host remove h1",
         "doctor",
         "pool rebalance",
+        "pool adopt",
     ):
         refused = rig.sam(*command.split())
         assert (refused.exit_code, "role" in refused.stderr) == (ExitCode.NOT_EXECUTED, True), (command, refused.output)

@@ -37,7 +37,7 @@ def empty(vm_store):
 async def stopped_vm(client):
     """Create the VM ``web``, which has run once."""
     spec = await vms.launch(client, "ticker", "web", running=False, cloud_init=SEED)
-    copies = Copies(vm="web", uuid=spec.uuid, pool="default", epoch=1, server="s1", holders=("s1",))
+    copies = Copies(vm="web", uuid=spec.uuid, pool="default", epoch=1, server="s1", holders=("gone", "s1"))
     for key, record in {
         records.OWNERS + "web": Owner(uuid=spec.uuid, generation=3, phase=Phase.STOPPED),
         records.move_key("web", 3): Move(uuid=spec.uuid, generation=3, cause="started"),

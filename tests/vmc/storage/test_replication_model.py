@@ -4,31 +4,31 @@ from collections import deque
 
 import pytest
 
-from plasmacloud.sim.vms.pool_mutants import MUTANTS, relies_on_a_copy_after_a_power_cut, takes_over_with_an_old_owner
-from plasmacloud.sim.vms.replication import (
-    Decide,
-    World,
-    first_world,
-    missing_at_rest,
-    successors,
-    wrong_state,
-    wrong_step,
+from plasmacloud.sim.vms import replication
+from plasmacloud.sim.vms.pool_mutants import (
+    MUTANTS,
+    RESTORE_MUTANTS,
+    relies_on_a_copy_after_a_power_cut,
+    takes_over_with_an_old_owner,
 )
+from plasmacloud.sim.vms.replication import Decide, World, first_world, with_histories
+from plasmacloud.sim.vms.restored_store import RestoredStore
+from plasmacloud.sim.vms.walks import walk_with_restore
 from plasmacloud.vmc.storage.replication.steps import next_step
 
 
-def search(world: World, decide: Decide = next_step) -> tuple[int, str, list[str]]:
+def search(world: World, decide: Decide = next_step, model=replication) -> tuple[int, str, list[str]]:
     """How many worlds there are; what went wrong, and the way there."""
     came_from: dict[World, tuple[World, str] | None] = {world: None}
     waiting = deque([world])
     while waiting:
         world = waiting.popleft()
-        problem = missing_at_rest(world, decide)
+        problem = model.missing_at_rest(world, decide)
         if problem:
             return len(came_from), problem, way_to(world, came_from)
-        for name, after in successors(world, decide):
+        for name, after in model.successors(world, decide):
             is_new = after not in came_from
-            problem = (is_new and wrong_state(after)) or wrong_step(world, name, after)
+            problem = (is_new and model.wrong_state(after)) or model.wrong_step(world, name, after)
             if problem:
                 return len(came_from), problem, [*way_to(world, came_from), name]
             if is_new:
@@ -79,6 +79,20 @@ def test_no_acknowledged_write_is_lost_behind_a_primary_that_forwards_no_flush()
 
 def test_a_primary_must_forward_flushes_before_it_calls_the_secondary_durable():
     assert "without the write" in search(first_world(faults=2, moves=0)._replace(forwards_flushes=False))[1]
+
+
+def test_the_newest_replica_is_served_whenever_the_store_is_restored():
+    first = with_histories(first_world(faults=1, moves=0))._replace(written=1)  # One write is left.
+    worlds, problem, steps = search(first, next_step, RestoredStore(first, awaits_peers=True))
+    assert not problem, f"{problem}: {' > '.join(steps)}"
+    assert worlds > 1000
+
+
+@pytest.mark.parametrize(("bug", "first_seed"), list(zip(RESTORE_MUTANTS, (161, 276, 54, 1203), strict=True)))
+def test_each_rule_for_a_restored_store_is_needed(bug, first_seed):
+    mutant, problem = bug
+    seed = next(seed for seed in range(first_seed, 20_000) if problem in walk_with_restore(seed, mutant).problem)
+    assert not walk_with_restore(seed).problem
 
 
 def test_a_world_can_be_read_like_a_named_tuple():

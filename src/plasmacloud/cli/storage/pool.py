@@ -10,6 +10,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
+from plasmacloud.cli.storage.adopt import adopt
 from plasmacloud.cli.storage.promote import promote
 from plasmacloud.cli.storage.scrub import scrub
 
@@ -33,6 +34,7 @@ def pool() -> None:
     """Manage the storage pools that serve VM disks to the hosts."""
 
 
+pool.add_command(adopt)
 pool.add_command(promote)
 pool.add_command(scrub)
 

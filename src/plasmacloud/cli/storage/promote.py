@@ -18,12 +18,15 @@ def promote(settings: CloudSettings, vm: str, server: str, accept_data_loss: boo
 
     Everything that the guest wrote after that replica fell out of sync is lost. If a lost server returns, its newer
     data is overwritten. The command is refused while an up-to-date replica is online.
+
+    After a restore of the store, it also ends the wait for a server that will not return, and chooses between replicas
+    that have diverged: the data on --server is kept, and the others are overwritten.
     """
 
     chosen = settings.run(lambda cloud: cloud.promote(vm, server, accept_data_loss=accept_data_loss))
     if not accept_data_loss:
         raise ConfigError(
-            f"the replica on {chosen} lacks the latest writes of {vm}, so nothing was changed",
+            f"the replica on {chosen} may lack the latest writes of {vm}, so nothing was changed",
             hint="bring back a server with an up-to-date replica if you can; otherwise pass --accept-data-loss",
         )
     say(f"{chosen} is now the primary of {vm}; `plasma vm show {vm}` shows whether its replica is usable")

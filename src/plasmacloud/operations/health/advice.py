@@ -211,6 +211,10 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
         if copies := placement.copies_of(vm):
             says = f"has no usable disk, {disks.say(copies)}: start a server that has it, with its disk mounted"
             yield Advice(subject=vm, says=says, command=look, down=True, runbook="no-usable-disk")
+    for copies in [it for it in disks.copies.values() if it.diverged or it.awaited][:_SAID]:
+        says = "waits for its other replicas" if copies.awaited else "has diverged replicas: choose the one to keep"
+        command = f"plasma vm show {quote(copies.vm)}"
+        yield Advice(subject=copies.vm, says=says, command=command, down=bool(copies.awaited), runbook="no-usable-disk")
     full = [pool for pool in snapshot.inventory.pools if disks.is_full(pool)]
     for pool in full:
         yield Advice(

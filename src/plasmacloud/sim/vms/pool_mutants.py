@@ -94,6 +94,31 @@ def takes_over_with_an_old_owner(vm: Vm, disk: DiskState, copy: ReplicaState, se
     return Commit(step.copies) if isinstance(step, Commit) else step
 
 
+def trusts_a_restored_record(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(
+        vm, disk, msgspec.structs.replace(copy, history=()), msgspec.structs.replace(server, incarnation="")
+    )
+
+
+def acknowledges_before_it_saves_its_history(
+    vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
+) -> Step | None:
+    step = trusts_a_restored_record(vm, disk, copy, server)
+    return step if isinstance(step, Detach) else next_step(vm, disk, copy, server)
+
+
+def compares_only_epochs(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    step = next_step(vm, disk, copy, server)
+    is_diverged = isinstance(step, Commit) and server.name in step.copies.diverged
+    if is_diverged and vm.copies is not None and copy.history[-1][1] <= vm.copies.epoch:
+        return trusts_a_restored_record(vm, disk, copy, server)
+    return step
+
+
+def does_not_wait_after_a_restore(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, copy, msgspec.structs.replace(server, awaits_peers=False))
+
+
 def _mistaking(copy: ReplicaState, real: MirrorState, taken_for: MirrorState) -> ReplicaState:
     mirrors = {name: MirrorView(it.epoch, taken_for) if it.state is real else it for name, it in copy.mirrors.items()}
     return msgspec.structs.replace(copy, mirrors=mirrors)
@@ -115,3 +140,11 @@ MUTANTS = [
     (deletes_a_replica_that_was_dropped, "usable replica was destroyed"),
     (takes_over_with_an_old_owner, "fenced"),
 ]
+
+RESTORE_MUTANTS = [
+    (trusts_a_restored_record, "was overwritten"),
+    (acknowledges_before_it_saves_its_history, "was overwritten"),
+    (compares_only_epochs, "was overwritten"),
+    (does_not_wait_after_a_restore, "an outdated replica is served"),
+]
+"""These bugs show only in the model of `restored_store`."""

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
+from plasmacloud.vmc.model.disk_history import History
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, export_name
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage import steps
@@ -29,6 +30,7 @@ from plasmacloud.vmc.storage.replication.state import (
     OpenIncoming,
     PoolView,
     ReplicaState,
+    SaveHistory,
     Share,
     Step,
     StepDown,
@@ -72,10 +74,15 @@ class Store(_State, frozen=True):
     generation: int
     export: tuple[int, int]  # the generation, and the server that opened it
     drained: str = ""  # the server that the disk must leave
+    cluster_id: int = 0  # 0: the servers keep no histories, as in release 0.3.0
+    awaits_peers: bool = True  # whether the servers wait for each other after a restore
 
     @property
     def copies(self) -> Copies:
         return _decoded(self.record)
+
+
+_UNREAD = Store(b"", 0, 0, (0, 0))
 
 
 class Mirror(NamedTuple):
@@ -110,6 +117,8 @@ class Server(_State, frozen=True):
     open: frozenset[int] = NOTHING
     incoming: frozenset[int] = NOTHING
     mirrors: tuple[Mirror, ...] = ()
+    record: bytes = b""  # stored on disk: the record that has this replica's history
+    suspect: bool = False  # stored on disk
 
 
 class World(_State, frozen=True):
@@ -158,6 +167,39 @@ def first_world(
     return world._replace(forwards_flushes=forwards_flushes, claims_durable=forwards_flushes)
 
 
+def with_histories(world: World) -> World:
+    """Return a first world whose servers keep histories."""
+    history: History = (("", 0), ("first", 1))
+    record = msgspec.json.encode(msgspec.structs.replace(world.store.copies, history=history, store_id=1))
+    store = world.store._replace(record=record, cluster_id=1)
+    servers = tuple(each._replace(seen=store, record=record if each.exists else b"") for each in world.servers)
+    world = world._replace(store=store, servers=servers)
+    while True:  # Let the primary begin its own branch.
+        acts = (
+            after
+            for number in range(len(servers))
+            for _, after in _server_acts(world._replace(faults=0), number, next_step)
+        )
+        if (following := next(acts, None)) is None:
+            return world
+        world = following._replace(faults=world.faults)
+
+
+def killed(server: Server) -> Server:
+    """Return a server without what its process had in memory."""
+    return server._replace(
+        up=False,
+        seen=_UNREAD,
+        open=NOTHING,
+        incoming=NOTHING,
+        mirrors=(),
+        term=None,
+        fresh=(),
+        ailing=False,
+        staged=False,
+    )
+
+
 def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, World]]:
     """Yield every possible next step with the resulting world."""
     for number in range(len(world.servers)):
@@ -204,7 +246,14 @@ def _mirror_acts(world: World, number: int, mirror: Mirror) -> Iterator[tuple[st
     if mirror.state is MirrorState.COPYING and connected and not (server.failed or peer.failed):
         unflushed = NOTHING if world.forwards_flushes else server.data
         copied = _with(
-            world, mirror.peer, data=server.data, unflushed=unflushed, usable=True, staged=False, intact=True
+            world,
+            mirror.peer,
+            data=server.data,
+            unflushed=unflushed,
+            usable=True,
+            staged=False,
+            intact=True,
+            suspect=False,
         )
         yield f"{name} is complete", _with_mirror(copied, number, mirror._replace(state=MirrorState.READY, strict=True))
     will_connect = mirror.state is MirrorState.CONNECTING and _reaches(world, number, mirror.peer)
@@ -237,6 +286,7 @@ def _decided(
     export_of = export_name("web", "u", generation)
     export = Export(uuid="u", generation=generation, name=export_of, address=NAMES[at], volumes={ROOT: 1})
     owner = Owner(uuid="u", generation=seen.generation, phase=Phase.RUNNING, host=f"h{seen.generation}")
+    record = _decoded(server.record) if server.record else None
     copy = ReplicaState(
         sizes={ROOT: 1} if server.exists else {},
         incoming=server.incoming,
@@ -249,6 +299,10 @@ def _decided(
         term=server.term,
         mirrors={NAMES[each.peer]: MirrorView(each.epoch, each.state) for each in server.mirrors},
         fresh=dict(server.fresh),
+        record=record,
+        suspect=server.suspect,
+        history=record.history if record else (),
+        partial=bool(record) and not server.usable,
     )
     members = (*copies.complete, copies.joining, *NAMES)
     order = sorted((name, *alive), key=lambda each: (each == seen.drained, members.index(each)))
@@ -266,6 +320,9 @@ def _decided(
             order=tuple(order),
             may_move=True,
             may_discard=True,
+            incarnation=f"{name}/{seen.cluster_id}" if seen.cluster_id else "",
+            store_id=seen.cluster_id,
+            awaits_peers=seen.awaits_peers,
         ),
     )
 
@@ -299,13 +356,18 @@ def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
             yield name, _with(world, number, shared=shared)
         case CloseIncoming(epochs):
             yield name, _with(world, number, incoming=server.incoming - epochs, staged=False)
+        case SaveHistory(record):
+            yield name, _with(world, number, record=msgspec.json.encode(record))
         case Adopt(epochs, epoch):
+            if step.record is not None:
+                world = _with(world, number, record=msgspec.json.encode(step.record))
             flushed = _with(world, number, unflushed=NOTHING, copied=False, intact=True, epoch=epoch, ailing=False)
             yield name, _with(flushed, number, incoming=server.incoming - epochs)
         case OpenIncoming(epoch, _, in_sync, keep_usable):
             noted = _with(world, number, epoch=epoch, copied=True, failed=False, ailing=False, exists=True, shared=True)
             staged = in_sync or (keep_usable and server.usable)
-            noted = _with(noted, number, intact=server.intact or not in_sync, staged=staged)
+            suspect = bool(server.record) and (server.suspect or server.failed)
+            noted = _with(noted, number, intact=server.intact or not in_sync, staged=staged, suspect=suspect)
             yield f"{name} {epoch}", _with(noted, number, incoming=server.incoming | {epoch}, term=None, fresh=())
         case Attach(epoch, replica, _, in_sync):
             fresh = tuple(each for each in server.fresh if each[0] != replica)
@@ -342,9 +404,7 @@ def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
         return
     less = world._replace(faults=world.faults - 1)
     if server.up and world.faults:
-        dead = server._replace(
-            up=False, open=NOTHING, incoming=NOTHING, mirrors=(), term=None, fresh=(), ailing=False, staged=False
-        )
+        dead = killed(server)
         yield f"{name} is killed", _with(_hung_up(less, number), number, **dead._asdict())
         lost = server.data - server.unflushed
         cut = dead._replace(data=lost, unflushed=NOTHING, intact=not server.copied, lease=False)
@@ -433,6 +493,8 @@ def wrong(before: World, name: str, world: World) -> str:
 def wrong_state(world: World) -> str:
     """Check the invariants that do not depend on the last step, and so need only one check for each world."""
     copies = world.store.copies
+    if copies.diverged or copies.awaited:
+        return "a server contradicts a record that was not restored"
     for each, server in zip(NAMES, world.servers, strict=False):
         if server.open and server.incoming:
             return f"another server writes to the disk that {each} has open"
@@ -461,10 +523,18 @@ def wrong_step(before: World, name: str, world: World) -> str:
     return ""
 
 
+def is_at_rest(world: World, decide: Decide = next_step) -> bool:
+    """Return whether all faults are over, and no server has a step left."""
+    if world.isolated != _NOWHERE or world.faults:
+        return False
+    if not all(it.up and it.lease and it.seen == world.store for it in world.servers):
+        return False
+    return not any(True for number in range(len(world.servers)) for _ in _server_acts(world, number, decide))
+
+
 def missing_at_rest(world: World, decide: Decide = next_step) -> str:
     """Describe what is wrong with a world that has no faults and no steps left, or return an empty string."""
-    over = world.isolated == _NOWHERE and not world.faults and all(it.up and it.lease for it in world.servers)
-    if not over or any(True for number in range(len(world.servers)) for _ in _server_acts(world, number, decide)):
+    if not is_at_rest(world, decide):
         return ""
     store, copies = world.store, world.store.copies
     at = NAMES.index(copies.server)

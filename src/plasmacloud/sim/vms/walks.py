@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from plasmacloud.control.reconciler import Reconciler
 from plasmacloud.sim.vms import controllers, grant_mutants, grants, ownership, pool_mutants, replication
+from plasmacloud.sim.vms.restored_store import RestoredStore
 from plasmacloud.vmc.storage.replication.steps import next_step
 
 W = TypeVar("W", ownership.World, replication.World)
@@ -42,6 +43,8 @@ def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
     if mutant not in _OF_CONTROLLERS:
         for forwards_flushes in (False, True):  # the primaries of release 0.2.0, and today's
             yield _of_replication(random.Random(seed), _OF_POOLS.get(mutant, next_step), forwards_flushes)
+    if not mutant:
+        yield walk_with_restore(seed)
 
 
 class _Scheduler:
@@ -97,5 +100,27 @@ def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flu
         if world is before:
             return Walk(scheduler.steps, replication.missing_at_rest(world, decide))
         if problem := replication.wrong(before, scheduler.steps[-1], world):
+            return Walk(scheduler.steps, problem)
+    return Walk(scheduler.steps, "the replicas never converge")
+
+
+def walk_with_restore(seed: int, decide: replication.Decide = next_step) -> Walk:
+    """Walk through the model in which the replicas keep histories and the store is restored."""
+    rng = random.Random(seed)
+    servers, replicas = rng.choice(((2, 2), (3, 2), (3, 3)))
+    first = replication.first_world(faults=rng.randint(1, 4), moves=0, servers=servers, replicas=replicas)
+    world = replication.with_histories(first)
+    # With three servers, a replica that has missed a change of members may not know for which peer to wait.
+    model, scheduler = RestoredStore(world, awaits_peers=servers == 2 and rng.random() < 0.5), _Scheduler(rng)
+    restore_at, writes_from = rng.randrange(1, 60), rng.randrange(20)
+    for step in range(_CALM_STEPS):
+        before, options = world, list(model.successors(world, decide))
+        if not model.is_restored(world):  # The restore is the last option. Early writes would reach every replica.
+            others = [each for each in options[:-1] if step >= writes_from or each[1].written == world.written]
+            options = others if others and step < restore_at else options[-1:]
+        world = scheduler.choose(world, options)
+        if world is before:
+            return Walk(scheduler.steps, model.missing_at_rest(world, decide))
+        if problem := model.wrong_state(world) or model.wrong_step(before, scheduler.steps[-1], world):
             return Walk(scheduler.steps, problem)
     return Walk(scheduler.steps, "the replicas never converge")

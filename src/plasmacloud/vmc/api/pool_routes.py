@@ -12,9 +12,16 @@ from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.model.scrubs import ScrubRequest
+from plasmacloud.vmc.service.adoption import adopt_disk, list_orphans
 from plasmacloud.vmc.service.promotion import promote_replica
 from plasmacloud.vmc.service.requests import pool_requests
-from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest, RebalancePlan
+from plasmacloud.vmc.service.requests.pool_requests import (
+    AdoptionRequest,
+    OrphanedDisk,
+    PromotionAnswer,
+    PromotionRequest,
+    RebalancePlan,
+)
 from plasmacloud.vmc.service.visibility import visible_pool
 from plasmacloud.vmc.service.vms import read_inventory
 
@@ -70,4 +77,30 @@ async def promote_vm_replica(name: str, data: PromotionRequest, client: Client) 
     return PromotionAnswer(await promote_replica(client, name, data.server, dry_run=not data.accept_data_loss))
 
 
-POOL_ROUTES = (list_pools, scrub_pool, rebalance_pool, promote_vm_replica)
+@get(
+    "/v1/orphaned-disks",
+    summary="List disks that the store does not know",
+    responses=refusals(STORE),
+    opt=needs("cluster.change"),
+    tags=["pools"],
+)
+async def list_orphaned_disks(client: Client) -> list[OrphanedDisk]:
+    """Return the disks of all projects whose VMs can be adopted after a restore of the store."""
+    return await list_orphans(client)
+
+
+@post(
+    "/v1/orphaned-disks/adopt",
+    status_code=200,
+    summary="Recreate the VM of an orphaned disk",
+    responses=_REFUSALS,
+    opt=needs("cluster.change"),
+    tags=["pools"],
+)
+async def adopt_orphaned_disk(data: AdoptionRequest, client: Client) -> OrphanedDisk:
+    """Create a stopped VM from the definition that the disk's replicas keep."""
+    current_notes().details = f"disk {data.disk}"
+    return await adopt_disk(client, data.disk, data.name)
+
+
+POOL_ROUTES = (list_pools, scrub_pool, rebalance_pool, promote_vm_replica, list_orphaned_disks, adopt_orphaned_disk)

@@ -13,6 +13,7 @@ from plasmacloud.vmc.controller.migration import time_limit_s, transfer
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
 from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState
+from plasmacloud.vmc.model.snapshots import is_copy
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,6 +132,8 @@ def _stopped(vm: Vm, owner: Owner, _host: HostState, _age_s: float, _rules: Rule
         return Change(keep_host=False, revoke=True)  # the pool acts on the owner of the highest generation
     if spec.running and (spec.uuid != owner.uuid or spec.starts > owner.starts):
         return NeedHost(cause=Cause.STARTED if owner.generation else Cause.LAUNCHED)
+    if owner.generation == 0 and spec.uuid == owner.uuid and is_copy(spec):
+        return Change(keep_host=False, revoke=True)  # With a generation, the pool creates and replicates its disk.
     return NOTHING
 
 

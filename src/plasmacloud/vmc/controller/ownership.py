@@ -52,7 +52,7 @@ class OwnerEditor:
             owner = msgspec.structs.replace(owner, host="", incarnation="")
         if change.cause is not None:
             owner = msgspec.structs.replace(owner, cause=change.cause.value)
-        if vm.spec is not None and change.event in (None, Event.RUNS):
+        if vm.spec is not None and change.event in (None, Event.RUNS) and before.generation:
             owner = msgspec.structs.replace(owner, starts=vm.spec.starts)
         if change.event is Event.STAYED:
             owner = msgspec.structs.replace(owner, reason="", stayed=change.reason)

@@ -85,7 +85,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         places = {it.host or it.name for it in sources}
         if not all(it.host for it in sources):
             places = min(places, {ip_of(it.address) or it.name for it in sources}, key=len)
-        return len(places) > 1 and copies.server in self.servers
+        return len(places) > 1 and copies.server in self.servers and not copies.awaited
 
     def resync(self, copies: Copies) -> ResyncProgress | None:
         """Return the progress of the disk's resync, if its primary reports one."""
@@ -94,7 +94,30 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         return found if found is not None and found.to == copies.joining else None
 
     def say(self, copies: Copies, *, progress: bool = True) -> str:
-        """Describe a disk's replication status."""
+        """Describe a disk's replication status, with the command that it needs from an operator, if any."""
+        promote = f"plasma pool promote {copies.vm}"
+        if copies.awaited:
+            return (
+                f"the store was restored; waiting for {', '.join(copies.awaited)}, which may have newer data; "
+                f"to continue without: {promote} --accept-data-loss"
+            )
+        status = self._describe(copies, progress=progress)
+        if copies.diverged:
+            choices = (f"`{promote} --server {name} --accept-data-loss`" for name in self.choices(copies))
+            return (
+                f"{status}; the data on {', '.join(copies.diverged)} has diverged and is kept; "
+                f"choose the data to continue with: {' or '.join(choices)}"
+            )
+        outdated = [name for name in copies.holders if name in self.servers]
+        if outdated and not self.sources(copies):
+            return f"{status}; to continue from an older replica: {promote} --server {outdated[0]} --accept-data-loss"
+        return status
+
+    def choices(self, copies: Copies) -> list[str]:
+        """Return the servers between whose diverged replicas an operator can choose."""
+        return list(dict.fromkeys((copies.server, *copies.diverged)))
+
+    def _describe(self, copies: Copies, *, progress: bool) -> str:
         server, synced = copies.server, [name for name in copies.synced if name in self.servers]
         if not copies.synced and (waiting := self.stand_ins(server)):
             how = "is on standby" if server in self.servers else "is waiting for its lock"
@@ -130,6 +153,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
             "replica": next(iter(copies.synced), copies.joining) or None,
             "in_sync": bool(copies.synced),
             "complete": list(copies.complete),
+            "diverged": list(copies.diverged),
             "resync": msgspec.to_builtins(self.resync(copies)),
             "says": self.say(copies),
         }

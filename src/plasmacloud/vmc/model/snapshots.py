@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.records import VmSpec
 
 SNAPSHOTS: Final = "/plasmacloud/vmc/snapshots/v1/"
 """The prefix of the keys ``UUID/ID``, where the UUID is the VM's."""
@@ -89,10 +90,27 @@ def parse_snapshot_image(image: str) -> tuple[str, str] | None:
     return None if found is None else (found[1], found[2] or "")
 
 
-def next_rollback(before: str, snapshot_id: str) -> str:
-    """Return a value of `VmSpec.rollback` that requests a new rollback."""
-    number = before.partition(":")[0]
-    return f"{int(number) + 1 if number.isdecimal() else 1}:{snapshot_id}"
+def next_rollback(before: str, snapshot_id: str, now_ms: int = 0) -> str:
+    """Return a value of `VmSpec.rollback` that requests a new rollback.
+
+    The time keeps its number unique if a restored store has forgotten the previous request.
+    """
+    return f"{max(rollback_number(before) + 1, now_ms)}:{snapshot_id}"
+
+
+def rollback_number(value: str) -> int:
+    number = value.partition(":")[0]
+    return int(number) if number.isdecimal() else 0
+
+
+def is_rollback_pending(requested: str, restored: str) -> bool:
+    """Return whether a request is neither the last rollback that was carried out, nor older than that."""
+    return requested not in ("", restored) and rollback_number(requested) >= rollback_number(restored)
+
+
+def is_copy(spec: VmSpec) -> bool:
+    """Return whether a VM has data before its first start, because a volume is created from a snapshot."""
+    return any(map(parse_snapshot_image, (spec.image, *(it.image for it in spec.volumes if not it.deleted))))
 
 
 def rollback_snapshot(value: str) -> str:

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.vmc.model.disk_history import UNTRACKED, History
 from plasmacloud.vmc.model.scrubs import ScrubStatus
 
 ROOT: Final = ""
@@ -69,6 +70,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     protocol: int = 1  # the newest replication protocol that it speaks; see `PROTOCOL`
     scrub: ScrubStatus | None = None  # not reported before release 0.4.0
     renames: bool = False  # whether it understands `Copies.original_name`
+    histories: bool = False  # whether it understands `Copies.history`
 
 
 class Copies(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,7 +103,25 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     holders: tuple[str, ...] = ()  # servers that may have a file for this disk
     deleted: bool = False  # the VM is deleted; each holder removes its file, and the last removes this record
     original_name: str = ""  # see `VmSpec.original_name`
-    since_ns: int = 0
+    since_ns: int = 0  # `VmSpec.created_ns`, which tells a restored VM's disk from its predecessor; 0 if unknown
+    # Servers of release 0.3.0 drop the following fields when they change the record.
+    history: History = ()  # of the primary's data; see `disk_history`
+    store_id: int = 0  # the cluster ID of the store to which this was written; a restored store has another
+    awaited: tuple[str, ...] = ()  # after a restore of the store: the servers that may have a newer replica
+    diverged: dict[str, History] = {}  # by server: replicas with writes that the primary lacks, which are kept
+    volume_ids: dict[str, str] = {}  # by name: an ID that no other volume of that name has
+    recovered: tuple[str, ...] = ()  # volumes that are newer than the VM's spec, which must not delete them
+    restoring: str = ""  # the rollback that has begun to overwrite the volumes
+
+    @property
+    def known_history(self) -> History:
+        """The history or, if the record has none, the untracked epochs so far."""
+        return self.history or ((UNTRACKED, self.epoch if self.size_bytes else 0),)
+
+    @property
+    def contents(self) -> tuple[object, ...]:
+        """The fields that describe what is on the disk, as opposed to where it is."""
+        return self.size_bytes, self.volumes, self.volume_ids, self.restored, self.restoring
 
     @property
     def disk(self) -> str:

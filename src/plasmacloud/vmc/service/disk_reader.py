@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import ClientError
 from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decode_record
-from plasmacloud.vmc.model.snapshots import Snapshot
+from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending
 from plasmacloud.vmc.service.freeze import frozen
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.storage.images.connection import (
@@ -89,7 +89,8 @@ async def find_copies(client: "Client", spec: VmSpec) -> tuple[str, Copies]:
 
 async def refuse_during_rollback(client: "Client", spec: VmSpec) -> None:
     """Raise `ImageRefused` while a VM's volumes may be a mixture of their last state and a snapshot."""
-    if spec.rollback and (await find_copies(client, spec))[1].restored != spec.rollback:
+    _, copies = await find_copies(client, spec)
+    if copies.restoring or is_rollback_pending(spec.rollback, copies.restored):
         raise ImageRefused(f"{spec.name} is being rolled back to a snapshot", hint="try again when that has finished")
 
 

@@ -1,14 +1,16 @@
-"""Promote an outdated replica of a disk whose up-to-date replicas are permanently lost.
+"""Promote an outdated replica of a disk whose up-to-date replicas are permanently lost, or one that has diverged.
 
 This loses acknowledged writes, so no server ever does it on its own.
 """
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.client import Txn, put
 from plasmacloud.client.ops import mod_revision
+from plasmacloud.vmc.model.disk_history import merged
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
@@ -22,7 +24,7 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import PROTOCOL
 from plasmacloud.vmc.service.vms import VmError
-from plasmacloud.vmc.storage.replication.membership import in_new_term
+from plasmacloud.vmc.storage.replication.membership import in_epoch_above, in_new_term
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -39,27 +41,39 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
         raise VmError(f"the disk of {vm!r} has not been created")
     copies, live = decode_record(stored.value, Copies), (await read_replica_status(client)).servers
     is_unusable = exported is not None and decode_record(exported.value, Export).data_missing
-    for name in copies.complete:
-        if name in live and not (is_unusable and name == copies.server):
-            raise VmError(f"{name} is online and has an up-to-date replica of {vm!r}, so nothing was changed")
-    candidates = [
-        name
-        for name in copies.holders
-        if name not in copies.complete and name in live and live[name].protocol >= PROTOCOL
-    ]
-    if is_unusable and server == copies.server and server in live:
-        candidates.append(server)  # The operator accepts what is left on the primary.
-    if not candidates:
-        raise VmError(f"no online server has an older replica of {vm!r}", hint="restore the VM from a backup")
-    if server not in candidates and (server or len(candidates) > 1):
-        raise VmError(
-            "choose the server whose replica is promoted", hint=f"pass --server with {' or '.join(candidates)}"
-        )
-    server = server or candidates[0]
-    promoted = msgspec.structs.replace(in_new_term(copies, server, ()), before="", forced=True)
+    online = {name for name, each in live.items() if each.protocol >= PROTOCOL or name in copies.complete}
+    server, promoted = plan_promotion(copies, online, server, is_unusable=is_unusable)
     commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, encode_record(promoted)))
     if not dry_run and not (await client.txn(commit)).succeeded:
         raise VmError(
             f"the replicas of {vm!r} have just changed, so nothing was changed", hint="check `plasma vm show`"
         )
     return server
+
+
+def plan_promotion(copies: Copies, online: Collection[str], server: str, *, is_unusable: bool) -> tuple[str, Copies]:
+    """Return the chosen server and the new record. ``is_unusable`` describes the primary. Raises `VmError`."""
+    current = [name for name in copies.complete if name in online and not (is_unusable and name == copies.server)]
+    if copies.awaited and current and server in ("", *current):
+        return current[0], replace(copies, awaited=())
+    if current and not copies.diverged:
+        raise VmError(f"{current[0]} is online and has an up-to-date replica of {copies.vm!r}, so nothing was changed")
+    others = [name for name in copies.holders if name not in copies.complete and name in online]
+    candidates = [current[0], *(name for name in others if name in copies.diverged)] if current else others
+    if is_unusable and server == copies.server and server in online:
+        candidates.append(server)  # The operator accepts what is left on the primary.
+    if not candidates:
+        raise VmError(f"no online server has an older replica of {copies.vm!r}", hint="restore the VM from a backup")
+    if server not in candidates and (server or len(candidates) > 1 or copies.diverged):
+        raise VmError(
+            "choose the server whose replica is promoted", hint=f"pass --server with {' or '.join(candidates)}"
+        )
+    server, history = server or candidates[0], copies.known_history
+    for other in copies.diverged.values():  # A history that supersedes the other replicas lets them be overwritten.
+        history = merged(history, other)
+    diverged = {name: other for name, other in copies.diverged.items() if name == server}
+    resolved = replace(copies, history=history, diverged=diverged, awaited=())
+    if server in current:
+        return server, in_epoch_above(resolved, copies.epoch)
+    # Without a store ID, the server does not wait for the other replicas after a restore.
+    return server, replace(in_new_term(resolved, server, ()), before="", forced=True, store_id=0)

@@ -8,6 +8,8 @@
     DIR/disks/VM-UUID.raw         a disk's root volume, in raw format
     DIR/disks/VM-UUID@NAME.raw    another volume
     DIR/disks/VM-UUID.json        the disk's metadata (`DiskMetadata`), such as the highest generation seen
+    DIR/disks/VM-UUID.history     the last `Copies` record with which the replica was in sync
+    DIR/disks/VM-UUID.vm          the VM's definition
 
 ``VM`` is the VM's full name, so outside the project ``default`` it contains an ``@`` of its own.
 
@@ -15,6 +17,7 @@ Beside each volume are its change log (``.changes``) and, during a resync, its s
 still being created has the suffix ``.new``, and is renamed when it is complete.
 """
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -23,19 +26,26 @@ import secrets
 import socket
 import time
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.model.disk_history import History
+from plasmacloud.vmc.model.storage_records import Copies
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _DISK = re.compile(r".+-[0-9a-f]{8}")
-_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|sums|staged?|json|json\.new|aside-\d+)")
+_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|sums|staged?|(?:json|history|vm)(?:\.new)?|aside-\d+)")
 _NOTES_BYTES = 512
 _ENDING_S = 3.0
 """How long to wait for the lock. The child processes of a killed server exit within this time."""
+
+T = TypeVar("T")
+log = get_logger("pool")
 
 
 class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +74,17 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a resync has begun to write to the volumes directly, so that they are not a usable disk."""
     tracked: bool = False
     """Whether the change logs are valid. Release 0.2.0 keeps none, and drops this field before it writes."""
+    marks: History = ()
+    """The last marks of the replica's history. Earlier releases drop this field and the following ones."""
+    serial: int = 0
+    """See `plasmacloud.vmc.storage.serials`."""
+    suspect: bool = False
+    """Whether the replica has gone back in time, lost its metadata or failed, and no resync has ended since."""
+
+    @classmethod
+    def replacement(cls, vm: str, uuid: str, history: History = ()) -> "DiskMetadata":
+        """Return the metadata of a replica whose own is unreadable."""
+        return cls(vm=vm, uuid=uuid, shared=True, suspect=True, marks=history[-1:])
 
 
 def open_lock(directory: Path) -> int:
@@ -86,6 +107,8 @@ class PoolDirectory:
         self.directory = directory.absolute()
         self.images = self.directory / "images"
         self._disks = self.directory / "disks"
+        self.unreadable: dict[str, str] = {}
+        """By disk: why `notes` could not read its metadata, until that is replaced."""
         self.shared = shared_lock is not None
         self.lock = open_lock(self.directory) if shared_lock is None else shared_lock
         if not self.shared:
@@ -154,8 +177,9 @@ class PoolDirectory:
         """Return the sizes of all volumes, by disk and name. Raises ``OSError``."""
         sizes: dict[str, dict[str, int]] = {}
         for path in self._disks.glob("*.raw"):
-            disk, volume = self._disk_and_volume(path.stem)
-            sizes.setdefault(disk, {})[volume] = path.stat().st_size
+            with contextlib.suppress(OSError):  # Its disk then lacks a volume, which is reported.
+                disk, volume = self._disk_and_volume(path.stem)
+                sizes.setdefault(disk, {})[volume] = path.stat().st_size
         return sizes
 
     def _disk_and_volume(self, stem: str) -> tuple[str, str]:
@@ -178,21 +202,33 @@ class PoolDirectory:
         """Return whether the disk exists and is complete."""
         return self.path(disk).exists()
 
-    def notes(self) -> dict[str, DiskMetadata]:
+    def notes(self, *, skip_unreadable: bool = False) -> dict[str, DiskMetadata]:
         """Return the metadata of all disks by name.
 
-        Raises `StorageError` if a file is unreadable, because the disk's generation is then unknown.
+        Raises `StorageError` if a file is unreadable. With ``skip_unreadable``, it is listed in `unreadable` instead.
         """
         found = {}
         for path in self._disks.glob("*.json"):
             try:
                 found[path.stem] = msgspec.json.decode(path.read_bytes(), type=DiskMetadata)
-            except (OSError, msgspec.MsgspecError) as error:
+            except (OSError, ValueError, msgspec.MsgspecError) as error:
+                if skip_unreadable:
+                    self.unreadable[path.stem] = str(error)
+                    continue
                 raise StorageError(
                     f"cannot read {path}: {error}",
                     hint="it records which generation may write; delete it only if the VM is not running on any host",
                 ) from error
         return found
+
+    def usable_notes(self) -> dict[str, DiskMetadata]:
+        """Like `notes`, but replace unreadable metadata from the replica's history, or else leave its disk out."""
+        notes = self.notes(skip_unreadable=True)
+        for disk, problem in self.unreadable.items():
+            log.error("cannot read the metadata of a replica, so it is not trusted", disk=disk, error=problem)
+            if _NAME.fullmatch(disk) and (record := self.read_beside(disk, ".history", Copies)):
+                notes[disk] = DiskMetadata.replacement(record.original_name or record.vm, record.uuid, record.history)
+        return notes
 
     def write_notes(self, disk: str, notes: DiskMetadata) -> None:
         """Write a disk's metadata durably. Raises ``OSError``.
@@ -203,11 +239,9 @@ class PoolDirectory:
         data = (msgspec.json.encode(notes) + b"\n").ljust(_NOTES_BYTES)
         assert len(data) == _NOTES_BYTES
         path = self.path(disk).with_suffix(".json")
-        if not path.exists():
-            draft = path.with_suffix(".json.new")
-            write_durably(draft, data)
-            draft.rename(path)
-            self.sync()
+        if disk in self.unreadable or not path.exists():
+            self.write_beside(disk, ".json", data)
+            self.unreadable.pop(disk, None)
             return
         file = os.open(path, os.O_WRONLY)
         try:
@@ -215,6 +249,21 @@ class PoolDirectory:
             os.fdatasync(file)
         finally:
             os.close(file)
+
+    def read_beside(self, disk: str, suffix: str, kind: type[T]) -> T | None:
+        """Return the content of a JSON file beside a disk, or None if it is missing or unreadable."""
+        try:
+            return msgspec.json.decode(self.path(disk).with_suffix(suffix).read_bytes(), type=kind)
+        except (OSError, ValueError, msgspec.MsgspecError):
+            return None
+
+    def write_beside(self, disk: str, suffix: str, data: bytes) -> None:
+        """Replace a file beside a disk atomically and durably. Raises ``OSError``."""
+        self.check_lock()
+        draft = self.path(disk).with_suffix(f"{suffix}.new")
+        write_durably(draft, data)
+        draft.rename(draft.with_suffix(""))
+        self.sync()
 
     def remove(self, disk: str) -> None:
         """Delete a disk and then its metadata. Raises ``OSError``."""

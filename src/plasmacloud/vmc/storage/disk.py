@@ -23,6 +23,7 @@ from plasmacloud.vmc.storage.pool import Pool
 from plasmacloud.vmc.storage.replication.replica import Replica
 from plasmacloud.vmc.storage.replication.state import (
     Adopt,
+    AmendSpec,
     Commit,
     Grow,
     MakeVolume,
@@ -120,7 +121,7 @@ class Disk:
                     await self._tasks.abandon()
                     await self.copy.do(step)
                     self._closed, self._closed_ns = step.generation, time.time_ns()
-                case steps.Write() | Commit():
+                case steps.Write() | Commit() | AmendSpec():
                     raise AssertionError("records are written by the server")
                 case _:
                     await self.copy.do(step)
@@ -155,7 +156,7 @@ class Disk:
         """
         refusal = PlasmaError(f"the disk {self.name} is not served by this server now", hint="try again")
         term, state = await self._pool.term_of(self.name), self.replica_state()
-        if term is None or state.copied or state.task or ROOT not in state.sizes:
+        if term is None or state.copied or state.suspect or state.task or ROOT not in state.sizes:
             raise refusal
         try:
             await self._files.note()
@@ -184,6 +185,8 @@ class Disk:
             await in_thread(self._files.group.sync)
             await in_thread(self._files.group.close)
             await self._files.note(unflushed=None)
+        if self._files.has_unsaved_record:
+            await in_thread(self._files.save_record)
 
     async def _leave(self) -> None:
         await self._tasks.abandon()

@@ -8,12 +8,17 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.records import disk_name
+from plasmacloud.vmc.model.disk_history import spliced
+from plasmacloud.vmc.model.records import Copies, disk_name
+from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.replication.staged_resync import StagedResync
+from plasmacloud.vmc.storage.replication.volume_steps import recorded_sizes
+
+_MARKS_IN_METADATA = 2
 
 
 class DiskFiles:
@@ -34,7 +39,13 @@ class DiskFiles:
         self.directory = directory
         self.group = VolumeGroup(on_fault)
         self.staged = StagedResync(self.group, directory.path(self.name).with_suffix(".staged"))
-        self._writing = threading.Lock()
+        self.record = directory.read_beside(self.name, ".history", Copies) if notes.marks else None
+        """The last record with which this replica was in sync."""
+        self.history = spliced(self.record.history if self.record else (), notes.marks)
+        self.definition = directory.read_beside(self.name, ".vm", VmDefinition) if notes.marks else None
+        self._saved_record = self.record
+        self._writing = threading.RLock()
+        self._saving = threading.RLock()  # for the other two files, which a fence does not wait for; taken first
         for volume, size_bytes in sizes.items():
             self.group.add(volume, directory.path(self.name, volume), size_bytes)
 
@@ -56,6 +67,57 @@ class DiskFiles:
             if notes != self.notes:
                 self.group.activity.call(self.directory.write_notes, self.name, notes)
                 self.notes = notes
+
+    def write_serial(self, serial: int) -> None:
+        with self._writing:
+            if self.notes.marks:  # Otherwise the replica may have been removed.
+                self.write_note(serial=serial)
+
+    def write_history(self, record: Copies | None, **changes: object) -> None:
+        """Change the metadata durably, and note that the replica has the history and volumes of ``record``, if given.
+
+        Unless the volumes have changed, this writes one sector, and leaves the rest to a later `save_record`.
+        """
+        if record is None:
+            self.write_note(**changes)
+            return
+        if self.record is None or self.record.contents != record.contents:
+            with self._saving:
+                try:
+                    self._write_record(record)
+                except OSError:
+                    if record.restoring:
+                        raise
+                    # A full pool must still serve disks and delete volumes. No record is better than a wrong one.
+                    self.directory.path(self.name).with_suffix(".history").unlink(missing_ok=True)
+                self.record = record
+        self.write_note(marks=record.history[-_MARKS_IN_METADATA:], **changes)
+        self.record, self.history = record, record.history
+
+    @property
+    def has_unsaved_record(self) -> bool:
+        return self.record is not self._saved_record
+
+    def save_record(self) -> None:
+        with self._saving:
+            if self.record is not None and self.has_unsaved_record:
+                self._write_record(self.record)
+
+    def _write_record(self, record: Copies) -> None:
+        self.group.activity.call(self.directory.write_beside, self.name, ".history", msgspec.json.encode(record))
+        self._saved_record = record
+
+    def save_definition(self, definition: VmDefinition) -> None:
+        with self._saving:
+            if self.history:  # Otherwise the replica has been removed.
+                self.directory.write_beside(self.name, ".vm", msgspec.json.encode(definition))
+                self.definition = definition
+
+    def resize_for_resync(self, name: str, volume: Volume, size_bytes: int) -> None:
+        """Give a volume its primary's size. One that is known not to be truncated keeps its change log if it grows."""
+        if self.record is not None and recorded_sizes(self.record).get(name) == volume.size_bytes:
+            volume.grow(size_bytes)
+        volume.resize_for_resync(size_bytes)
 
     def create(self, volume: str, size_bytes: int) -> Volume:
         """Create a sparse volume with a durable name."""
@@ -101,6 +163,8 @@ class DiskFiles:
         with self.group.lock:
             for volume in self.group.volumes:
                 self.group.retire(volume)
-        with self._writing:
+        with self._saving, self._writing:
             self.directory.remove(self.name)
+            self.history = ()
+            self.record = self._saved_record = self.definition = None
             self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid)

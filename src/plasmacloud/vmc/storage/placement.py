@@ -125,7 +125,7 @@ class Placement:
         if vm.owner.phase in _IN_TRANSITION or vm.owner.host in self._closed or ordered:
             return False
         held = [name for name in _holders(copies) if name in self.places.servers]
-        if copies.server not in held:
+        if copies.server not in held or copies.awaited or copies.diverged:
             return False
         wanted = self.wanted(vm.name)
         special = self._drained or vm.spec.local_disk or copies.pool in self.places.rebalances
@@ -147,7 +147,7 @@ class Placement:
 
     def is_degraded(self, copies: Copies) -> bool:
         """Return whether the disk lacks a replica that it should have. A pool's only server cannot be expected to."""
-        if copies.server not in self.places.servers:
+        if copies.server not in self.places.servers or copies.diverged or copies.awaited:
             return True
         vm = self.inventory.vms.get(copies.vm)
         expected = len(self.places.active(copies.pool)) > 1 or bool(vm and vm.spec and vm.spec.replicas)
@@ -263,6 +263,7 @@ class Placement:
         )
         if copies is None:
             return self._apart(self._with_creator_first(vm, free, servers, loads))
+        free = [name for name in free if name not in copies.diverged]
         ranked = [*held, *sorted(free, key=lambda name: name != copies.joining)]
         if move := self._move_of(copies):
             ranked = [move.target if name == move.source else name for name in ranked] + [move.source]

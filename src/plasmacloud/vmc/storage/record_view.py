@@ -42,7 +42,9 @@ class RecordView:
         self._grants = grants
         self.mirror: Mirror | None = None
         self._client = client
-        self._written: dict[str, tuple[int, Export | Copies | None]] = {}  # by key: the revision and the record
+        self._written: dict[
+            str, tuple[int, Export | Copies | VmSpec | None]
+        ] = {}  # by key: the revision and the record
         self._deleted: dict[str, list[str]] = {}  # by VM: keys of deleted disks that still have replicas
         self._renamed: dict[str, list[str]] = {}  # by original name: the present names
 
@@ -83,7 +85,7 @@ class RecordView:
         found = self.mirror.view.get(key)
         return mod_revision(key) == (0 if found is None else found.mod_revision)
 
-    async def put(self, key: str, record: Export | Copies | None, *seen: Compare) -> bool:
+    async def put(self, key: str, record: Export | Copies | VmSpec | None, *seen: Compare) -> bool:
         """Write or delete a record conditionally. False means that it failed or has an unknown outcome."""
         await self._grants.before_write(key, record, seen)
         write = delete(key) if record is None else put(key, encode_record(record))

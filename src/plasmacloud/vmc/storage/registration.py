@@ -53,6 +53,8 @@ class Registration:
     ) -> None:
         self.held = asyncio.Event()
         self.leads = False
+        self.store_id = 0
+        """The cluster ID of the store in which the server is registered."""
         self._held_since = 0.0
         self._client = client
         self._own = server
@@ -154,7 +156,8 @@ class Registration:
 
     async def _write(self, key: str, record: DiskServer | PoolRecord, lease: Lease) -> bool:
         """Write a record under the lease, and return False if the key belongs to another server."""
-        found = (await self._client.get(key)).first
+        answer = await self._client.get(key)
+        found, self.store_id = answer.first, answer.header.cluster_id
         if found is not None:
             if found.lease == lease.id and found.value == encode_record(record):
                 return True

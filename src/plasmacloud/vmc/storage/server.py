@@ -4,8 +4,10 @@ Each VM has its own task, so that a failover never waits for another VM's disk. 
 """
 
 import asyncio
+import contextlib
 import functools
 import itertools
+import secrets
 import time
 from collections.abc import Coroutine, Mapping
 from typing import Final
@@ -21,11 +23,12 @@ from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, HOSTS, OWNERS, Copies, DiskServer, Export, decode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, HOSTS, OWNERS, VMS, Copies, DiskServer, Export, decode_record
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import PROTOCOL, REPLICA_HOLD, ResyncProgress
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage import placement
+from plasmacloud.vmc.storage.definitions import Definitions
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk
 from plasmacloud.vmc.storage.engine import wire
@@ -41,9 +44,10 @@ from plasmacloud.vmc.storage.replication import hangs
 from plasmacloud.vmc.storage.replication.membership import secondaries
 from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
 from plasmacloud.vmc.storage.replication.resync import RateLimit
-from plasmacloud.vmc.storage.replication.state import Commit, MirrorState, PoolView, Step, StepDown
+from plasmacloud.vmc.storage.replication.state import AmendSpec, Commit, MirrorState, PoolView, Step, StepDown
 from plasmacloud.vmc.storage.replication.steps import is_surplus, next_step
 from plasmacloud.vmc.storage.scrub.scrubber import Scrubber
+from plasmacloud.vmc.storage.serials import Serials
 from plasmacloud.vmc.storage.settings import PoolSettings
 from plasmacloud.vmc.storage.shared_directory import watch_lock
 from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
@@ -57,6 +61,8 @@ _RESYNCS_AT_ONCE: Final = 8
 _FLUSH_S = 5.0
 _CHECKPOINT_S: Final = 300.0
 _STOP_S: Final = 20.0
+_AWAIT_PEERS_S: Final = 600.0
+"""How long a disk waits for its other replicas after a restore of the store."""
 _QUARANTINE_S: Final = 24 * 3600.0
 """How long a replica is kept that was already surplus when this server started. The store might have been restored."""
 
@@ -91,7 +97,14 @@ class PoolServer:
         self._server = files.server_name()
         self._health = DiskHealth(files)
         own = DiskServer(
-            name=self._server, pool=name, address=address, host=host, tls=tls.required, protocol=PROTOCOL, renames=True
+            name=self._server,
+            pool=name,
+            address=address,
+            host=host,
+            tls=tls.required,
+            protocol=PROTOCOL,
+            renames=True,
+            histories=True,
         )
         self.disks: dict[str, Disk] = {}
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
@@ -108,6 +121,8 @@ class PoolServer:
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
         self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
         self._records = RecordView(client, self._grants)
+        self._serials = Serials(client, self._server, self.disks)
+        self._definitions = Definitions(client, self._server, self.disks, lambda: (self._looked_at, self._placement))
         self._working: dict[str, asyncio.Task[None]] = {}  # by VM
         self._overtaking: dict[str, asyncio.Task[None]] = {}  # by VM: see `_overtake`
         self._due: set[str] = set()  # VMs to check next
@@ -117,7 +132,9 @@ class PoolServer:
         self._unclaimed: dict[str, dict[str, int]] = {}  # by disk: the volumes that have no metadata
         self._silent: set[str] = set()  # peers that have stopped responding, and still have their mirrors
         self._last_seen: dict[str, tuple[str, float]] = {}  # by peer: its address, and when it last had a lease
-        self._pool_view = PoolView(name=self._server, pool=name, address=address, tls=tls.required)
+        self._pool_view = PoolView(
+            name=self._server, pool=name, address=address, tls=tls.required, incarnation=secrets.token_hex(8)
+        )
         self._discard_at: dict[str, float] = {}  # by disk: when its replica here may be deleted if it is surplus
         self._moving = ""  # the disk that may move now
         self._moves_at = 0.0  # when to move it even if its guest has not paused
@@ -129,7 +146,7 @@ class PoolServer:
         self._listener.options[wire.OPT_STORED_FILE] = self.stored.respond
         files = self._pool.files
         volumes = files.volumes()
-        for name, notes in files.notes().items():
+        for name, notes in files.usable_notes().items():
             self.disks[name] = Disk(self._pool, notes, volumes.pop(name, {}))
         self._unclaimed = volumes
         try:
@@ -140,6 +157,8 @@ class PoolServer:
                     tasks.create_task(job)
                 tasks.create_task(self.snapshots.run())
                 tasks.create_task(self._scrubber.run())
+                tasks.create_task(self._serials.run())
+                tasks.create_task(self._definitions.run())
                 if files.shared:
                     tasks.create_task(watch_lock(files))
                 if self._pool.tls.required:
@@ -152,6 +171,8 @@ class PoolServer:
             for problem in await asyncio.gather(*stops, return_exceptions=True):
                 if problem is not None:
                     log.warning("cannot sync a replica at shutdown", problem=str(problem) or "timeout")
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._serials.advance(), _LOOK_S)
 
     def _linked_addresses(self) -> list[str]:
         view = self._pool_view
@@ -160,7 +181,9 @@ class PoolServer:
     async def _read_term(self, disk: str) -> int | None:
         stored = (await self._client.get(COPIES + disk)).first
         copies = None if stored is None else decode_record(stored.value, Copies)
-        return copies.term if copies is not None and copies.server == self._server and not copies.deleted else None
+        if copies is None or copies.deleted or copies.awaited or self._server in copies.diverged:
+            return None
+        return copies.term if copies.server == self._server else None
 
     # -- upkeep -----------------------------------------------------------------------------------------------------
 
@@ -196,6 +219,7 @@ class PoolServer:
         """Check the VMs whenever a record changes."""
         while True:
             try:
+                await self._serials.check()
                 async with self._client.mirror([*placement.PREFIXES, EXPORTS, HOSTS, REPLICA_HOLD]) as mirror:
                     self._records.mirror = mirror
                     self._grants.follow(mirror)
@@ -279,6 +303,9 @@ class PoolServer:
             failing=frozenset(failing | {self._server} if self._health.problem else failing),
             holds=REPLICA_HOLD in self._looked_at,
             settled=self._registration.held_s >= _SETTLE_S,
+            store_id=self._registration.store_id,
+            without_history=frozenset(name for name, peer in peers.items() if not peer.histories),
+            awaits_peers=self._registration.held_s < _AWAIT_PEERS_S,
         )
         if view != self._pool_view:
             self._pool_view, self._all_at = view, 0.0
@@ -323,6 +350,8 @@ class PoolServer:
         if vm.disk not in self.disks:
             try:
                 notes = DiskMetadata(vm=vm.original_name or vm.name, uuid=vm.uuid)
+                if vm.disk in self._pool.files.unreadable:
+                    notes = DiskMetadata.replacement(notes.vm, notes.uuid)
                 self.disks[vm.disk] = Disk(self._pool, notes, self._unclaimed.pop(vm.disk, {}))
             except ConfigError:
                 return None
@@ -377,6 +406,8 @@ class PoolServer:
                     await self._write(vm, step.export, began)
                 elif isinstance(step, Commit):
                     await self._commit(vm, disk, step, self._seen(vm, step))
+                elif isinstance(step, AmendSpec):
+                    await self._records.put(VMS + vm.name, step.spec, self._records.as_seen(VMS + vm.name))
                 else:
                     await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
             await asyncio.sleep(0)
@@ -407,7 +438,8 @@ class PoolServer:
 
     def _seen(self, vm: Vm, step: Commit) -> list[Compare]:
         """Return the conditions of a commit. They must be taken together with the decision."""
-        return [self._records.as_seen(key) for key in (f"{COPIES}{vm.disk}", *[OWNERS + vm.name] * step.takes_over)]
+        needs_owner = step.takes_over or vm.copies is None  # A first record must not follow a rename of its VM.
+        return [self._records.as_seen(key) for key in (f"{COPIES}{vm.disk}", *[OWNERS + vm.name] * needs_owner)]
 
     async def _commit(self, vm: Vm, disk: Disk, step: Commit, seen: list[Compare]) -> None:
         copies, before = step.copies, vm.copies
@@ -416,7 +448,9 @@ class PoolServer:
         facts = {"disk": disk.name, "epoch": copies.epoch}
         if copies.server == self._server:
             disk.copy.committed(before, copies)
-        if step.takes_over and copies.server == self._server:
+        if self._server in copies.diverged and before is not None and self._server not in before.diverged:
+            log.error("the local replica has writes that the primary lacks; it is kept, see `plasma vm show`", **facts)
+        elif step.takes_over and copies.server == self._server:
             log.warning("taking over as the primary of a disk", **facts, before=copies.before)
         elif step.takes_over:
             log.info("handing the primary role of a disk to another server", **facts, to=copies.server)

@@ -18,6 +18,7 @@ from collections.abc import Mapping
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, VmSpec, disk_name, export_name
+from plasmacloud.vmc.model.snapshots import is_copy
 
 
 class Vm(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,7 +153,7 @@ def next_step(
         return Note(owner.generation + 1)  # As after a restore of the store, the controller continues above this.
     if disk.open - wanted:
         return Close(disk.open - wanted, rest=not wanted)
-    if not wanted:
+    if not wanted and (disk.exists or spec is None or not is_copy(spec)):
         return _write(vm, _export(vm, owner, disk))
     if disk.progress:
         return _write(vm, _status_only(owner, disk.progress))

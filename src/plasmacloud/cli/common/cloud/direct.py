@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.scrubs import ScrubRequest
     from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
-    from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan
+    from plasmacloud.vmc.service.requests.pool_requests import OrphanedDisk, RebalancePlan
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
     from plasmacloud.vmc.service.tasks import Task
     from plasmacloud.vmc.storage.images.protocol import ImageInfo
@@ -216,6 +216,16 @@ class DirectCloud(Cloud):
         from plasmacloud.vmc.service.promotion import promote_replica
 
         return await promote_replica(self._client, vm, server, dry_run=not accept_data_loss)
+
+    async def orphans(self) -> "list[OrphanedDisk]":
+        from plasmacloud.vmc.service.adoption import list_orphans
+
+        return await list_orphans(self._client)
+
+    async def adopt(self, disk: str, name: str) -> "OrphanedDisk":
+        from plasmacloud.vmc.service.adoption import adopt_disk
+
+        return await adopt_disk(self._client, disk, name)
 
     async def hosts(self) -> list[HostStatus]:
         return host_statuses(await self.inventory())

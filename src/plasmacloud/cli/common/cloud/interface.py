@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
     from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
-    from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan
+    from plasmacloud.vmc.service.requests.pool_requests import OrphanedDisk, RebalancePlan
     from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmPatch
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
     from plasmacloud.vmc.service.tasks import Task
@@ -227,6 +227,13 @@ class Cloud(ABC):
     @abstractmethod
     async def promote(self, vm: str, server: str, *, accept_data_loss: bool) -> str:
         """Promote an outdated replica, or only check that it is possible. Return its server."""
+
+    @abstractmethod
+    async def orphans(self) -> "list[OrphanedDisk]": ...
+
+    @abstractmethod
+    async def adopt(self, disk: str, name: str) -> "OrphanedDisk":
+        """Recreate the VM of a disk that the store does not know."""
 
     # Hosts and tasks
 

@@ -35,7 +35,13 @@ from plasmacloud.vmc.service.host_status import DeathNote, HostStatus
 from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
 from plasmacloud.vmc.service.protection import Protection, Protections
 from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
-from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest, RebalancePlan
+from plasmacloud.vmc.service.requests.pool_requests import (
+    AdoptionRequest,
+    OrphanedDisk,
+    PromotionAnswer,
+    PromotionRequest,
+    RebalancePlan,
+)
 from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
 from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
 from plasmacloud.vmc.service.snapshots.rollback import RollbackPending
@@ -303,6 +309,13 @@ class RemoteCloud(Cloud):
     async def promote(self, vm: str, server: str, *, accept_data_loss: bool) -> str:
         body = PromotionRequest(server=server, accept_data_loss=accept_data_loss)
         return (await self._api.call("POST", at("vms", vm, "promote-replica"), PromotionAnswer, body)).server
+
+    async def orphans(self) -> list[OrphanedDisk]:
+        return await self._api.get("/v1/orphaned-disks", list[OrphanedDisk])
+
+    async def adopt(self, disk: str, name: str) -> OrphanedDisk:
+        body = AdoptionRequest(disk=disk, name=name)
+        return await self._api.call("POST", "/v1/orphaned-disks/adopt", OrphanedDisk, body)
 
     async def hosts(self) -> list[HostStatus]:
         return await self._api.get("/v1/hosts", list[HostStatus])

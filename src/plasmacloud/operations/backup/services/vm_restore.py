@@ -29,6 +29,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import moved_to
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.adoption import list_orphans
 from plasmacloud.vmc.storage.images.protocol import ImportImage
 
 _OLD_DISK_S: Final = 15.0
@@ -121,9 +122,10 @@ class VmRestore:
         async def is_disk_gone() -> bool:
             return not any([(await self._client.get(records.COPIES + disk)).kvs for disk in (old.disk, spec.disk)])
 
-        if await wait_for(is_disk_gone, _OLD_DISK_S):
+        is_orphaned = any(orphan.disk == spec.disk for orphan in await list_orphans(self._client))
+        if not is_orphaned and await wait_for(is_disk_gone, _OLD_DISK_S):
             return spec
-        # An offline server still has the deleted disk, whose name contains eight digits of the UUID. The first six
+        # A server still has the old disk, whose name contains eight digits of the UUID. The first six
         # make the MAC address.
         digits = f"{(int(old.uuid[6:8], 16) + 1 + secrets.randbelow(255)) % 256:02x}"
         nics = tuple(replace(nic, mac=nic.mac_address(old.uuid)) for nic in old.devices.nics)

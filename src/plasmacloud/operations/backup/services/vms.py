@@ -28,6 +28,7 @@ from plasmacloud.operations.backup.records import Backup
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
+from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms as vm_service
@@ -156,6 +157,9 @@ def check_complete(
                 f"the disk {volume or ROOT_DISK} of {spec.name} {problem} on {copies.server}, so no backup was taken",
                 hint=f"see `plasma vm show {spec.name}`; the earlier backups are kept",
             )
+    for copied in spec.volumes:
+        if parse_snapshot_image(copied.image) and copied.name not in (*deleted, *excluded, *sizes):
+            raise ImageRefused(f"the disk {copied.name} of {spec.name} is still being created", hint="try again later")
 
 
 def _continued(base: Manifest | None, spec: VmSpec) -> Manifest | None:
@@ -183,7 +187,7 @@ async def save_volume(disk: OpenDisk, volume: str, writer: ChunkWriter, base: Ma
 
 
 async def names_with_disks(client: Client) -> list[str]:
-    """Return the VMs that have a disk, that is, those that have been started at least once."""
+    """Return the VMs that have a disk: clones, restored VMs, and those that have been started."""
     return list(vms_with_disks(await vm_service.read_inventory(client)))
 
 

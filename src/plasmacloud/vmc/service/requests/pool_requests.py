@@ -1,4 +1,4 @@
-"""Requests to rebalance or scrub a pool, and to promote a replica."""
+"""Requests to rebalance or scrub a pool, to promote a replica and to adopt a disk."""
 
 import secrets
 from typing import TYPE_CHECKING
@@ -33,6 +33,23 @@ class PromotionAnswer(msgspec.Struct, frozen=True):
     """The storage server whose replica is, or would be, the new primary."""
 
     server: str
+
+
+class OrphanedDisk(msgspec.Struct, frozen=True, kw_only=True):
+    """A disk that the store has no record of, with the name of its VM and the online servers that have a replica."""
+
+    disk: str
+    vm: str
+    pool: str
+    size_bytes: int
+    servers: tuple[str, ...]
+
+
+class AdoptionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A request to recreate the VM of an orphaned disk. Without ``name``, the VM gets its last name."""
+
+    disk: str
+    name: str = ""
 
 
 async def scrub_pool(client: "Client", pool: str, *, cancel: bool = False) -> ScrubRequest:

@@ -23,6 +23,7 @@ from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import Phase, VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.service import vms
 
 if TYPE_CHECKING:
@@ -105,12 +106,15 @@ def _check(inventory: Inventory, disks: ReplicaStatus, networks: NetworkState, n
     if not _is_stopped(vm):
         raise vms.VmRuns(f"{name} is not stopped", hint=f"stop it first: `plasma vm stop {name}`")
     copies = disks.copies.get(vm.spec.disk)
-    if copies is None and vm.owner is not None and vm.owner.generation:
+    # A server of release 0.3.0 may be about to record the disk under the old name.
+    is_upgraded = all(server.histories for server in disks.active(vm.spec.pool).values())
+    if copies is None and vm.owner is not None and vm.owner.generation and not (is_copy(vm.spec) and is_upgraded):
         raise vms.Busy(f"the disk of {name} has not been created yet", hint=f"see `plasma vm show {name}`")
     # An older server would drop `Copies.original_name`, and the release of an offline server is not known.
+    # Servers with an outdated replica do not count, because they may never return.
     able = {server.name for server in disks.servers.values() if server.renames}
     needed = {server.name for server in disks.servers.values() if server.pool == vm.spec.pool}
-    if lacking := sorted(needed.union(copies.holders if copies else ()) - able):
+    if lacking := sorted(needed.union(copies.complete if copies else ()) - able):
         problem = f"these storage servers are offline or run an older release: {', '.join(lacking)}"
         raise vms.VmError(problem, hint="rename the VM once they are online and upgraded")
     if outdated := [

@@ -29,7 +29,7 @@ from plasmacloud.vmc.model.records import (
     decode_record,
     encode_record,
 )
-from plasmacloud.vmc.model.snapshots import Snapshot, next_rollback
+from plasmacloud.vmc.model.snapshots import Snapshot, next_rollback, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
@@ -76,7 +76,8 @@ async def request_rollback(
             raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
         if await _is_stopped(client, vm):
             _, copies = await find_copies(client, now)
-            wanted = msgspec.structs.replace(now, rollback=next_rollback(now.rollback or copies.restored, snapshot.id))
+            latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)
+            wanted = msgspec.structs.replace(now, rollback=next_rollback(latest, snapshot.id, time.time_ns() // 10**6))
             if start:
                 wanted = msgspec.structs.replace(wanted, running=True, force=False, paused=False, starts=now.starts + 1)
             await find_snapshot(client, spec, name)

@@ -12,6 +12,11 @@ def secondaries(copies: Copies) -> tuple[str, ...]:
     return (*copies.synced, copies.joining) if copies.joining else copies.synced
 
 
+def members(copies: Copies | None) -> set[str]:
+    """Return the primary and all secondaries."""
+    return set() if copies is None else {copies.server, *secondaries(copies)}
+
+
 def without(copies: Copies, names: Collection[str]) -> Copies:
     """Drop these secondaries."""
     synced = [name for name in copies.synced if name not in names]
@@ -40,6 +45,15 @@ def in_new_term(copies: Copies, primary: str, synced: Sequence[str]) -> Copies:
 def handed_to(copies: Copies, name: str) -> Copies:
     """Make a secondary the primary. The others stay in sync, because they too have every acknowledged write."""
     return msgspec.structs.replace(in_new_term(copies, name, copies.synced), before=copies.server)
+
+
+def in_epoch_above(copies: Copies, epoch: int) -> Copies:
+    """Raise the epoch beyond ``epoch``, without changing a role or a link."""
+    return msgspec.structs.replace(without(copies, ()), epoch=max(copies.epoch, epoch) + 1)
+
+
+def with_holder(copies: Copies, name: str) -> Copies:
+    return msgspec.structs.replace(copies, holders=tuple(sorted({*copies.holders, name})))
 
 
 def deleted(copies: Copies) -> Copies:

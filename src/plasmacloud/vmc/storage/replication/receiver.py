@@ -91,7 +91,10 @@ class Receiver(DiskExport):
                     for other in self.connections.copy():
                         if first and other is not connection and other.volume is volume:
                             other.cut()
-                    (volume.resize_for_resync if first else volume.grow)(size_bytes)
+                    if first:
+                        self._files.resize_for_resync(connection.name, volume, size_bytes)
+                    else:
+                        volume.grow(size_bytes)
                 return lambda: None
             case wire.Checkpoint():
                 with self.group.lock:

@@ -7,6 +7,8 @@ import time
 from collections.abc import Awaitable, Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
@@ -31,6 +33,7 @@ from plasmacloud.vmc.storage.replication.state import (
     MirrorView,
     OpenIncoming,
     ReplicaState,
+    SaveHistory,
     Share,
 )
 
@@ -82,6 +85,9 @@ class Replica:
             fresh=self._fresh,
             avoided=frozenset(name for name, (_, retry_at) in self._failures.items() if now < retry_at),
             pausing=now < self._again_at,
+            history=self.files.history,
+            record=self.files.record,
+            suspect=notes.suspect,
         )
 
     def committed(self, before: Copies | None, copies: Copies) -> None:
@@ -145,6 +151,14 @@ class Replica:
         except OSError as error:
             log.error("the failure of a replica cannot be recorded beside it", disk=self.files.name, error=str(error))
 
+    async def distrust(self, serial: int) -> None:
+        """Note that the files are older than their reported ``serial``. Only a resync or a promotion ends this."""
+        self._failed = True
+        try:
+            await self.files.note(suspect=True, failed=True, shared=True, serial=serial)
+        except OSError:
+            self.files.notes = replace(self.files.notes, suspect=True, failed=True, shared=True, serial=serial)
+
     def cannot_write(self) -> None:
         """Note that a step has failed on the local disk, which is a reason to let another replica take over."""
         self._cannot_write = True
@@ -161,7 +175,7 @@ class Replica:
 
     # -- steps ------------------------------------------------------------------------------------------------------
 
-    async def do(self, step: OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach) -> None:
+    async def do(self, step: OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach) -> None:
         """Execute a step. A failed step is retried."""
         try:
             await self._do(step)
@@ -171,16 +185,20 @@ class Replica:
             if isinstance(step, Share) and step.shared:
                 for mirror in self.mirrors.values():  # Only the joining secondary has one.
                     mirror.break_off(f"cannot write the disk's metadata: {error}")
-            if isinstance(step, Adopt):
+            if isinstance(step, Adopt | SaveHistory):
                 self._cannot_write = True
             if str(error) != self._problem:
                 self._problem, name = str(error), type(step).__name__
                 log.warning("a replication step failed; retrying", disk=self.files.name, step=name, problem=str(error))
 
-    def _do(self, step: OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach) -> Awaitable[None]:
+    def _do(
+        self, step: OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach
+    ) -> Awaitable[None]:
         match step:
             case Share(shared):
                 return self.files.note(shared=shared)
+            case SaveHistory(record):
+                return in_thread(self.files.write_history, record)
             case OpenIncoming():
                 return self._open_incoming(step)
             case CloseIncoming(epochs):
@@ -265,7 +283,8 @@ class Replica:
         if self._failed or ROOT not in self.files.sizes:
             return  # The disk is handed back, or waits for the operator.
         unflushed = ("", step.lost_generation) if step.lost_generation else None
-        await self.files.note(epoch=step.epoch, boot_id="", copied=False, failed=False, unflushed=unflushed)
+        role = {"epoch": step.epoch, "boot_id": "", "copied": False, "unflushed": unflushed}
+        await in_thread(self.files.write_history, step.record, failed=False, suspect=False, **role)
         self._cannot_write = False
 
     async def _open_incoming(self, step: OpenIncoming) -> None:
@@ -288,6 +307,7 @@ class Replica:
             shared=True,
             unflushed=None,
             failed=False,
+            suspect=(notes.suspect or self._failed) and not step.from_legacy,
             since=notes.since if kept else step.epoch,
             partial=not (step.in_sync or staged or step.from_legacy),
         )
@@ -309,10 +329,10 @@ class Replica:
     def _prepare_root(self, size_bytes: int) -> None:
         with self.files.group.lock:
             root = self.files.group.volumes.get(ROOT) or self.files.create(ROOT, 0)
-            root.resize_for_resync(max(size_bytes, root.size_bytes))
+            self.files.resize_for_resync(ROOT, root, max(size_bytes, root.size_bytes))
 
     def _resynced(self) -> None:
-        self.files.write_note(partial=False, boot_id=boot_id())
+        self.files.write_note(partial=False, suspect=False, boot_id=boot_id())
 
     def _captured(self, label: str, moment: Moment) -> None:
         self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, moment)

@@ -5,6 +5,8 @@ from enum import Enum
 
 import msgspec
 
+from plasmacloud.vmc.model.disk_history import History
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, Copies
 from plasmacloud.vmc.storage import steps
 
@@ -62,6 +64,12 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The servers whose last resync failed so recently that it is too early to retry."""
     pausing: bool = False
     """Whether a step has just failed, and it is too early to retry."""
+    history: History = ()
+    """The history of the local data. It is empty until the replica has been in sync under this release."""
+    record: Copies | None = None
+    """The record from which that history was saved, which describes the local volumes."""
+    suspect: bool = False
+    """Acknowledged writes may be missing, whatever the history says. See `DiskMetadata.suspect`."""
 
 
 class PoolView(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +105,13 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a replica that the disk no longer needs may be deleted now."""
     guest_is_idle: bool = True
     """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
+    incarnation: str = ""
+    """A random ID of this process. Without one, the server keeps no histories, like release 0.3.0."""
+    store_id: int = 0
+    without_history: frozenset[str] = frozenset()
+    """The live servers of releases up to 0.3.0."""
+    awaits_peers: bool = True
+    """Whether this server still waits for the servers in `Copies.awaited`."""
 
 
 class Commit(msgspec.Struct, frozen=True):
@@ -143,6 +158,20 @@ class Adopt(msgspec.Struct, frozen=True):
     lost_generation: int = 0
     forced: bool = False
     """Whether an operator accepts the replica although it is outdated or has failed."""
+    record: Copies | None = None
+    """The record whose history is saved in the same write, as by `SaveHistory`."""
+
+
+class SaveHistory(msgspec.Struct, frozen=True):
+    """Record durably that this replica has the history and the volumes of ``record``."""
+
+    record: Copies
+
+
+class AmendSpec(msgspec.Struct, frozen=True):
+    """Write the VM's spec, with the volumes of `Copies.recovered`, if it is unchanged since it was read."""
+
+    spec: VmSpec
 
 
 class Share(msgspec.Struct, frozen=True):
@@ -200,6 +229,6 @@ class Restore(msgspec.Struct, frozen=True):
     rollback: str
 
 
-ReplicaStep = OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | StepDown
+ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach | StepDown
 VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
-Step = steps.Step | Commit | ReplicaStep | VolumeStep
+Step = steps.Step | Commit | AmendSpec | ReplicaStep | VolumeStep

@@ -21,6 +21,7 @@ disagree, one fails. The order of the steps ensures that no acknowledged write i
   flight on a broken connection cannot reach a later replica.
 - **Moves** add the new replica before they drop the old one.
 
+These rules trust the record. `recovery_steps` checks it first against the histories that `history_steps` keeps.
 Once the roles are settled, `plasmacloud.vmc.storage.steps` decides how the disk is exported to hosts.
 """
 
@@ -29,7 +30,8 @@ import msgspec
 from plasmacloud.vmc.model.records import Copies, Phase
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage import steps
-from plasmacloud.vmc.storage.replication import membership
+from plasmacloud.vmc.storage.replication import membership, recovery_steps
+from plasmacloud.vmc.storage.replication.history_steps import with_history
 from plasmacloud.vmc.storage.replication.state import (
     Adopt,
     Attach,
@@ -44,12 +46,45 @@ from plasmacloud.vmc.storage.replication.state import (
     Step,
     StepDown,
 )
-from plasmacloud.vmc.storage.replication.volume_steps import is_unfinished, next_volume_step, recorded_sizes
+from plasmacloud.vmc.storage.replication.volume_steps import (
+    is_unfinished,
+    is_usable,
+    next_volume_step,
+    recorded_sizes,
+    with_volumes_left_on,
+    with_volumes_of,
+)
 from plasmacloud.vmc.storage.steps import Close, DiskState, Note, Remove, Vm
 
 
 def next_step(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
     """Return the next step, or None if there is nothing to do."""
+    copies = vm.copies
+    if not server.incarnation:
+        return _follow_record(vm, disk, copy, server)
+    if (copies is not None and copies.deleted) or (vm.spec is not None and vm.spec.deleted):
+        if copies is not None and recovery_steps.is_another_disk(copies, copy):
+            return _delete_predecessor(vm, copies, server)
+    elif vm.owner is not None and vm.spec is not None:
+        if correction := recovery_steps.correct_record(vm, disk, copy, server):
+            return correction
+        if copies is not None and recovery_steps.is_suspended(copies, server):
+            return recovery_steps.suspend(vm, copies, disk, copy, server)
+    elif copies is not None and not recovery_steps.agrees(copies, copy):
+        return None
+    return with_history(_follow_record(vm, disk, copy, server), vm, disk, copy, server)
+
+
+def _delete_predecessor(vm: Vm, copies: Copies, server: PoolView) -> Step | None:
+    """Finish the deletion of an earlier disk with this name, and keep the local files, which can then be adopted."""
+    if copies.deleted:
+        return _follow_record(vm, DiskState(), ReplicaState(), server)
+    if vm.owner is None or vm.owner.host:
+        return None
+    return Commit(membership.deleted(msgspec.structs.replace(copies, server=server.name)), takes_over=True)
+
+
+def _follow_record(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
     copies = vm.copies
     if copies is not None and copies.deleted and (vm.owner is None or copies.server != server.name):
         return _remove(copies, disk, copy, server)
@@ -57,19 +92,13 @@ def next_step(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> 
         return None
     if copies is None:
         return _first(vm, disk, copy, server)
-    if disk.exists and not (copies.deleted or copies.forced) and _lacks_recorded_data(copies, copy):
+    if disk.exists and not (copies.deleted or copies.forced) and not is_usable(copies, disk, copy):
         disk = msgspec.structs.replace(disk, exists=False)
     if copies.server == server.name:
         return _serve(vm, copies, disk, copy, server)
     if vm.spec is not None and vm.spec.deleted and not vm.owner.host and _is_lost(copies, server) and server.leads:
         return Commit(membership.deleted(msgspec.structs.replace(copies, server=server.name)), takes_over=True)
     return _stand_by(copies, disk, copy, server)
-
-
-def _lacks_recorded_data(copies: Copies, copy: ReplicaState) -> bool:
-    """Return whether a volume is missing or truncated. Such a replica must never be the source of a resync."""
-    is_short = any(size < recorded_sizes(copies).get(name, 0) for name, size in copy.sizes.items())
-    return is_short or bool(copies.volumes.keys() - copy.sizes.keys())
 
 
 def _first(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
@@ -100,16 +129,22 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     if copies.forced and not copies.deleted:
         return _accept_promotion(vm, copies, disk, copy, server)
     if copy.copied and copies.epoch < copy.epoch and not copies.deleted:
-        return None  # The store was restored to a time before this server was replaced.
+        # The store was restored to a time before this server was replaced, and the replica has no history.
+        outdated = (
+            f"the replica on {server.name} may be outdated; start the other servers, or run: {_promote(vm, server)}"
+        )
+        return _report_loss(vm, copies, outdated) if server.incarnation else None
     if handover := _give_up(vm, copies, disk, copy, server):
         return handover
     if copy.copied and not copies.deleted:
         if disk.exists and _has_flushed_writes(copies, copy):
             return _adopt(vm, copies, copy)
-        damaged = f"the replica on {server.name} has lost data; promote an older replica, or restore a backup"
-        if not disk.exists and ROOT in copy.sizes:
-            damaged = _describe_partial_loss(vm, server)
+        damaged = f"the replica on {server.name} has lost data; {_other_sources(vm)}"
+        if ROOT in copy.sizes and not copy.partial:
+            damaged = _describe_partial_loss(vm, copy, server)
         return _hand_back(copies) or _report_loss(vm, copies, damaged)
+    if ROOT in copy.sizes and not disk.exists and not copies.deleted and (copy.suspect or not disk.open):
+        return StepDown(disk.open) if disk.open else _report_loss(vm, copies, _describe_partial_loss(vm, copy, server))
     if server.holds and not (vm.owner.host or disk.open) and not server.linked.issuperset(copies.synced):
         return None
     if repair := _settle_mirrors(copies, disk, copy, server):
@@ -133,10 +168,8 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         return Commit(membership.deleted(copies))
     if isinstance(step, steps.Make) and copies.size_bytes:
         # The disk has existed. A new one would be blank, and its resync would overwrite the secondary replica too.
-        missing = (
-            f"the disk's file is missing on {server.name}; put it back, promote an older replica, or restore a backup"
-        )
-        return _report_loss(vm, copies, _describe_partial_loss(vm, server) if ROOT in copy.sizes else missing)
+        missing = f"the disk's file is missing on {server.name}; put it back, or {_other_sources(vm)}"
+        return _report_loss(vm, copies, _describe_partial_loss(vm, copy, server) if ROOT in copy.sizes else missing)
     if isinstance(step, Close) and copy.mirrors:
         return Close(step.generations)  # The mirrors continue, so the files stay open.
     if (step is not None and not isinstance(step, steps.Open)) or copies.deleted or not disk.exists:
@@ -147,7 +180,7 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     if any(copy.mirrors[name].state is MirrorState.CONNECTING for name in copies.synced):
         return None
     spec = vm.spec if vm.spec is not None and vm.spec.uuid == copies.uuid and not vm.spec.deleted else None
-    has_run = bool(disk.open or (vm.owner.host and vm.owner.phase is not Phase.FENCING))
+    has_run = bool(disk.open or (vm.owner.host and vm.owner.phase is not Phase.FENCING and not copies.restoring))
     if volume_step := next_volume_step(spec, copies, copy, server, guest_has_run=has_run):
         return volume_step
     if step is not None and not has_run and is_unfinished(spec, copies, copy):
@@ -163,23 +196,32 @@ def _accept_promotion(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaStat
     """Serve an outdated replica as the operator has ordered. The guest has seen newer data, so it must restart."""
     assert vm.owner is not None
     if copy.partial or not disk.exists:
-        return _report_loss(
-            vm, copies, f"the replica on {server.name} is incomplete; promote another, or restore a backup"
-        )
+        return _report_loss(vm, copies, f"the replica on {server.name} is incomplete; {_other_sources(vm)}")
     if disk.open or copy.mirrors:
         return StepDown(disk.open)
-    if copy.copied or copy.epoch != copies.epoch:
+    if copy.copied or copy.suspect or copy.epoch != copies.epoch:
         return None if copy.pausing else Adopt(copy.incoming, copies.epoch, 0, vm.owner.generation, forced=True)
-    # The volumes that this replica lacks, or has in a smaller size, are then created and grown as the VM's spec says.
-    volumes = {name: size for name, size in copy.sizes.items() if name in copies.volumes}
-    return Commit(msgspec.structs.replace(copies, forced=False, size_bytes=copy.sizes[ROOT], volumes=volumes))
+    is_newer = server.name in copies.diverged
+    accepted = with_volumes_of(copy, copies, vm.spec) if is_newer else with_volumes_left_on(copy, copies)
+    return Commit(msgspec.structs.replace(accepted, forced=False))
 
 
-def _describe_partial_loss(vm: Vm, server: PoolView) -> str:
-    return (
-        f"a volume's file is missing or truncated on {server.name}; put it back, restore a backup, or continue with "
-        f"what is left: plasma pool promote {vm.name} --server {server.name} --accept-data-loss"
-    )
+def _describe_partial_loss(vm: Vm, copy: ReplicaState, server: PoolView) -> str:
+    if copy.suspect:
+        problem = f"the replica on {server.name} is an older copy, or its metadata is unreadable;"
+    elif copy.failed:
+        problem = f"the replica on {server.name} has lost data;"
+    else:
+        problem = f"a volume's file is missing or truncated on {server.name}; put it back,"
+    return f"{problem} restore a backup, or continue with what is left: {_promote(vm, server)}"
+
+
+def _promote(vm: Vm, server: PoolView) -> str:
+    return f"plasma pool promote {vm.name} --server {server.name} --accept-data-loss"
+
+
+def _other_sources(vm: Vm) -> str:
+    return f"restore a backup, or continue from an older replica: plasma pool promote {vm.name} --accept-data-loss"
 
 
 def _report_loss(vm: Vm, copies: Copies, problem: str) -> Step | None:
@@ -286,7 +328,7 @@ def _replicate(copies: Copies, copy: ReplicaState, server: PoolView) -> Step | N
 def _add(name: str, copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
     """Return the commit that begins a resync to a server, or None if that server cannot join now."""
     is_free = name in server.linked - server.failing - copy.avoided and name not in copies.complete
-    if not is_free or server.copying or _excludes_legacy(name, copies, server):
+    if not is_free or name in copies.diverged or server.copying or _excludes_legacy(name, copies, server):
         return None
     if (name in server.legacy and copies.volumes) or (server.holds and name not in copies.holders):
         return None
@@ -327,7 +369,8 @@ def _best_first(names: list[str], server: PoolView) -> list[str]:
 
 
 def _stand_by(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    if copy.epoch > copies.epoch and not copy.copied:  # The store was restored to a time before this server took over.
+    if copy.epoch > copies.epoch and not (copy.copied or copy.history):
+        # The store was restored to a time before this server took over.
         again = membership.in_new_term(msgspec.structs.replace(copies, epoch=copy.epoch), server.name, ())
         return Commit(msgspec.structs.replace(again, before=""), takes_over=True)
     if disk.open or copy.mirrors or copy.task:
@@ -341,7 +384,9 @@ def _stand_by(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolV
     if not epoch:
         return _leave(copies, disk, copy, server)
     if in_sync and _is_lost(copies, server):
-        is_complete = copy.epoch <= copies.epoch and _has_flushed_writes(copies, copy)
+        if copy.epoch > copies.epoch:  # Without a history, only an operator can tell whether the replica is current.
+            return Commit(membership.without(copies, [name]))
+        is_complete = _has_flushed_writes(copies, copy)
         return Commit(membership.handed_to(copies, name), takes_over=True) if is_complete else None
     if epoch > copy.epoch and not copy.pausing:
         legacy = copies.server in server.legacy or not copies.term

@@ -10,6 +10,7 @@
 A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
 """
 
+import contextlib
 import re
 import shutil
 from collections.abc import Mapping
@@ -46,7 +47,9 @@ class SnapshotFiles:
         """Return, by ID, the disk of each snapshot and the volumes whose files are not shorter than ``sizes``."""
         found = {}
         for marker in self.directory.glob("*/disk"):
-            if SNAPSHOT_ID.fullmatch(marker.parent.name):
+            if not SNAPSHOT_ID.fullmatch(marker.parent.name):
+                continue
+            with contextlib.suppress(OSError):  # An unreadable snapshot is fetched again, like a missing one.
                 expected = (sizes or {}).get(marker.parent.name, {})
                 actual = {volume_of_file(path): path.stat().st_size for path in marker.parent.glob("*.raw")}
                 volumes = frozenset(name for name, size in actual.items() if size >= expected.get(name, 0))

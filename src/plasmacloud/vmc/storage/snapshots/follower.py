@@ -15,7 +15,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError, KeyValue, Txn, delete, mod_revision, put
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
-from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.images.peers import Peers
@@ -135,7 +135,8 @@ class SnapshotFollower:
         """Withdraw finished requests, which would be repeated if a 0.2.0 server dropped `Copies.restored`."""
         done = {each.uuid: each.restored for each in _records(view, COPIES, Copies) if each.server == self._server}
         for spec in _records(view, VMS, VmSpec):
-            if spec.rollback and spec.rollback == done.get(spec.uuid) and (stored := view.get(key := VMS + spec.name)):
+            is_done = spec.rollback and not is_rollback_pending(spec.rollback, done.get(spec.uuid, ""))
+            if is_done and (stored := view.get(key := VMS + spec.name)):
                 cleared = msgspec.json.encode(msgspec.json.decode(stored.value) | {"rollback": ""})
                 await self._client.txn(Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, cleared)))
 

@@ -107,7 +107,14 @@ class SnapshotManager:
 
     async def source(self, disk: str, value: str) -> tuple[dict[str, Path], str]:
         """Return the files and the checkpoint of the snapshot that `VmSpec.rollback` names. Raises `PlasmaError`."""
-        snapshot = await self._find(rollback_snapshot(value))
+        snapshot_id = rollback_snapshot(value)
+        try:
+            snapshot = await self._find(snapshot_id)
+        except ImageRefused:  # A restored store may not know the snapshot of an interrupted rollback.
+            owner, volumes = (await asyncio.to_thread(self._files.stored)).get(snapshot_id, ("", frozenset()))
+            if owner != disk:
+                raise
+            return {volume: self._files.path(snapshot_id, volume) for volume in volumes}, ""
         if snapshot.disk != disk:
             raise ImageRefused(f"the snapshot {snapshot.name} belongs to another VM")
         return self._paths(snapshot), snapshot.checkpoint

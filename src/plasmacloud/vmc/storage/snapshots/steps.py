@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Copies, VmSpec
-from plasmacloud.vmc.model.snapshots import Snapshot, parse_snapshot_image, rollback_snapshot
+from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending, parse_snapshot_image, rollback_snapshot
 
 
 class Uses(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,12 +54,14 @@ def find_uses(snapshots: Iterable[Snapshot], specs: Collection[VmSpec], disks: I
     found = {}
     for snapshot in snapshots:
         spec, copies = spec_of.get(snapshot.uuid), copies_of.get(snapshot.uuid)
-        wanted = "" if spec is None or spec.deleted else spec.rollback
+        rollbacks = [copies.restoring] if copies is not None and not copies.deleted else []
+        if spec and not spec.deleted and is_rollback_pending(spec.rollback, copies.restored if copies else ""):
+            rollbacks.append(spec.rollback)
         found[snapshot.id] = Uses(
             copies=copies,
             # A VM whose record cannot be decoded, or that is being renamed, still has its disk.
             vm_exists=not copies.deleted if copies is not None else spec is not None and not spec.deleted,
-            rollback=rollback_snapshot(wanted) == snapshot.id and (copies is None or copies.restored != wanted),
+            rollback=snapshot.id in map(rollback_snapshot, rollbacks),
             cloners=frozenset(cloners.get(snapshot.id, ())),
         )
     return found

@@ -1,0 +1,93 @@
+"""Saves each VM's definition beside its replica, and reports the replicas that the store does not know."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.common.network_model.records import TOPOLOGY
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.vmc.model.cloud_init import stored_seed
+from plasmacloud.vmc.model.records import COPIES, VmSpec
+from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
+from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.disk_files import DiskFiles
+from plasmacloud.vmc.storage.engine.workers import in_thread
+from plasmacloud.vmc.storage.placement import Placement
+
+_INTERVAL_S: Final = 1.0
+_TOPOLOGY_INTERVAL_S: Final = 30.0
+
+log = get_logger("pool")
+
+
+class Definitions:
+    """The definitions beside the ``disks`` of one server. ``view`` returns the watched records, raw and decoded."""
+
+    def __init__(
+        self,
+        client: Client,
+        server: str,
+        disks: Mapping[str, Disk],
+        view: Callable[[], tuple[Mapping[str, KeyValue], Placement]],
+    ) -> None:
+        self._client, self._server, self._disks, self._view = client, server, disks, view
+        self._reported: set[str] | None = None
+        self._topology = Topology()
+        self._topology_due = 0.0
+
+    async def run(self) -> None:
+        """Keep the files and the reports up to date until cancelled. Whatever fails is tried again in the next pass."""
+        while True:
+            await asyncio.sleep(_INTERVAL_S)
+            view, placement = self._view()
+            if not view:
+                continue
+            specs = {vm.spec.disk: vm.spec for vm in placement.inventory.vms.values() if vm.spec is not None}
+            replicas = {name: disk.copy.files for name, disk in self._disks.items() if disk.copy.files.history}
+            with contextlib.suppress(ClientError):
+                await self._report({name: files for name, files in replicas.items() if COPIES + name not in view})
+            for name, files in replicas.items():
+                with contextlib.suppress(ClientError, OSError):
+                    await self._save(files, specs.get(name))
+
+    async def _save(self, files: DiskFiles, spec: VmSpec | None) -> None:
+        if files.has_unsaved_record:
+            await in_thread(files.save_record)
+        if spec is None or spec.deleted:
+            return
+        saved = files.definition
+        if is_on_ovn(spec.segment) and (saved is None or time.monotonic() >= self._topology_due):
+            self._topology = (await read_state(self._client, TOPOLOGY)).confirmed
+            self._topology_due = time.monotonic() + _TOPOLOGY_INTERVAL_S
+        seed = saved.seed if saved is not None and saved.spec.cloud_init == spec.cloud_init else None
+        if spec.cloud_init and seed is None:
+            seed = await stored_seed(self._client, spec)
+        definition = VmDefinition(spec, seed, self._topology.groups_of(spec.name) if is_on_ovn(spec.segment) else {})
+        if definition != saved:
+            await in_thread(files.save_definition, definition)
+
+    async def _report(self, orphans: Mapping[str, DiskFiles]) -> None:
+        prefix = f"{ORPHANS}{self._server}/"
+        if self._reported is None:
+            await self._client.delete(prefix, prefix=True)
+            self._reported = set()
+        for name in self._reported - orphans.keys():
+            await self._client.delete(prefix + name)
+            self._reported.remove(name)
+        for name, files in orphans.items():
+            if name in self._reported or files.definition is None or files.record is None or files.notes.partial:
+                continue
+            orphan = Orphan(
+                server=self._server, definition=files.definition, copies=files.record, generation=files.notes.generation
+            )
+            await self._client.put(prefix + name, msgspec.json.encode(orphan))
+            self._reported.add(name)
+            log.warning("the store does not know a replica's disk; see `plasma pool adopt`", disk=name)

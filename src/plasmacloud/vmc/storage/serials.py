@@ -1,0 +1,79 @@
+"""Detects replicas whose files have gone back in time, as after a stale RAID member or a restored machine.
+
+While a replica is being written, its server raises a serial number in its metadata every few seconds, and then reports
+that number to the store. A replica that starts with a lower number than the reported one has lost writes. A restored
+store has lower numbers than the replicas, so it never accuses one.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, ClientError
+from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.engine.workers import in_thread
+
+SERIALS: Final = "/plasmacloud/vmc/serials/v1/"
+"""The prefix of each server's serial numbers, by disk."""
+_INTERVAL_S: Final = 10.0
+
+log = get_logger("pool")
+
+
+class Serials:
+    """The serial numbers of the ``disks`` of one server."""
+
+    def __init__(self, client: Client, server: str, disks: Mapping[str, Disk]) -> None:
+        self._client, self._key, self._disks = client, SERIALS + server, disks
+        self._reported: dict[str, int] | None = None
+        self._modified_ns: dict[str, int] = {}
+
+    async def check(self) -> None:
+        """Distrust the replicas that have gone back. Only the first call does anything. Raises `ClientError`."""
+        if self._reported is not None:
+            return
+        stored, reported = (await self._client.get(self._key)).first, dict[str, int]()
+        with contextlib.suppress(msgspec.MsgspecError):
+            reported = msgspec.json.decode(stored.value if stored else b"{}", type=dict[str, int])
+        behind = [name for name, serial in self._local().items() if serial < reported.get(name, 0)]
+        records = (await read_replica_status(self._client)).copies if behind else {}
+        for name in behind:
+            log.error("the files of a replica are older than they were before this server stopped", disk=name)
+            if name in records and len(records[name].holders) > 1:  # Otherwise there is nothing newer to protect.
+                await self._disks[name].copy.distrust(reported[name])
+        self._reported = reported
+
+    async def run(self) -> None:
+        """Advance the numbers until cancelled."""
+        while True:
+            await asyncio.sleep(_INTERVAL_S)
+            await self.advance()
+
+    async def advance(self) -> None:
+        """Give a new number to each replica that was written since the last call, and report the numbers."""
+        if self._reported is None:
+            return
+        # The time keeps the numbers rising after all replicas were deleted, whose numbers a store backup may have.
+        serial = max([int(time.time()), *self._reported.values(), *self._local().values()]) + 1
+        await in_thread(self._stamp, tuple(self._disks.values()), serial)
+        if (serials := self._local()) != self._reported:
+            with contextlib.suppress(ClientError):  # The next call reports them.
+                await self._client.put(self._key, msgspec.json.encode(serials))
+                self._reported = serials
+
+    def _stamp(self, disks: tuple[Disk, ...], serial: int) -> None:
+        for disk in disks:
+            with contextlib.suppress(OSError):  # The data path and the drive's test report a failing drive.
+                modified_ns = max((path.stat().st_mtime_ns for path in disk.volumes().values()), default=0)
+                if modified_ns != self._modified_ns.get(disk.name, 0):
+                    disk.copy.files.write_serial(serial)
+                    self._modified_ns[disk.name] = modified_ns
+
+    def _local(self) -> dict[str, int]:
+        return {name: serial for name, disk in self._disks.items() if (serial := disk.copy.files.notes.serial)}

@@ -1,0 +1,180 @@
+"""The decisions of a storage server whose replica contradicts a restored record."""
+
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.vmc.controller import next_step as controller
+from plasmacloud.vmc.model import inventory
+from plasmacloud.vmc.model.disk_history import MAX_BRANCHES, extended, includes, spliced, supersedes
+from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.service.promotion import plan_promotion
+from plasmacloud.vmc.service.vms import VmError
+from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.replication.state import (
+    Adopt,
+    AmendSpec,
+    Commit,
+    MakeVolume,
+    PoolView,
+    RemoveVolume,
+    ReplicaState,
+    Restore,
+    SaveHistory,
+)
+from plasmacloud.vmc.storage.replication.steps import next_step
+from plasmacloud.vmc.storage.replication.volume_steps import recorded_sizes
+from plasmacloud.vmc.storage.steps import DiskState, Make, Open, Remove, Vm, Write
+
+SPEC = VmSpec(name="web", uuid="u", image="ticker")
+OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")
+BACKUP = Copies(
+    vm="web",
+    uuid="u",
+    pool="default",
+    epoch=5,
+    term=5,
+    server="s1",
+    size_bytes=512,
+    holders=("s1",),
+    history=(("", 0), ("a", 5)),
+    store_id=1,
+    since_ns=1,
+)
+LATER = replace(BACKUP, epoch=9, history=(*BACKUP.history, ("b", 9)))
+SERVER = PoolView(name="s1", pool="default", address="a:1", incarnation="i", store_id=2)
+
+
+def settle(stored, own, spec=SPEC, owner=OWNER, server=SERVER, **state):
+    """Apply the steps that change only records and metadata. Return the records, and the step that follows."""
+    vm = Vm(name="web", spec=spec, owner=owner, copies=stored)
+    copy = replace(ReplicaState(sizes=recorded_sizes(own), history=own.history, record=own), **state)
+    for _ in range(20):
+        match step := next_step(vm, DiskState(exists=True, generation=3), copy, server):
+            case Commit(copies):
+                vm, copy = replace(vm, copies=copies), replace(copy, term=copies.term)
+            case SaveHistory(record):
+                copy = replace(copy, history=record.history, record=record)
+            case Adopt():
+                copy = replace(copy, copied=False, epoch=step.epoch)
+            case AmendSpec(amended):
+                vm = replace(vm, spec=amended)
+            case Write(export):
+                vm = replace(vm, export=export)
+            case _:
+                return vm, step
+    raise AssertionError(f"the steps do not end: {step}")
+
+
+def with_data(copies, volume_id):
+    return replace(copies, volumes={"data": 512}, volume_ids={"data": volume_id})
+
+
+def test_a_deletion_applies_only_to_the_volume_that_it_was_meant_for():
+    spec = replace(SPEC, volumes=(Volume(name="data", deleted=True),))
+    assert settle(with_data(BACKUP, "old"), with_data(LATER, "old"), spec)[1] == RemoveVolume("data")
+    for stored in (BACKUP, with_data(BACKUP, "old")):
+        vm, step = settle(stored, with_data(LATER, "new"), spec)
+        assert (step, vm.spec.volumes) == (Open(3), (Volume(name="data", size_bytes=512),))
+
+
+def test_a_volume_that_was_deleted_or_replaced_does_not_return():
+    spec = replace(SPEC, volumes=(Volume(name="data", size_bytes=512),))
+    assert settle(with_data(BACKUP, "old"), LATER, spec)[1] == MakeVolume("data", "", 512)
+    promoted = replace(with_data(LATER, "new"), forced=True)
+    assert settle(promoted, with_data(BACKUP, "old"), spec)[1] == MakeVolume("data", "", 512)
+
+
+@pytest.mark.parametrize(("restored", "expected"), [("", Restore("7:x")), ("7:x", Open(3)), ("8:y", Open(3))])
+def test_a_rollback_is_carried_out_once(restored, expected):
+    spec, starting = replace(SPEC, rollback="7:x"), replace(OWNER, phase=Phase.FENCING)
+    assert settle(BACKUP, replace(LATER, restored=restored), spec, starting)[1] == expected
+
+
+def test_a_half_restored_replica_is_finished_although_the_store_has_no_request():
+    assert settle(BACKUP, replace(LATER, restoring="7:x"))[1] == Restore("7:x")
+    assert settle(replace(LATER, forced=True, restored="7:x"), replace(BACKUP, restoring="7:x"))[1] == Restore("7:x")
+
+
+def test_the_deletion_of_a_vm_spares_its_successor_from_a_backup():
+    spec, stopped = replace(SPEC, deleted=True), replace(OWNER, phase=Phase.STOPPED, host="")
+    assert settle(BACKUP, LATER, spec, stopped)[1] == Remove()
+    vm, step = settle(BACKUP, replace(BACKUP, since_ns=2, history=(("", 0), ("c", 2))), spec, stopped)
+    assert (step, vm.export.disk_removed) == (None, True)
+
+
+def test_the_wait_for_a_peer_ends_by_command_by_timeout_or_if_the_peer_cannot_answer():
+    shared = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"))
+    vm, step = settle(shared, shared)
+    assert (step, vm.copies.awaited) == (None, ("s2",))
+    assert settle(plan_promotion(vm.copies, ["s1"], "", is_unusable=False)[1], shared)[1] == Open(3)
+    assert settle(vm.copies, shared, server=replace(SERVER, awaits_peers=False))[1] == Open(3)
+    assert settle(vm.copies, shared, server=replace(SERVER, without_history=frozenset({"s2"})))[1] == Open(3)
+
+
+@pytest.mark.parametrize("chosen", ["s1", "s2"])
+def test_the_operator_chooses_between_diverged_replicas(chosen):
+    other = replace(BACKUP, server="s2", epoch=20, history=(*BACKUP.history, ("c", 20)), store_id=2)
+    online = replace(SERVER, alive={"s2": "b:1"}, linked=frozenset({"s2"}), wanted=1, may_discard=True)
+    vm, step = settle(other, LATER, server=online)
+    assert (step, list(vm.copies.diverged)) == (None, ["s1"])
+    with pytest.raises(VmError, match="choose the server"):
+        plan_promotion(vm.copies, ["s1", "s2"], "", is_unusable=False)
+    vm, step = settle(plan_promotion(vm.copies, ["s1", "s2"], chosen, is_unusable=False)[1], LATER, server=online)
+    assert (step, vm.copies.diverged) == (Open(3) if chosen == "s1" else Remove(), {})
+    assert supersedes(vm.copies.history, other.history[-1])
+
+
+def test_a_newer_replica_that_is_truncated_is_kept_but_does_not_win():
+    vm, _ = settle(replace(BACKUP, server="s2"), LATER, sizes={"": 1})
+    assert (vm.copies.server, list(vm.copies.diverged)) == ("s2", ["s1"])
+
+
+def test_a_record_that_an_earlier_release_has_rewritten_causes_no_divergence():
+    rewritten = replace(LATER, server="s2", epoch=12, history=(), store_id=0)
+    for stored in (rewritten, replace(rewritten, history=extended(rewritten.known_history, ("c", 12)))):
+        assert settle(stored, LATER)[0].copies == stored
+
+
+def test_a_takeover_saves_its_history_without_a_further_step():
+    copies = replace(BACKUP, server="s2", replica="s1", in_sync=True, store_id=2)
+    vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=copies), DiskState(exists=True, generation=3)
+    copy = ReplicaState(sizes={"": 512}, epoch=5, copied=True, shared=True, history=copies.history)
+    vm = replace(vm, copies=next_step(vm, disk, copy, SERVER).copies)
+    saved = next_step(vm, disk, copy, SERVER).record.history
+    assert not supersedes(copies.history, saved[-1])
+    assert next_step(vm, disk, replace(copy, copied=False, term=6, history=saved, record=vm.copies), SERVER) == Open(3)
+
+
+def test_a_stopped_clone_gets_its_disk():
+    clone = replace(SPEC, image=f"snapshot:{'0' * 16}", running=False)
+    for spec, expected in ((clone, controller.Change), (replace(SPEC, running=False), controller.Wait)):
+        step = controller.next_step(
+            inventory.Vm(name="web", spec=spec), controller.HostState.NONE, 0, controller.Rules()
+        )
+        assert isinstance(step, expected)
+    vm = Vm(name="web", spec=clone, owner=Owner(uuid="u", generation=1, phase=Phase.STOPPED))
+    vm = replace(vm, copies=next_step(vm, DiskState(), ReplicaState(), SERVER).copies)
+    assert next_step(vm, DiskState(generation=1), ReplicaState(), SERVER) == Make(clone.image, 0)
+
+
+def test_a_long_history_is_bounded_and_still_supersedes_its_beginning():
+    history = ()
+    for epoch in range(1, 100):
+        history = extended(history, (f"b{epoch}", epoch))
+    assert len(history) == MAX_BRANCHES + 1
+    assert supersedes(history, ("b1", 1))
+    assert not includes(history, ("b1", 1))
+    assert not supersedes(history, ("other", 90))
+    assert spliced(history[:-1], history[-2:]) == history
+    assert spliced(BACKUP.history, history[-2:]) == history[-2:]
+
+
+def test_the_largest_metadata_fits_in_one_sector(tmp_path):
+    flags = dict.fromkeys(("unopened", "copied", "shared", "failed", "partial", "tracked", "suspect"), False)
+    numbers = dict.fromkeys(("generation", "epoch", "since", "serial"), 10**9)
+    marks = (("b" * 8, 10**9),) * 2
+    notes = DiskMetadata(vm="v" * 119, uuid="u" * 36, unflushed=("b" * 36, 10**9), marks=marks, **flags, **numbers)
+    directory = PoolDirectory(tmp_path)
+    directory.write_notes("disk", notes)
+    assert directory.notes() == {"disk": notes}
+    directory.close()
