@@ -103,6 +103,7 @@ class Connection:
         self._export = export
         self._group = export.group
         self._is_cut = False
+        self._connected_at = time.monotonic()
         self._turns = threading.Semaphore(_IN_FLIGHT)
         self._unanswered = collections.deque[None]()  # one item for each request; a counter would need a lock
 
@@ -150,6 +151,8 @@ class Connection:
             fua = bool(flags & wire.FUA) or self._export.write_through
             allocate = command == wire.WRITE_ZEROES and bool(flags & wire.NO_HOLE)
             self._write(handle, offset, length, data, fua=fua, allocate=allocate)
+        elif any(link.may_differ(self._connected_at) for link in self._group.links(self.volume)):
+            self._in_thread(self._group.read_replicated, handle, self, self.volume, offset, length)
         elif (cached := self.volume.read_cached(offset, length)) is not None:
             self._reply(handle, 0, cached)
         else:

@@ -158,6 +158,23 @@ class VolumeGroup:
             request.finish(error)
         return error
 
+    def read_replicated(self, writer: Writer, volume: Volume, offset: int, length: int) -> bytes:
+        """Read a range, and wait until every secondary that may take over has the same data or was dropped.
+
+        Writes that were never acknowledged leave replicas different. A guest must not see that at a later failover.
+        """
+        done = Answer()
+        with self.lock:
+            if writer.closed:
+                raise ConnectionAbortedError("the export is closed")
+            data = volume.read_verified(offset, length)
+            links, parts = [link for link in self.links(volume) if link.strict], list(sparse_parts(offset, data))
+            request = Request(len(links) * len(parts) + 1, lambda _: done.set_result(data))
+            for link, (at, count, part) in itertools.product(links, parts):
+                link.forward(request, wire.WRITE if part else wire.WRITE_ZEROES, 0, at, count, part or b"")
+        request.finish()
+        return done.get()
+
     def flush(self, volume: Volume, reply: Callable[[int], object]) -> None:
         """Make all acknowledged writes durable on every replica that may take over."""
         links = [link for link in self._links.get(volume, ()) if link.strict]

@@ -107,6 +107,14 @@ class Link:
                 return 0.0
             return now - next((at for _, command, at in self._pending.values() if command not in _MESSAGES), now)
 
+    def may_differ(self, since: float) -> bool:
+        """Return whether the secondary may take over, but may lack what the primary had at this monotonic time."""
+        if not (self.strict and self.identical and self._pending):
+            return self.strict and not self.identical
+        with self._lock:
+            writes = (at for _, command, at in self._pending.values() if command in (wire.WRITE, wire.WRITE_ZEROES))
+            return next(writes, since) < since
+
     def diverge(self) -> None:
         """Note a failed write on the primary. A strict secondary stays connected, because it will take over."""
         self.diverged = True
