@@ -124,6 +124,26 @@ def test_the_operator_chooses_between_diverged_replicas(chosen):
     assert supersedes(vm.copies.history, other.history[-1])
 
 
+def test_a_diverged_replica_is_kept_after_the_history_has_forgotten_its_epochs():
+    stored = replace(BACKUP, server="s2", epoch=99, history=(("", 50), ("z", 99)), diverged={"s1": LATER.history})
+    assert settle(stored, LATER)[0].copies == stored
+
+
+def test_an_upgraded_primary_does_not_count_its_own_epochs_as_untracked():
+    old = replace(BACKUP, history=(), store_id=0, replica="s2", in_sync=True)
+    vm, _ = settle(old, old, owner=replace(OWNER, phase=Phase.STOPPED, host=""), shared=True)
+    assert vm.copies.epoch > old.epoch
+    assert not supersedes(vm.copies.history, ("other", old.epoch + 1))
+
+
+def test_the_command_in_the_status_cancels_a_rollback_that_cannot_finish():
+    spec, stuck = replace(SPEC, rollback="7:x"), replace(LATER, restoring="7:x")
+    starting = replace(OWNER, phase=Phase.FENCING)
+    vm, _ = settle(stuck, stuck, spec, starting, task_problem="the snapshot is damaged", task_may_retry=False)
+    assert "pool promote web --server s1" in vm.export.problem
+    assert settle(plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False)[1], stuck, spec, starting)[1] == Open(3)
+
+
 def test_a_newer_replica_that_is_truncated_is_kept_but_does_not_win():
     vm, _ = settle(replace(BACKUP, server="s2"), LATER, sizes={"": 1})
     assert (vm.copies.server, list(vm.copies.diverged)) == ("s2", ["s1"])

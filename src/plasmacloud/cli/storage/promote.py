@@ -20,7 +20,8 @@ def promote(settings: CloudSettings, vm: str, server: str, accept_data_loss: boo
     data is overwritten. The command is refused while an up-to-date replica is online.
 
     After a restore of the store, it also ends the wait for a server that will not return, and chooses between replicas
-    that have diverged: the data on --server is kept, and the others are overwritten.
+    that have diverged: the data on --server is kept, and the others are overwritten. With the current primary as
+    --server, it cancels a rollback that cannot finish.
     """
 
     chosen = settings.run(lambda cloud: cloud.promote(vm, server, accept_data_loss=accept_data_loss))

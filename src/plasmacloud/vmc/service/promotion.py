@@ -22,6 +22,7 @@ from plasmacloud.vmc.model.records import (
     encode_record,
 )
 from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.snapshots import next_rollback, rollback_number
 from plasmacloud.vmc.model.storage_records import PROTOCOL
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.storage.replication.membership import in_epoch_above, in_new_term
@@ -56,6 +57,10 @@ def plan_promotion(copies: Copies, online: Collection[str], server: str, *, is_u
     current = [name for name in copies.complete if name in online and not (is_unusable and name == copies.server)]
     if copies.awaited and current and server in ("", *current):
         return current[0], replace(copies, awaited=())
+    if copies.restoring and server in current and not copies.diverged:
+        # Cancel a rollback that cannot finish. A higher number makes its request obsolete, even in a restored store.
+        cancelled = next_rollback(max(copies.restoring, copies.restored, key=rollback_number), "")
+        return copies.server, replace(in_epoch_above(copies, copies.epoch), restored=cancelled, restoring="")
     if current and not copies.diverged:
         raise VmError(f"{current[0]} is online and has an up-to-date replica of {copies.vm!r}, so nothing was changed")
     others = [name for name in copies.holders if name not in copies.complete and name in online]

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.common.network_model.nics import is_on_ovn
@@ -23,7 +24,7 @@ from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.placement import Placement
 
 _INTERVAL_S: Final = 1.0
-_TOPOLOGY_INTERVAL_S: Final = 30.0
+_REREAD_S: Final = 30.0
 
 log = get_logger("pool")
 
@@ -41,7 +42,7 @@ class Definitions:
         self._client, self._server, self._disks, self._view = client, server, disks, view
         self._reported: set[str] | None = None
         self._topology = Topology()
-        self._topology_due = 0.0
+        self._topology_due = self._reports_due = 0.0
 
     async def run(self) -> None:
         """Keep the files and the reports up to date until cancelled. Whatever fails is tried again in the next pass."""
@@ -55,7 +56,7 @@ class Definitions:
             with contextlib.suppress(ClientError):
                 await self._report({name: files for name, files in replicas.items() if COPIES + name not in view})
             for name, files in replicas.items():
-                with contextlib.suppress(ClientError, OSError):
+                with contextlib.suppress(PlasmaError, ClientError, OSError):
                     await self._save(files, specs.get(name))
 
     async def _save(self, files: DiskFiles, spec: VmSpec | None) -> None:
@@ -66,7 +67,7 @@ class Definitions:
         saved = files.definition
         if is_on_ovn(spec.segment) and (saved is None or time.monotonic() >= self._topology_due):
             self._topology = (await read_state(self._client, TOPOLOGY)).confirmed
-            self._topology_due = time.monotonic() + _TOPOLOGY_INTERVAL_S
+            self._topology_due = time.monotonic() + _REREAD_S
         seed = saved.seed if saved is not None and saved.spec.cloud_init == spec.cloud_init else None
         if spec.cloud_init and seed is None:
             seed = await stored_seed(self._client, spec)
@@ -79,6 +80,10 @@ class Definitions:
         if self._reported is None:
             await self._client.delete(prefix, prefix=True)
             self._reported = set()
+        if self._reported and time.monotonic() >= self._reports_due:  # The store may have been restored again.
+            stored = await self._client.get(prefix, prefix=True, keys_only=True)
+            self._reported = {each.key.decode().removeprefix(prefix) for each in stored}
+            self._reports_due = time.monotonic() + _REREAD_S
         for name in self._reported - orphans.keys():
             await self._client.delete(prefix + name)
             self._reported.remove(name)

@@ -136,6 +136,7 @@ class PoolServer:
             name=self._server, pool=name, address=address, tls=tls.required, incarnation=secrets.token_hex(8)
         )
         self._discard_at: dict[str, float] = {}  # by disk: when its replica here may be deleted if it is surplus
+        self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
         self._moving = ""  # the disk that may move now
         self._moves_at = 0.0  # when to move it even if its guest has not paused
         self._all_at = 0.0  # when to check all VMs again
@@ -305,7 +306,6 @@ class PoolServer:
             settled=self._registration.held_s >= _SETTLE_S,
             store_id=self._registration.store_id,
             without_history=frozenset(name for name, peer in peers.items() if not peer.histories),
-            awaits_peers=self._registration.held_s < _AWAIT_PEERS_S,
         )
         if view != self._pool_view:
             self._pool_view, self._all_at = view, 0.0
@@ -374,6 +374,7 @@ class PoolServer:
             wanted=wanted,
             order=self._placement.order(vm.name) if needs_order else (),
             copying=needs_order and self._count_resyncs() >= _RESYNCS_AT_ONCE,
+            awaits_peers=self._awaits_peers(disk.name, copies),
             may_move=vm.disk == self._moving,
             guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moves_at,
         )
@@ -383,6 +384,12 @@ class PoolServer:
             due = self._discard_at.setdefault(disk.name, time.monotonic() + _QUARANTINE_S)
             view = msgspec.structs.replace(view, may_discard=time.monotonic() >= due or self._health.is_full)
         return next_step(vm, disk.state(), copy, view)
+
+    def _awaits_peers(self, disk: str, copies: Copies | None) -> bool:
+        if copies is None or not copies.awaited:
+            self._await_until.pop(disk, None)
+            return True
+        return time.monotonic() < self._await_until.setdefault(disk, time.monotonic() + _AWAIT_PEERS_S)
 
     def _count_resyncs(self) -> int:
         mirrors = (mirror for disk in self.disks.values() for mirror in disk.copy.mirrors.values())

@@ -11,7 +11,7 @@ import zlib
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.disk_history import Mark, extended
+from plasmacloud.vmc.model.disk_history import UNTRACKED, Mark, extended
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.storage.replication import membership
 from plasmacloud.vmc.storage.replication.state import (
@@ -39,14 +39,16 @@ def with_history(step: Step | None, vm: Vm, disk: DiskState, copy: ReplicaState,
     in_use = bool(vm.owner.host or copy.task)
     if isinstance(step, Commit):
         after = replace(step.copies, store_id=server.store_id) if server.name in copies.complete else step.copies
+        after = replace(after, history=copies.known_history)  # Later epochs must not count as untracked.
         if after.server == server.name and not after.deleted and is_usable(after, disk, copy):
             after = _advanced(copies, after, server, in_use=in_use or bool(disk.open))
         return replace(step, copies=after)
     if copies.forced or not is_usable(copies, disk, copy):
         return step
+    is_tracked = copies.known_history[-1][0] != UNTRACKED
     # After a restore, a replica waits for the peers in its saved record, so a new peer is saved before its resync.
     knows_peers = membership.members(copies) <= membership.members(copy.record)
-    is_saved = not copies.history or (copies.history == copy.history and knows_peers)
+    is_saved = not is_tracked or (copies.history == copy.history and knows_peers)
     if isinstance(step, Adopt):
         return step if is_saved else replace(step, record=copies)
     if copies.server != server.name:
@@ -56,7 +58,7 @@ def with_history(step: Step | None, vm: Vm, disk: DiskState, copy: ReplicaState,
     if copy.copied or not (allows_writes or step is None or isinstance(step, Attach)):
         return step
     mark = _current_mark(copies, server)
-    if (allows_writes or (disk.open and in_use) or not copies.history) and copies.history[-1:] != (mark,):
+    if (allows_writes or (disk.open and in_use) or not is_tracked) and copies.history[-1:] != (mark,):
         return Commit(replace(copies, history=extended(copies.known_history, mark), store_id=server.store_id))
     if is_saved:
         return step

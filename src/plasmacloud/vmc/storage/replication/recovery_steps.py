@@ -40,7 +40,8 @@ def correct_record(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
         if copy.history[-1:] == copies.history[-1:] and not copies.forced and _may_reclaim(disk, copy):
             return _reclaim(vm, copies, disk, copy, server)  # The roles have changed while the disk was idle.
         if name in membership.members(copies):
-            return Commit(membership.in_epoch_above(copies, copy.epoch))  # An epoch's export is opened only once.
+            pinned = replace(copies, history=copies.known_history)
+            return Commit(membership.in_epoch_above(pinned, copy.epoch))  # An epoch's export is opened only once.
     if copy.history and name not in copies.holders:
         return Commit(membership.with_holder(copies, name))
     return _take_roll_call(copies, disk, copy, server)
@@ -50,7 +51,10 @@ def agrees(copies: Copies, copy: ReplicaState) -> bool:
     """Return whether the record's history accounts for every write that the replica has."""
     if not (copy.history and copy.sizes) or copy.partial:
         return True
-    return supersedes(copies.known_history, copy.history[-1]) and not is_another_disk(copies, copy)
+    # A replica that is known to have diverged stays so, however many epochs the record's history has forgotten.
+    is_kept = any(history[-1:] == copy.history[-1:] for history in copies.diverged.values())
+    covers = includes if is_kept else supersedes
+    return covers(copies.known_history, copy.history[-1]) and not is_another_disk(copies, copy)
 
 
 def is_suspended(copies: Copies, server: PoolView) -> bool:

@@ -184,7 +184,10 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     if volume_step := next_volume_step(spec, copies, copy, server, guest_has_run=has_run):
         return volume_step
     if step is not None and not has_run and is_unfinished(spec, copies, copy):
-        return steps.report_problem(vm, copy.task or copy.task_problem or "replicating the volumes")
+        status = copy.task or copy.task_problem or "replicating the volumes"
+        if copies.restoring and copy.task_problem:
+            status += f"; to cancel the rollback, which may be partly done: {_promote(vm, server)}"
+        return steps.report_problem(vm, status)
     if step is not None:
         return step
     if move is not None and (server.guest_is_idle or not hands_over):
