@@ -12,7 +12,7 @@ from plasmacloud.election.fencing import FENCE_SQL, assert_epoch, guarded
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.postgres import PostgresServer
-from support.wait import wait_until_async
+from support.wait import DEADLINE_S, wait_until_async
 
 
 async def _prepare(server: PostgresServer) -> tuple[str, Any, Any]:
@@ -196,6 +196,35 @@ def test_a_guarded_transaction_that_stays_busy_is_ended_by_the_server(server: Po
 
         with pytest.raises(Exception, match=r"transaction timeout|closed"):
             await write()
+
+    run(main())
+
+
+def test_the_statement_of_a_dead_client_does_not_hold_up_the_next_epoch(server: PostgresServer) -> None:
+    async def main() -> None:
+        election, writer, raiser = await _prepare(server)
+
+        async def write() -> None:
+            async with guarded(writer, Epoch(1, 1), election=election, limit_s=10.0):
+                await writer.execute("SELECT pg_sleep(3600)")
+
+        writing = asyncio.create_task(write())
+        sleeping = "SELECT 1 FROM pg_stat_activity WHERE pid = $1 AND wait_event = 'PgSleep'"
+        await until_fetched(server, sleeping, writer.get_server_pid(), what="the statement runs")
+        writer._transport.abort()  # Like a killed process, this sends no cancel request.
+        await asyncio.wait_for(_raise(raiser, election), DEADLINE_S)
+        with pytest.raises(Exception, match="closed"):
+            await writing
+
+    run(main())
+
+
+def test_limit_statements_ends_the_statement_of_a_connected_client(server: PostgresServer) -> None:
+    async def main() -> None:
+        election, writer, _ = await _prepare(server)
+        with pytest.raises(Exception, match=r"timeout|closed"):
+            async with guarded(writer, Epoch(1, 1), election=election, limit_s=0.3, limit_statements=True):
+                await writer.execute("SELECT pg_sleep(3600)", timeout=DEADLINE_S)
 
     run(main())
 

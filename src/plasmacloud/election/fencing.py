@@ -12,7 +12,8 @@ new epoch waits until the write has committed. Comparing first and writing after
 
 A transaction that holds the row delays the next leader, so keep guarded transactions short. If the client stalls, the
 server ends the transaction after ``limit_s`` in total (``transaction_timeout``, PostgreSQL 17 and later), or after
-``limit_s`` without a statement (all versions).
+``limit_s`` without a statement (all versions). Before version 17, a running statement ends when the server
+notices that its client is dead or unreachable, or with ``limit_statements`` after ``limit_s``.
 
 With another driver, run `FENCE_SQL` first in the transaction and roll back unless it returns a row. With psycopg::
 
@@ -39,6 +40,7 @@ If it returns a row, the epoch is current and stays current until the transactio
 """
 
 _LOCK_ROW = "SELECT timeline, epoch FROM leadership_state WHERE election = $1 FOR SHARE"
+_MAX_KEEPALIVE_IDLE_S = 7200
 DEFAULT_LIMIT_S = 1.0
 TRANSACTION_TIMEOUT_MAJOR = 17
 
@@ -58,22 +60,25 @@ async def assert_epoch(connection: Any, epoch: Epoch, *, election: str) -> None:
 
 @asynccontextmanager
 async def guarded(
-    connection: Any, epoch: Epoch, *, election: str, limit_s: float = DEFAULT_LIMIT_S
+    connection: Any, epoch: Epoch, *, election: str, limit_s: float = DEFAULT_LIMIT_S, limit_statements: bool = False
 ) -> AsyncIterator[None]:
     """Open a transaction that commits only if ``epoch`` is current. Leaving the block commits; raising rolls back.
 
     After ``limit_s`` seconds the server aborts the transaction and ends the session. A stale epoch raises `StaleEpoch`
     before the block is entered. Errors from asyncpg propagate; after an error during the commit, the outcome is
     unknown.
+
+    PostgreSQL 14 to 16 apply the limit only to idle time and lock waits. ``limit_statements`` applies it to each
+    statement too, so that the statement of a frozen client cannot delay the next leader.
     """
     limit_ms = max(1, round(limit_s * 1000))
     async with connection.transaction(isolation="read_committed"):
-        await connection.execute(_limits(limit_ms, connection.get_server_version().major))
+        await connection.execute(_limits(limit_ms, connection.get_server_version().major, limit_statements))
         await assert_epoch(connection, epoch, election=election)
         yield
 
 
-def _limits(limit_ms: int, major: int) -> str:
+def _limits(limit_ms: int, major: int, limit_statements: bool) -> str:
     """Return the SQL that sets the transaction's timeouts.
 
     ``transaction_timeout`` is reset to zero first, because a new value does not restart an inherited timer that is
@@ -81,5 +86,12 @@ def _limits(limit_ms: int, major: int) -> str:
     """
     limits = f"SET LOCAL idle_in_transaction_session_timeout = {limit_ms}; SET LOCAL lock_timeout = {limit_ms}"
     if major < TRANSACTION_TIMEOUT_MAJOR:
-        return limits
+        # A killed client closes its socket; a machine that is off or cut off fails the keepalives.
+        settings = {
+            "client_connection_check_interval": 250,
+            "tcp_keepalives_idle": min(-(-limit_ms // 1000), _MAX_KEEPALIVE_IDLE_S),
+            "tcp_keepalives_interval": 1,
+            "tcp_keepalives_count": 2,
+        } | ({"statement_timeout": limit_ms} if limit_statements else {})
+        return "; ".join([limits, *(f"SET LOCAL {name} = {value}" for name, value in settings.items())])
     return f"{limits}; SET LOCAL transaction_timeout = 0; SET LOCAL transaction_timeout = {limit_ms}"
