@@ -192,9 +192,11 @@ def test_rollups_outlive_the_retention(flare):
         for name, value in {"min": 1, "max": 5, "sum": 9, "count": 3, "last": 3, "first": 5, "increase": 3}.items()
     }
     wait_until(lambda: not flare.samples("r", tenant=raw), "it has expired")
-    assert flare.samples("r", "rollup", tenant=rolled) == wanted
+    assert flare.samples("r", "rollup", tenant=rolled) == wanted | {("age", 60_000): 1}
     assert flare.get("query", query="max_over_time(r[1m])", time=60, tenant=raw)["result"][0]["value"] == [60, "5"]
     assert flare.get("label/__name__/values", tenant=raw) == ["r"]
+    flare.run("flaredb", "delete", "--match", "r", "--tenant", raw, "--yes")
+    assert not flare.samples("r", tenant=rolled)
     flare.run("flaredb", "tenant", "delete", raw, "--yes")
 
 
@@ -205,15 +207,16 @@ def test_samples_that_come_after_their_rollup_get_into_it(flare):
     flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1h:{rolled}", "--retention", "30d")
 
     def of(hours, *values):
-        names = "min", "max", "sum", "count", "last", "first", "increase"
+        names = "min", "max", "sum", "count", "last", "first", "increase", "age"
         return {(name, start + hours * hour): value for name, value in zip(names, values, strict=True)}
 
-    untouched = of(3, 5, 5, 5, 1, 5, 5, 0)
+    untouched = of(3, 5, 5, 5, 1, 5, 5, 0, hour)
     wait_until(
-        lambda: flare.samples("r", "rollup", tenant=rolled) == of(1, 5, 5, 5, 1, 5, 5, 0) | untouched, "it is rolled up"
+        lambda: flare.samples("r", "rollup", tenant=rolled) == of(1, 5, 5, 5, 1, 5, 5, 0, hour - 10) | untouched,
+        "it is rolled up",
     )
     flare.write([({"__name__": "r"}, start + at, -2) for at in (20, -24 * hour)], tenant=raw)
-    wanted = of(-23, -2, -2, -2, 1, -2, -2, 0) | of(1, -2, 5, 3, 2, -2, 5, -2) | untouched
+    wanted = of(-23, -2, -2, -2, 1, -2, -2, 0, hour) | of(1, -2, 5, 3, 2, -2, 5, -2, hour - 20) | untouched
     wait_until(lambda: flare.samples("r", "rollup", tenant=rolled) == wanted, "it is rolled up again")
     flare.write([({"__name__": "r"}, start + 5 * hour, 7)], tenant=raw)  # so soon again it has to wait
     flare.run("flaredb", "tenant", "set", raw, "--retention", "1d")
@@ -228,6 +231,24 @@ def test_version_2_has_no_success_without_its_exemplars(flare):
     assert (status, b"send_exemplars" in body) == (400, True)
     assert [headers[f"X-Prometheus-Remote-Write-{it}-Written"] for it in ("Samples", "Exemplars")] == ["1", "0"]
     assert flare.samples("e", tenant=tenant) == {(None, 1): 2}
+
+
+def test_merged_samples_and_dropped_points_are_reported(flare, tmp_path):
+    def counters():
+        rows = dict(line.rsplit(" ", 1) for line in http(flare.url() + "/metrics")[1].decode().splitlines())
+        names = "samples_merged_total", 'points_dropped_total{reason="text"}'
+        return [float(rows[f"plasma_flaredb_{name}"]) for name in names]
+
+    (merged, dropped), now = counters(), int(time.time()) * 10**9
+    lines = "".join(f"burst v={n} {now + 1000 * n}\n" for n in range(1001)) + 'burst note="text"'
+    status, _, headers = http(flare.url() + "/write", lines.encode())
+    assert (status, headers["X-FlareDB-Samples-Merged"], headers["X-FlareDB-Points-Dropped"]) == (204, "999", "1")
+    assert counters() == [merged + 999, dropped + 1]
+    assert sorted(flare.samples("burst_v").values()) == [999, 1000]
+    (tmp_path / "lines").write_text(lines)
+    output = flare.run("flaredb", "import", tmp_path / "lines").output
+    assert "999 samples were replaced" in output
+    assert "1 text fields were dropped" in output
 
 
 def test_influxdb_clients_can_set_up(flare):

@@ -86,7 +86,7 @@ def test_slices_do_not_change_the_answer(raw, query, monkeypatch):
     assert max(sizes) <= len(TIMES)
 
 
-def rolled_up(raw, every_ms, floor_ms=0, kinds=7):
+def rolled_up(raw, every_ms, floor_ms=0, kinds=8):
     region = empty_region()
     for keys, run in summarize(raw.view().select(Selection([[]], 0, FOREVER, FOREVER)), every_ms)[:kinds]:
         ids = np.frombuffer(

@@ -15,6 +15,7 @@ NAME: Final = "__name__"
 SLOTS: Final = 1 << 16
 MAX_LABELS: Final = 64
 MAX_KEY_BYTES: Final = 8 << 10
+_ROLLUP_BYTES: Final = 16 + 2 * MAX_LABELS
 _ESCAPED_NAME: Final = re.compile("U__((?:[^_]|__|_(?:10|0?[0-9a-f])?[0-9a-f]{1,4}_)*+)")
 
 
@@ -39,9 +40,12 @@ def read_key(key: bytes) -> dict[str, str]:
     return dict(zip(texts, texts, strict=True))
 
 
-def checked_key(sent: bytes) -> bytes:
-    """Validate labels received in any order and return their canonical key, or raise `BadData`."""
-    if len(sent) > MAX_KEY_BYTES or sent.count(b"\xfd") > MAX_LABELS:
+def checked_key(sent: bytes, *, rollup: bool = False) -> bytes:
+    """Validate labels received in any order and return their canonical key, or raise `BadData`.
+
+    The key of a ``rollup`` may exceed the limits by what it adds to the key of its series.
+    """
+    if len(sent) > MAX_KEY_BYTES + rollup * _ROLLUP_BYTES or sent.count(b"\xfd") > MAX_LABELS + rollup:
         name = label_value(sent, NAME)[:100].decode(errors="replace")
         raise BadData(f"a series of {name} has more than {MAX_LABELS} labels, or more than {MAX_KEY_BYTES} bytes")
     try:

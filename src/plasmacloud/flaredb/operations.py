@@ -11,6 +11,7 @@ from plasmacloud.flaredb import records
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable
 from plasmacloud.flaredb.placement import write_tenant
 from plasmacloud.flaredb.records import TENANTS, RegionMap, Tenant
+from plasmacloud.flaredb.rollup_state import done_key, read_state, read_time
 
 
 async def read_map(client: Client) -> RegionMap:
@@ -32,7 +33,9 @@ async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Te
         after = update(now.tenants[name])
         _check_rollups(now.tenants | {name: after})
         _check_settings(now, now.tenants[name], after)
-        if (await client.txn(write_tenant(now, now.tenants[name], after))).succeeded:
+        await _check_intervals(client, now.tenants[name], after)
+        rewinds = [put(*each) for each in await _rewound_cursors(client, now.tenants[name], after)]
+        if (await client.txn(write_tenant(now, now.tenants[name], after).then(*rewinds))).succeeded:
             return
     raise RegionUnavailable(f"too many concurrent updates of tenant {name}; try again")
 
@@ -42,12 +45,15 @@ async def delete_tenant(client: Client, name: str) -> None:
     now, key = await read_map(client), TENANTS + name
     if name not in now.tenants:
         raise NoSuchTenant(name)
+    rewinds = [put(done_key(name, each), "0") for each in now.tenants[name].rollups]  # The name may be used again.
     regions, copies = now.tenants[name].regions, now.tenants.pop(name).copies
     _check_rollups(now.tenants)
     retired = [put(f"{records.RETIRED}{member}") for each in regions for member in (*each.members, *each.leaving)]
     gone = [delete(prefix + name) for prefix in (TENANTS, records.REMOTES, records.RULES, records.RULE_STATES)]
     txn = Txn().when(mod_revision(key) == now.view[key].mod_revision)
-    if not (await client.txn(txn.then(*gone, *retired, delete(f"{records.CURSORS}{name}/", prefix=True)))).succeeded:
+    if not (
+        await client.txn(txn.then(*gone, *retired, *rewinds, delete(f"{records.CURSORS}{name}/", prefix=True)))
+    ).succeeded:
         raise RegionUnavailable(f"tenant {name} was modified concurrently; try again")
     if name == records.DEFAULT_TENANT:
         await create_tenant(client, Tenant(name=name, copies=copies, last_wins=True))
@@ -62,6 +68,25 @@ async def set_rules(client: Client, name: str, text: str) -> None:
         # One file that such a store cannot parse would stop the rules of all tenants.
         raise ConfigError(f"rules cannot be changed while store {old[0]} runs release 0.2.0", hint="finish the upgrade")
     await client.put(records.RULES + name, text)
+
+
+async def _rewound_cursors(client: Client, before: Tenant, after: Tenant) -> list[tuple[str, str]]:
+    """Return the new cursors of removed rollups. They miss late samples, so they start over if they are added again."""
+    cursors = []
+    for rollup in {*before.rollups} - {*after.rollups}:
+        key, floor_ms = done_key(before.name, rollup), await read_time(client, records.floor_key(before.name))
+        cursors.append((key, str(min(await read_time(client, key), floor_ms // rollup.every_ms * rollup.every_ms))))
+    return cursors
+
+
+async def _check_intervals(client: Client, before: Tenant, after: Tenant) -> None:
+    intervals = {each.into: each.every_ms for each in before.rollups}
+    for rollup in {*after.rollups} - {*before.rollups}:
+        if other_ms := intervals.get(rollup.into) or (await read_state(client, after.name, rollup)).other_interval_ms:
+            raise ConfigError(
+                f"tenant {rollup.into} holds rollups at intervals of {other_ms / 60_000:g}m, which cannot be changed",
+                hint="create another tenant for the new interval, and give one --rollup for each of the two",
+            )
 
 
 def _check_settings(now: RegionMap, before: Tenant, after: Tenant) -> None:

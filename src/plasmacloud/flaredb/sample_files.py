@@ -44,17 +44,23 @@ async def export_file(tables: AsyncIterator[pa.Table], file: BinaryIO) -> int:
 
 
 async def import_batches(
-    remote: MetricsRemote, batches: Iterator[SampleBatch], on_progress: Callable[[int], None]
+    remote: MetricsRemote,
+    batches: Iterator[SampleBatch],
+    on_progress: Callable[[int], None],
+    on_merged: Callable[[int], None] = lambda _: None,
 ) -> tuple[int, str]:
     """Send batches to a store. Return the number of samples sent and the first rejection message, if any.
 
-    ``on_progress`` is called with the running count.
+    ``on_progress`` is called with the running count, and ``on_merged`` with the number of samples in each batch that
+    a later one of the same series and millisecond has replaced.
     """
     count, refusal = 0, ""
     for batch in batches:
         if (batch.run.times < 0).any():
             refusal = refusal or "some samples have timestamps before 1970"
-        for request in split_into_requests(union([batch], last_wins=True)):
+        series = union([batch], last_wins=True)
+        on_merged(int((batch.run.times >= 0).sum()) - len(series.times))
+        for request in split_into_requests(series):
             try:
                 await remote.write(request)
             except BadData as error:

@@ -184,6 +184,19 @@ class _RunningStore:
             writer.refused,
         )
         yield CounterMetricFamily(
+            "plasma_flaredb_samples_merged",
+            "Samples that repeated the series and millisecond of another sample in their request.",
+            writer.merged,
+        )
+        dropped = CounterMetricFamily(
+            "plasma_flaredb_points_dropped",
+            "Text fields, and invalid or unsupported lines and points, that did not become samples.",
+            labels=["reason"],
+        )
+        for reason, count in writer.dropped.items():
+            dropped.add_metric([reason], count)
+        yield dropped
+        yield CounterMetricFamily(
             "plasma_flaredb_forward_refused",
             "Forwarded requests that the destination rejected in whole or in part.",
             forwarder.refused,

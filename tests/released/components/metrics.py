@@ -94,7 +94,7 @@ def make(cloud):
     limits = ["--retention", f"{CENTURY_DAYS}d", "--max-series", 5000, "--rollup", "1h:hourly"]
     cloud.run("flaredb", "tenant", "set", "shop", *limits)
     cloud.run("flaredb", "tenant", "rules", "shop", cloud.file("rules.yml", RULES))
-    wait_for("rollups are made", lambda: len(samples(url, "hourly")) == 63, seconds=3 * OPEN_S)
+    wait_for("rollups are made", lambda: len(samples(url, "hourly")) == 72, seconds=3 * OPEN_S)
     wait_for("all is sealed", lambda: len({file.parent for file in cloud.data.glob("metrics/regions/*/*.*")}) >= 3)
     cloud.stop(store)
     store, url = start(cloud, cloud.data / "metrics")

@@ -147,7 +147,7 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
     from plasmacloud.flaredb.formats.rejections import Rejections
     from plasmacloud.flaredb.sample_files import import_batches, read_file
 
-    told_s, rejections = time.monotonic(), Rejections()
+    told_s, rejections, merged = time.monotonic(), Rejections(), list[int]()
 
     def tell(count: int) -> None:
         nonlocal told_s
@@ -156,12 +156,18 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
             say(f"{count} samples so far")
 
     count, refusal = _run(
-        settings, given, lambda remote: import_batches(remote, read_file(file, kind, precision, rejections), tell)
+        settings,
+        given,
+        lambda remote: import_batches(remote, read_file(file, kind, precision, rejections), tell, merged.append),
     )
     refusal = "; ".join(filter(None, (str(rejections), refusal)))
     click.echo(
         f"{count} samples were sent" + (f"; some were refused: {printable(refusal.encode())}" if refusal else "")
     )
+    if any(merged):
+        say(f"{sum(merged)} samples were replaced by later ones of the same series and millisecond", color="yellow")
+    if rejections.text_fields:
+        say(f"{rejections.text_fields} text fields were dropped, because FlareDB stores only numbers", color="yellow")
     if refusal:
         raise click.exceptions.Exit(ExitCode.INCOMPLETE)
 
@@ -194,7 +200,7 @@ def export(settings: Settings, file: Path, **given: Any) -> None:
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @cluster_command
 def delete(settings: Settings, *, yes: bool, **given: Any) -> None:
-    """Delete samples permanently. Rollups, backups and forwarded copies are not affected."""
+    """Delete samples and their rollups permanently. Backups and forwarded copies are not affected."""
     if not given["match"]:
         raise click.UsageError("select the series to delete with --match")
     count = len(_run(settings, given, lambda remote: remote.ask("series", _chosen(given)))["data"])

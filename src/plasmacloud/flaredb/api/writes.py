@@ -12,6 +12,8 @@ from plasmacloud.flaredb.formats.line_protocol import read_lines
 from plasmacloud.flaredb.formats.protobuf import unsnap
 from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.formats.remote_write import read_remote_write, with_histograms
+from plasmacloud.flaredb.node.deletion import delete_samples
+from plasmacloud.flaredb.rollup_state import Deletion
 from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch
 
 _VERSIONS = {"": False, "proto=prometheus.WriteRequest": False, "proto=io.prometheus.write.v2.Request": True}
@@ -30,10 +32,12 @@ async def remote_write(request: MetricsRequest) -> web.Response:
         return web.Response(status=415, text="remote write must be version 1 or 2, as snappy application/x-protobuf\n")
     decoded = read_remote_write(unsnap(await request.body()), second=_VERSIONS[message])
     batch, not_kept, _ = await asyncio.to_thread(with_histograms, decoded) if decoded.histograms else decoded
-    written, refusal, histograms = await request.backend.writer.write(request.tenant, batch)
+    written, refusal, histograms, merged = await request.backend.writer.write(request.tenant, batch)
+    invalid = len(decoded.batch.run.ids) + len(decoded.histograms) - len(batch.run.ids)
     refusal = refusal or not_kept
     counts = {"Samples": written - histograms, "Histograms": histograms, "Exemplars": 0}
     told = {f"X-Prometheus-Remote-Write-{name}-Written": str(count) for name, count in counts.items()}
+    told |= _report_losses(request, merged, invalid=invalid)
     return (
         web.Response(status=400, text=f"{refusal}\n", headers=told)
         if refusal
@@ -48,9 +52,12 @@ async def write_lines(request: MetricsRequest) -> web.Response:
         read_lines(text, request.text("precision", "ns"), request.now_ms, rejections := Rejections())
     )
     outcome = await request.backend.writer.write(request.tenant, batch)
+    losses = _report_losses(request, outcome.merged, invalid=rejections.count, text=rejections.text_fields)
     if problems := "; ".join(filter(None, (str(rejections), outcome.refusal))):
+        if outcome.merged or rejections.text_fields:
+            problems += f"; {outcome.merged} samples were merged and {rejections.text_fields} text fields dropped"
         raise BadData(f"partial write: {problems}")
-    return web.Response(status=204, headers=influx.HEADERS)
+    return web.Response(status=204, headers=influx.HEADERS | losses)
 
 
 async def write_otlp(request: MetricsRequest) -> web.Response:
@@ -60,18 +67,29 @@ async def write_otlp(request: MetricsRequest) -> web.Response:
     as_json = request.http.content_type == "application/json"
     export = await asyncio.to_thread(OtlpExport, await request.body(), as_json=as_json)
     batch = await _collect(export.samples())
-    written, refusal, _ = await request.backend.writer.write(request.tenant, batch)
+    written, refusal, _, merged = await request.backend.writer.write(request.tenant, batch)
     kind = "application/json" if as_json else "application/x-protobuf"
-    return web.Response(body=export.answer(len(batch.keys) - written, refusal), content_type=kind)
+    losses = _report_losses(request, merged, invalid=export.refused)
+    return web.Response(
+        body=export.answer(len(batch.keys) - written, refusal, merged), content_type=kind, headers=losses
+    )
 
 
 async def delete_series(request: MetricsRequest) -> web.Response:
-    """Delete samples. They disappear from queries immediately, and from disk at the next checkpoints."""
+    """Delete samples and their rollups. They disappear from queries at once, and from disk at later checkpoints."""
     await request.read_form()
     request.text("match[]")
     meant = request.selection(0)
-    await request.backend.router.delete(request.tenant, meant.selectors, meant.start, meant.end)
+    deletion = Deletion(meant.selectors, meant.start, meant.end)
+    await delete_samples(request.backend.client, request.backend.router, request.tenant, deletion)
     return web.Response(status=204)
+
+
+def _report_losses(request: MetricsRequest, merged: int, *, invalid: int, text: int = 0) -> dict[str, str]:
+    """Count the dropped points, and return the response headers that report them and the merged samples."""
+    request.backend.writer.dropped.update(invalid=invalid, text=text)
+    counts = {"X-FlareDB-Samples-Merged": merged, "X-FlareDB-Points-Dropped": invalid + text}
+    return {name: str(count) for name, count in counts.items() if count}
 
 
 async def _collect(samples: Iterator[tuple[bytes, int, float | bytes]]) -> SampleBatch:

@@ -1,6 +1,6 @@
 """Parser for the InfluxDB line protocol. Each field becomes a series ``MEASUREMENT_FIELD``, as in Telegraf.
 
-Booleans become 1 and 0. String fields are skipped.
+Booleans become 1 and 0. String fields are skipped and counted.
 """
 
 import re
@@ -52,14 +52,16 @@ def read_lines(
         try:
             if line is None and not _DDL.match(text, at):
                 raise BadData("expected MEASUREMENT,TAG=TEXT FIELD=NUMBER TIME")
-            yield from _samples(line, precision, now_ms) if line and line[1] else ()
+            yield from _samples(line, precision, now_ms, rejections) if line and line[1] else ()
         except (BadData, UnicodeError) as error:
             first_line, counted = first_line + text.count("\n", counted, at), at
             rejections.add(first_line, str(error) if isinstance(error, BadData) else "the line is not UTF-8")
         at = end
 
 
-def _samples(line: re.Match[str], precision: str, now_ms: int) -> list[tuple[bytes, int, float]]:
+def _samples(
+    line: re.Match[str], precision: str, now_ms: int, rejections: Rejections
+) -> list[tuple[bytes, int, float]]:
     tags, samples = make_key({_plain(name): _plain(value) for name, value in _TAG.findall(line[2])}), []
     at_ms = int(line[4]) * NANOSECONDS[precision] // 10**6 if line[4] else now_ms
     if not _YEAR_1973_MS < at_ms < 2 * now_ms:
@@ -67,12 +69,14 @@ def _samples(line: re.Match[str], precision: str, now_ms: int) -> list[tuple[byt
             if _YEAR_2001_MS < int(line[4] or 0) * NANOSECONDS[unit] // 10**6 < now_ms + 86_400_000:
                 where = "in the 1970s" if at_ms <= _YEAR_1973_MS else "far in the future"
                 raise BadData(f"the timestamp {line[4]} lies {where} with precision {precision}; try precision {unit}")
-    for field, value in _FIELD.findall(line[3]):
+    fields = _FIELD.findall(line[3])
+    for field, value in fields:
         number = float(value.rstrip("iu")) if _NUMBER.fullmatch(value) else _BOOLEANS.get(value.lower())
         if number is not None:
             samples.append((make_key({NAME: _plain(f"{line[1]}_{field}")}) + tags, at_ms, number))
         elif not value.startswith('"'):
             raise BadData(f"{value[:40]!r} is neither a number nor a quoted string")
+    rejections.text_fields += len(fields) - len(samples)
     return samples
 
 

@@ -81,12 +81,14 @@ class OtlpExport:
             if about and target and newest:
                 yield make_key({**about, **target, NAME: "target_info"}), newest, 1.0
 
-    def answer(self, refused: int, why: str) -> bytes:
+    def answer(self, refused: int, why: str, merged: int = 0) -> bytes:
         """Return the OTLP response in the request's encoding."""
         answer = service.ExportMetricsServiceResponse()
         if refused or self.refused:
             answer.partial_success.rejected_data_points = refused + self.refused
             answer.partial_success.error_message = why or self._why
+        elif merged:  # A message without rejected points is a warning in OTLP.
+            answer.partial_success.error_message = f"{merged} samples were merged with others in the same millisecond"
         return json_format.MessageToJson(answer).encode() if self._as_json else answer.SerializeToString()
 
     def _of_metric(self, metric: Any, target: dict[str, str]) -> Iterator[Sample]:

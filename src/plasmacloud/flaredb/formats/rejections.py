@@ -6,10 +6,13 @@ _NAMED: Final = 5
 
 
 class Rejections:
-    """The skipped lines of one request or file. The string names the first few, and is empty if there are none."""
+    """The skipped lines of one request or file. The string names the first few, and is empty if there are none.
+
+    ``text_fields`` counts the string fields of valid lines, which are dropped without being an error.
+    """
 
     def __init__(self) -> None:
-        self.count = 0
+        self.count = self.text_fields = 0
         self._reasons: list[str] = []
 
     def add(self, line: int, why: str) -> None:

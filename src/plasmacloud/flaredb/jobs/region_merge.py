@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from plasmacloud.client import Client
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
+from plasmacloud.flaredb.node.split_fence import confirm_regions
 from plasmacloud.flaredb.operations import update_tenant
 from plasmacloud.flaredb.records import CURSORS, Tenant
 from plasmacloud.flaredb.storage.commands import FreezeRegion, Selection
@@ -23,6 +24,7 @@ async def merge_regions(client: Client, router: RegionRouter, writer: SampleWrit
                 await writer.write(tenant.name, page.as_batch(), limited=False, into=heir)
             await update_tenant(client, tenant.name, functools.partial(_without, region.id))
             await client.delete(f"{CURSORS}{tenant.name}/forward/{region.id}")
+            await confirm_regions(router, _without(region.id, tenant), heir)
 
 
 def _without(number: int, tenant: Tenant) -> Tenant:

@@ -12,11 +12,16 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.control.duties import agreed_ms
+from plasmacloud.flaredb.errors import RegionUnavailable
+from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node import late_samples
+from plasmacloud.flaredb.node.deletion import divided_intervals
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.promql.rollups import summarize
-from plasmacloud.flaredb.records import CURSORS, Rollup, Tenant, floor_key
+from plasmacloud.flaredb.records import Rollup, Tenant, floor_key
+from plasmacloud.flaredb.rollup_keys import KINDS, rollup_selectors, with_kind
+from plasmacloud.flaredb.rollup_state import done_key, note_gap, oldest_key, read_state, read_time
 from plasmacloud.flaredb.storage.commands import ExpireSamples, Selection
 
 _REST_S: Final = 300.0
@@ -38,6 +43,7 @@ class RetentionJob:
         self._writer = writer
         self._floors: dict[int, int] = {}
         self._rested_s: dict[str, float] = {}
+        self._surveyed: dict[str, tuple[tuple[Rollup, ...], int]] = {}
 
     async def step(self) -> None:
         """Compute rollups and then expire samples, so that no sample expires before it is rolled up."""
@@ -48,9 +54,12 @@ class RetentionJob:
             if tenant.regions and len(now.stores) > tenant.copies // 2:
                 due_ms = now_ms - tenant.retention_ms if tenant.retention_ms else 0
                 try:
+                    for rollup in tenant.rollups:
+                        await self._apply_deletions(tenant.name, rollup)
                     waiting = await self._roll_up_late(tenant) if tenant.rollups else []
                     rolled = [await self._roll_up(tenant.name, rollup, now_ms) for rollup in tenant.rollups]
                     await self._expire(tenant, min([due_ms, *waiting, *rolled]))
+                    await self._survey(tenant, now_ms)
                 except PlasmaError as error:  # The other tenants must not wait for this one.
                     failures.append(error)
         if failures:
@@ -66,13 +75,19 @@ class RetentionJob:
             await self._router.propose(name, each, ExpireSamples(0)) for each in self._router.tenant(name).regions
         ]
         floor_ms = max(
-            [await self._read(floor_key(name), 0), *(int.from_bytes(each) for each in floors if len(each) == 8)]
+            [
+                await read_time(self._client, floor_key(name)),
+                *(int.from_bytes(each) for each in floors if len(each) == 8),
+            ]
         )
         return -(-floor_ms // rollup.every_ms) * rollup.every_ms
 
     async def _expire(self, tenant: Tenant, floor_ms: int) -> None:
         regions = [region for region in tenant.regions if self._floors.get(region.id, 0) < floor_ms]
-        if regions and floor_ms > await self._read(floor_key(tenant.name), 0):
+        for rollup in tenant.rollups if regions else ():
+            if (await read_state(self._client, tenant.name, rollup)).deletions:
+                return  # The rollups that were just computed may contain deleted samples.
+        if regions and floor_ms > await read_time(self._client, floor_key(tenant.name)):
             await self._client.put(floor_key(tenant.name), str(floor_ms))
         for region in regions:
             if self._router.tenant(tenant.name) == tenant:
@@ -81,12 +96,14 @@ class RetentionJob:
 
     async def _roll_up(self, name: str, rollup: Rollup, now_ms: int) -> int:
         """Roll up all finished intervals that are still pending, and return the time up to which the rollup is done."""
-        start = await self._read(_done_key(name, rollup), 0)
+        start = await read_time(self._client, done_key(name, rollup))
         end = (now_ms - late_samples.ROLLED_AFTER_MS) // rollup.every_ms * rollup.every_ms
         if start >= end or not await self._router.refresh(name):
             return start
-        await self._summarize(name, rollup, max(start, await self._complete_from(name, rollup)), end, again=False)
-        await self._client.put(_done_key(name, rollup), str(end))
+        complete_ms = await self._complete_from(name, rollup)
+        await note_gap(self._client, rollup, start, complete_ms)
+        await self._summarize(name, rollup, max(start, complete_ms), end)
+        await self._client.put(done_key(name, rollup), str(end))
         return end
 
     async def _roll_up_late(self, tenant: Tenant) -> list[int]:
@@ -102,28 +119,71 @@ class RetentionJob:
             return [start for _, (start, _) in spans]
         worked = False
         for rollup, (start, end) in spans:
-            start = max(start, await self._complete_from(name, rollup))
-            if start < (end := min(end, await self._read(_done_key(name, rollup), 0))):
-                await self._summarize(name, rollup, start, end, again=True)
+            complete_ms = await self._complete_from(name, rollup)
+            await note_gap(self._client, rollup, start, min(end, complete_ms))
+            start = max(start, complete_ms)
+            if start < (end := min(end, await read_time(self._client, done_key(name, rollup)))):
+                await self._summarize(name, rollup, start, end)
                 worked = True
         await late_samples.forget(self._client, notes)
         if worked:
             self._rested_s[name] = time.monotonic() + max(_REST_S, _REST_TIMES * (time.monotonic() - began_s))
         return []
 
-    async def _summarize(self, name: str, rollup: Rollup, start: int, end: int, *, again: bool) -> None:
-        everything = Selection([[]], start, end - 1, PAGE_SAMPLES)
-        async for page in self._router.scan(name, everything, unit_ms=rollup.every_ms):
-            for batch in await asyncio.to_thread(summarize, page, rollup.every_ms):
-                if again and len(times := batch.run.times):  # in case the larger value wins
-                    await self._router.delete_series(rollup.into, batch.keys, int(times.min()), int(times.max()))
+    async def _summarize(
+        self, name: str, rollup: Rollup, start: int, end: int, selectors: list[list[LabelMatcher]] | None = None
+    ) -> None:
+        """Compute the intervals from ``start`` up to ``end``, replacing any earlier rollups of the same series."""
+        if start >= end:
+            return
+        selection, every = Selection(selectors or [[]], start, end - 1, PAGE_SAMPLES), rollup.every_ms
+        again = await self._router.has_samples(rollup.into, rollup_selectors(selection.selectors), start + 1, end)
+        async for page in self._router.scan(name, selection, unit_ms=every):
+            if again:  # The larger value may win, and an interval may no longer have every kind.
+                keys = await asyncio.to_thread(list, (with_kind(key, kind) for key in page.keys for kind in KINDS))
+                await self._router.delete_series(
+                    rollup.into, keys, int(page.times.min()) + 1, int(page.times.max()) + every
+                )
+            for batch in await asyncio.to_thread(summarize, page, every):
                 if refusal := (await self._writer.write(rollup.into, batch, limited=False)).refusal:
                     log.warning("rollup is incomplete: some samples were rejected", tenant=rollup.into, problem=refusal)
 
-    async def _read(self, key: str, default: int) -> int:
-        found = (await self._client.get(key)).first
-        return default if found is None else int(found.value)
+    async def _apply_deletions(self, name: str, rollup: Rollup) -> None:
+        """Delete the intervals that recorded deletions have touched, and recompute them from the remaining samples."""
+        state, every = await read_state(self._client, name, rollup), rollup.every_ms
+        for key, deletion in state.deletions.items():
+            if not await self._router.refresh(name):
+                raise RegionUnavailable("ChainFire is unreachable")
+            (start, end), complete_ms = deletion.intervals(every), await self._complete_from(name, rollup)
+            for divided in await divided_intervals(self._router, rollup, deletion, complete_ms):
+                await note_gap(self._client, rollup, divided, divided + every)
+            if deletion.end == end - every < complete_ms:  # See `divided_intervals`.
+                end -= every
+            await self._router.delete(rollup.into, rollup_selectors(deletion.selectors), start + 1, end)
+            await self._summarize(name, rollup, max(start, complete_ms), min(end, state.done_ms), deletion.selectors)
+            await self._client.delete(key)
 
+    async def _survey(self, tenant: Tenant, now_ms: int) -> None:
+        """Record once an hour where each of several rollups begins.
 
-def _done_key(name: str, rollup: Rollup) -> str:
-    return f"{CURSORS}{rollup.into}/rollup/{name}/{rollup.every_ms}"
+        Rollups from earlier releases or from a backup have no record of their gaps, so only their samples tell.
+        """
+        if len(tenant.rollups) < 2 or self._surveyed.get(tenant.name) == (tenant.rollups, now_ms):
+            return
+        counts = rollup_selectors([[]], "count")
+        for rollup in tenant.rollups:
+            every = rollup.every_ms
+            known = await read_time(self._client, oldest_key(rollup)) // every
+            low, high, guesses = (
+                1,
+                await read_time(self._client, done_key(tenant.name, rollup)) // every + 1,
+                [known, known - 1],
+            )
+            while low < high:
+                middle = min(max(guesses.pop(), low), high - 1) if guesses else (low + high) // 2
+                if await self._router.has_samples(rollup.into, counts, 0, middle * every):
+                    high = middle
+                else:
+                    low = middle + 1
+            await self._client.put(oldest_key(rollup), str(low * every))
+        self._surveyed[tenant.name] = tenant.rollups, now_ms

@@ -2,16 +2,15 @@
 
 import asyncio
 import contextlib
-import functools
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable, TooManySamples
+from plasmacloud.flaredb.node.rollup_coverage import RollupCoverage
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.promql.reader import SampleSource
-from plasmacloud.flaredb.promql.rollups import RollupTier
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.samples import SeriesSet
 
@@ -29,7 +28,7 @@ class Querier:
     """
 
     def __init__(self, router: RegionRouter, *, quick: int = 3, slow: int = 2, most: float = _WAITING) -> None:
-        self._router, self._most = router, most
+        self._router, self._coverage, self._most = router, RollupCoverage(router), most
         self._quick, self._slow = asyncio.Semaphore(quick), threading.Semaphore(slow)
         self._threads = ThreadPoolExecutor(_WAITING, "query")
         self._running = 0
@@ -40,20 +39,9 @@ class Querier:
             raise RegionUnavailable(f"the store is overloaded: {self._running} queries are already queued")
         self._running += 1
         try:
-            settings, floors = self._router.tenant(tenant), await self._router.floors(tenant)
+            query = _Query(self._router, self._coverage, self._quick, self._slow)
+            source = await self._coverage.source(tenant, query.select)
             await self._quick.acquire()
-            query = _Query(self._router, self._quick, self._slow)
-            tiers = [
-                RollupTier(each.every_ms, floors[each.into], functools.partial(query.select, each.into))
-                for each in sorted(settings.rollups, key=lambda each: each.every_ms)
-                if each.into in floors
-            ]
-            source = SampleSource(
-                functools.partial(query.select, tenant),
-                settings.replica_labels,
-                floors.get(tenant, 0) if tiers else 0,
-                tiers,
-            )
             timer = query.loop.call_later(_QUICK_S, query.demote)
             try:
                 if slow:
@@ -70,9 +58,11 @@ class Querier:
 class _Query:
     """The place of one query in the lanes."""
 
-    def __init__(self, router: RegionRouter, quick: asyncio.Semaphore, slow: threading.Semaphore) -> None:
+    def __init__(
+        self, router: RegionRouter, coverage: RollupCoverage, quick: asyncio.Semaphore, slow: threading.Semaphore
+    ) -> None:
         self.loop, self.abandoned = asyncio.get_running_loop(), False
-        self._router, self._quick, self._slow = router, quick, slow
+        self._router, self._coverage, self._quick, self._slow = router, coverage, quick, slow
         self._is_quick, self._is_slow = True, False
 
     def demote(self) -> None:
@@ -110,7 +100,9 @@ class _Query:
 
     async def _select(self, tenant: str, selection: Selection) -> SeriesSet:
         try:
-            return await self._router.select(tenant, selection)
+            samples = await self._router.select(tenant, selection)
         except TooManySamples:
             self.demote()
             raise
+        await self._coverage.recheck(tenant, selection.start)
+        return samples

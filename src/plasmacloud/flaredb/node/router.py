@@ -15,7 +15,7 @@ from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable, TooManyS
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node.peers import SelectedKeys, StoreCall
 from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
-from plasmacloud.flaredb.records import TENANTS, Region, Tenant, floor_key, store_of
+from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
 from plasmacloud.flaredb.storage.commands import OUTDATED, DeleteSamples, RegionCommand, Selection, encode
 from plasmacloud.flaredb.storage.samples import FOREVER, SeriesSet, union
 
@@ -36,10 +36,9 @@ class RegionRouter:
 
     def __init__(self, client: Client, store: RegionStore) -> None:
         self.links = store.links
-        self._client = client
+        self.client = client
         self._store = store
         self._leaders: dict[int, int] = {}
-        self._floors: dict[str, int] = {}
 
     def tenant(self, name: str) -> Tenant:
         """Return a tenant from the cached region map, which is recent enough for writes."""
@@ -56,30 +55,22 @@ class RegionRouter:
         Return False if ChainFire is unreachable, in which case a new region may be missing from the cache.
         """
         try:
-            found = (await self._client.get(TENANTS + name, keys_only=True, timeout=1.0)).first
+            found = (await self.client.get(TENANTS + name, keys_only=True, timeout=1.0)).first
         except ClientError:
             return False
         return found is None or await self.links.mirror.reached(found.mod_revision, 1.0)
 
-    async def floors(self, name: str) -> dict[str, int]:
-        """Return the times before which the samples of a tenant and of its rollups have expired, if it has rollups.
+    def has_regions(self, name: str) -> bool:
+        """Return whether a tenant exists and can hold samples."""
+        tenant = self.links.map.tenants.get(name)
+        return tenant is not None and bool(tenant.regions)
 
-        While ChainFire is unreachable nothing expires, so the last known times are used.
-        """
-        tenants = self.links.map.tenants
-        targets = [
-            each.into for each in self.tenant(name).rollups if each.into in tenants and tenants[each.into].regions
-        ]
-        names = [name, *targets] if targets else []
+    async def has_samples(self, name: str, selectors: list[list[LabelMatcher]], start: int, end: int) -> bool:
+        """Return whether any matching series has a sample from ``start`` to ``end`` inclusive."""
         try:
-            for each in names:
-                found = (await self._client.get(floor_key(each), timeout=1.0)).first
-                self._floors[each] = 0 if found is None else int(found.value)
-        except ClientError:
-            for each in names:
-                retention_ms = tenants[each].retention_ms
-                self._floors.setdefault(each, retention_ms and time.time_ns() // 1_000_000 - retention_ms)
-        return {each: self._floors[each] for each in names}
+            return bool((await self.select(name, Selection(selectors, start, end, 0, keys_only=True))).keys)
+        except TooManySamples:
+            return True
 
     async def propose(self, name: str, region: Region, command: RegionCommand) -> bytes:
         """Propose a command to a region, retrying across leader changes."""
@@ -156,15 +147,16 @@ class RegionRouter:
     async def _delete(
         self, name: str, keys_in: Callable[[Region], Awaitable[list[bytes]]], start: int, end: int
     ) -> None:
-        regions = await self._steady_regions(name)
+        regions = await self.steady_regions(name)
         for region in regions:
             keys = await keys_in(region)
             for at in range(0, len(keys), KEYS_PER_COMMAND):
                 await self.propose(name, region, DeleteSamples(keys[at : at + KEYS_PER_COMMAND], start, end))
-        if [each.id for each in await self._steady_regions(name)] != [each.id for each in regions]:
+        if [each.id for each in await self.steady_regions(name)] != [each.id for each in regions]:
             raise RegionUnavailable("the regions changed during the deletion; try again")
 
-    async def _steady_regions(self, name: str) -> Sequence[Region]:
+    async def steady_regions(self, name: str) -> Sequence[Region]:
+        """Return a tenant's current regions, or raise `RegionUnavailable` if they are unknown or being merged."""
         if not await self.refresh(name) or any(each.first == each.end for each in self.tenant(name).regions):
             raise RegionUnavailable("regions are being merged, or ChainFire is unreachable; try again later")
         return self.tenant(name).regions

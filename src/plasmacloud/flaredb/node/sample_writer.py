@@ -18,14 +18,16 @@ from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.labels import NAME, SLOTS, checked_key, label_value, slot_of
 from plasmacloud.flaredb.node.late_samples import LATE_AFTER_MS, note_late
 from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_PER_COMMAND, RegionRouter
+from plasmacloud.flaredb.node.split_fence import confirm_regions, set_fences, slot_ranges
 from plasmacloud.flaredb.records import ACTIVE_MS, Region, Tenant
-from plasmacloud.flaredb.storage.commands import OUTDATED, AppendSamples, RegisterSeries, Selection
+from plasmacloud.flaredb.storage.commands import FENCED, OUTDATED, AppendSamples, RegisterSeries, Selection
 from plasmacloud.flaredb.storage.key_index import KeyIndex, PackedKeys
 from plasmacloud.flaredb.storage.samples import (
     FOREVER,
     PackedBatch,
     SampleBatch,
     SampleRun,
+    count_duplicates,
     is_reference,
     pack_run,
     pooled,
@@ -43,12 +45,14 @@ _MONTH_S: Final = 30 * 86_400
 class WriteOutcome(NamedTuple):
     """The result of a write: the number of samples ``written``, and the ``refusal`` that explains any others.
 
-    ``histograms`` is how many of the written samples are native histograms.
+    ``histograms`` is how many of the written samples are native histograms, and ``merged`` how many of them
+    repeat the series and millisecond of another one in the batch.
     """
 
     written: int
     refusal: str
     histograms: int = 0
+    merged: int = 0
 
 
 class _Outdated(Exception):
@@ -60,21 +64,26 @@ class _Routes:
 
     def __init__(self, tenant: Tenant, router: RegionRouter, only: Region | None = None) -> None:
         self.regions = [only] if only else [region for region in tenant.regions if region.first < region.end]
-        self.appends = [Batcher(functools.partial(_append, router, tenant.name, each), 64) for each in self.regions]
+        self.appends = [Batcher(functools.partial(_append, router, tenant, each), 64) for each in self.regions]
         self.known = KeyIndex()
-        self._shape = _shape(tenant)
+        self.fences_set = False
+        self._slot_ranges = slot_ranges(tenant)
 
     def serve(self, tenant: Tenant) -> bool:
         """Return whether the cache is still usable: the regions are unchanged and it has not grown too large."""
         small = self.known.count <= 2 * tenant.max_series and self.known.size_bytes <= _MAX_KNOWN_BYTES
-        return small and self._shape == _shape(tenant)
+        return small and self._slot_ranges == slot_ranges(tenant)
 
 
 class SampleWriter:
-    """The sample writer of a store. ``written`` and ``refused`` are running sample counts."""
+    """The sample writer of a store. ``written``, ``refused`` and ``merged`` are running sample counts.
+
+    ``dropped`` counts, by reason, the points that the endpoints could not convert into samples.
+    """
 
     def __init__(self, client: Client, router: RegionRouter) -> None:
-        self.written = self.refused = 0
+        self.written = self.refused = self.merged = 0
+        self.dropped = Counter(invalid=0, text=0)
         self._client = client
         self._router = router
         self._routes: dict[str, _Routes] = {}
@@ -98,6 +107,9 @@ class SampleWriter:
                 await self._wait_for_merges(tenant, batch)
             if routes is None or not routes.serve(tenant):
                 routes = self._routes[name] = _Routes(tenant, self._router)
+            if not routes.fences_set and self._router.links.map.last_wins(tenant):
+                await set_fences(self._router, tenant)
+                routes.fences_set = True
             try:
                 outcome = await self._write(tenant, routes, batch, limited)
             except _Outdated:
@@ -108,6 +120,7 @@ class SampleWriter:
                 await asyncio.sleep(0.02)
             else:
                 self.written += outcome.written
+                self.merged += outcome.merged
                 self.refused += len(batch.run.ids) - outcome.written
                 return outcome
 
@@ -170,6 +183,7 @@ class SampleWriter:
             written,
             refusals[0] if refusals else "",
             min(written, int(is_reference(run.values).sum()) if run.histograms else 0),
+            count_duplicates(found, run.times),
         )
 
     async def _register(
@@ -178,9 +192,13 @@ class SampleWriter:
         """Register new series and store their routes in ``numbers``. Return the reason if any were rejected."""
         refusals, beyond, firsts = [], Counter[str](), [region.first for region in routes.regions]
         by_place: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
+        # The limit is lifted for rollups and merges. A rollup's target also takes rollups back from a backup.
+        rollup = most > tenant.max_series or any(
+            each.into == tenant.name for source in self._router.links.map.tenants.values() for each in source.rollups
+        )
         for each in sent:
             try:
-                key = checked_key(each)
+                key = checked_key(each, rollup=rollup)
                 by_place[max(0, bisect.bisect(firsts, slot_of(key)) - 1)][each] = key
             except BadData as error:
                 refusals.append(str(error))
@@ -207,7 +225,7 @@ class SampleWriter:
         return refusals[-1:]
 
 
-async def _append(router: RegionRouter, tenant: str, region: Region, runs: list[SampleRun]) -> list[int]:
+async def _append(router: RegionRouter, tenant: Tenant, region: Region, runs: list[SampleRun]) -> list[int]:
     """Append the runs of concurrent requests together, and return how many samples of each run were stored."""
     floor_ms, run, pool, size = 0, runs[0], list[bytes](), _SAMPLES_A_COMMAND
     if runs[1:]:
@@ -215,18 +233,16 @@ async def _append(router: RegionRouter, tenant: str, region: Region, runs: list[
         run = SampleRun(ids, times, values, pool)
     if run.histograms:
         size = min(size, _BYTES_A_COMMAND // max(1, *map(len, run.histograms)))
-    last_wins = router.links.map.last_wins(router.tenant(tenant))
+    last_wins = router.links.map.last_wins(router.tenant(tenant.name))
     for at in range(0, len(run.ids), size):
         (part,) = pooled([run.take(slice(at, at + size))], histograms := list[bytes]())
-        command = AppendSamples(pack_run(part), histograms, last_wins)
-        if (result := await router.propose(tenant, region, command)) == OUTDATED:
+        command = AppendSamples(pack_run(part), histograms, last_wins, region.end if last_wins else 0)
+        if (result := await router.propose(tenant.name, region, command)) == OUTDATED:
             raise _Outdated
-        floor_ms = int.from_bytes(result)
+        if result.startswith(FENCED) and not await confirm_regions(router, tenant, region):
+            raise _Outdated
+        floor_ms = int.from_bytes(result.removeprefix(FENCED))
     return [int(np.count_nonzero(each.times >= floor_ms)) for each in runs]
-
-
-def _shape(tenant: Tenant) -> list[tuple[int, int]]:
-    return [(region.id, region.first) for region in tenant.regions if region.first < region.end]
 
 
 def _metric(key: bytes) -> str:
@@ -237,7 +253,7 @@ def _canonical(sent: PackedKeys) -> list[bytes]:
     keys = [b""] * len(sent)
     for at in range(len(sent)):
         with contextlib.suppress(BadData):
-            keys[at] = checked_key(sent[at])
+            keys[at] = checked_key(sent[at], rollup=True)
     return keys
 
 

@@ -70,6 +70,10 @@ class Evaluation:
             found = self._source.select(
                 Selection([[*node.matchers]], int(ends[0]) - width + 1, int(ends[0]), MAX_POINTS)
             )
+            if max(0, ends[0] - width + 1) < max(self._source.floor_ms, self._source.latest_floor_ms()):
+                self.context.warn(
+                    "older samples have expired, and a range selector without a function reads no rollups"
+                )
             return deduplicated(found, self._source.replica_labels).without_stale()
         found, nameless = self._subquery(node, ends, width)
         keys = [without_name(key) if drop else key for key, drop in zip(found.keys, nameless, strict=True)]

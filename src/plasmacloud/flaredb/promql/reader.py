@@ -4,21 +4,23 @@ The steps are evaluated in slices whose samples fit in `SLICE_SAMPLES`. If a sin
 split instead.
 """
 
-import functools
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
 
 from plasmacloud.flaredb.errors import TooManySamples
-from plasmacloud.flaredb.labels import LabelMatcher, projection
+from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.promql import rollups
 from plasmacloud.flaredb.promql.context import Context
 from plasmacloud.flaredb.promql.range_functions import over_windows
 from plasmacloud.flaredb.promql.replicas import deduplicated, logical_keys
+from plasmacloud.flaredb.promql.rollup_series import RollupSeries
 from plasmacloud.flaredb.promql.rollups import RollupTier
 from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, VectorParts, group_rows
+from plasmacloud.flaredb.rollup_keys import of_kind, without_kind
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.native import Array
 from plasmacloud.flaredb.storage.region_data import HISTOGRAM_AS_SAMPLES
@@ -27,29 +29,32 @@ from plasmacloud.flaredb.storage.samples import SeriesSet
 SLICE_SAMPLES = 3_000_000
 MAX_KEYS: Final = 5 * MAX_SAMPLES
 """The limit of a selection that returns only keys, in samples."""
-_without_kind: Final = projection([rollups.LABEL], keep=False)
 
 
 class SampleSource(NamedTuple):
-    """A tenant's data as a query sees it. Before ``floor_ms``, only the ``tiers`` have data; the finest comes first."""
+    """A tenant's data as a query sees it. Before ``floor_ms``, only the ``tiers`` have data; the finest comes first.
+
+    ``latest_floor_ms`` returns a later floor if samples have expired since the query began.
+    """
 
     select: Callable[[Selection], SeriesSet]
     replica_labels: Sequence[str] = ()
     floor_ms: int = 0
     tiers: Sequence[RollupTier] = ()
+    latest_floor_ms: Callable[[], int] = lambda: 0
 
     def stored_keys(self, selection: Selection) -> list[bytes]:
         """Return the keys of the selected series, including those that have survived only in rollups."""
         selection = replace(selection, keys_only=True)
         keys = self.select(selection).keys
         for tier in self.tiers if selection.start < self.floor_ms else ():
-            rolled = _of_kind(
+            rolled = of_kind(
                 replace(
                     selection, start=selection.start + 1, end=min(selection.end, self.floor_ms - 1) + tier.every_ms
                 ),
                 "last",
             )
-            keys = [*dict.fromkeys([*keys, *map(_without_kind, tier.select(rolled).keys)])]
+            keys = [*dict.fromkeys([*keys, *map(without_kind, tier.select(rolled).keys)])]
         return keys
 
     def ignoring(self, names: set[str]) -> "SampleSource":
@@ -69,16 +74,21 @@ class SelectorReader:
 
     def evaluate(self, ends: Array, parameter: Array, most_cells: int) -> Vector:
         """Return the result at all steps. More than ``most_cells`` series times steps raise `TooManySamples`."""
-        source, parts, end = self._source, VectorParts(len(ends), most_cells), len(ends)
-        longest = min(source.tiers, key=lambda tier: tier.floor_ms, default=None)
-        for tier in (None, *source.tiers):
-            floor_ms = source.floor_ms if tier is None else tier.floor_ms
-            first = (
-                0 if tier is longest or not floor_ms else min(end, int(ends.searchsorted(floor_ms + self._width - 1)))
+        source, parts = self._source, VectorParts(len(ends), most_cells)
+        raw_from = int(ends.searchsorted(source.floor_ms + self._width - 1)) if source.floor_ms and source.tiers else 0
+        if raw_from < len(ends):
+            self._slices(None, ends, parameter, raw_from, parts)
+        if raw_from:
+            shortfalls = np.array(
+                [tier.shortfall(ends[:raw_from], self._width, source.floor_ms) for tier in source.tiers]
             )
-            if first < end:
-                self._slices(tier, ends[:end], parameter, first, parts)
-            end = first
+            if shortfalls.min(axis=0).any():
+                self._context.warn("older results may be incomplete: no rollup covers all of their time range")
+            best = shortfalls.argmin(axis=0)
+            for first, end in pairwise([*np.flatnonzero(np.diff(best, prepend=-1)).tolist(), raw_from]):
+                self._slices(source.tiers[best[first]], ends[:end], parameter, first, parts)
+        if len(ends) and source.latest_floor_ms() > max(source.floor_ms, ends[0] - self._width + 1):
+            self._context.warn("samples expired during the query: repeat it for a complete result")
         return parts.joined()
 
     def _slices(self, tier: RollupTier | None, ends: Array, parameter: Array, first: int, parts: VectorParts) -> None:
@@ -126,24 +136,22 @@ class SelectorReader:
             selection = Selection(
                 self._selector, first - width + 1, last, 0, every=windows[0], width=windows[1], keys=keys
             )
-            return over_windows(
-                self._context, self._name, self._read(self._source.select, selection), ends, width, parameter
-            )
-        every = tier.every_ms
-        seam = -(-self._source.floor_ms // every) * every
+            samples = deduplicated(self._read(self._source.select, selection), self._source.replica_labels)
+            return over_windows(self._context, self._name, samples, ends, width, parameter)
+        every, seam = tier.every_ms, tier.seam_ms(self._source.floor_ms)
         start = first - rollups.widened(self._name, width, every) - every
         rolled = Selection(self._selector, start + 1, min(last + 1, seam), 0, keys=keys)
 
-        @functools.cache
         def load(kind: str) -> SeriesSet:
-            found = self._read(tier.select, _of_kind(rolled, kind))
+            found = self._read(tier.select, of_kind(rolled, kind))
             if found.keys:
                 self._context.inform(f"older results are computed from rollups at intervals of {every / 60_000:g}m")
-            return found._replace(keys=[*map(_without_kind, found.keys)])
+            return found._replace(keys=[*map(without_kind, found.keys)])
 
         recent = self._read(self._source.select, replace(rolled, start=seam, end=last))
+        series = RollupSeries(self._context, load, recent, self._source.replica_labels)
         return rollups.over_rollups(
-            self._context, self._name, load, recent, ends, width, parameter, every_ms=every, seam_ms=seam
+            self._context, self._name, series, ends, width, parameter, every_ms=every, seam_ms=seam
         )
 
     def _read(self, select: Callable[[Selection], SeriesSet], selection: Selection) -> SeriesSet:
@@ -157,14 +165,8 @@ class SelectorReader:
         ):  # from release 0.2.0
             unwanted = np.array([key not in wanted for key in found.keys])
             found = found.without(np.flatnonzero(unwanted.repeat(np.diff(found.offsets))))
-        return deduplicated(found, self._source.replica_labels)
+        return found
 
 
 class _SliceTooLarge(Exception):
     pass
-
-
-def _of_kind(selection: Selection, kind: str) -> Selection:
-    selectors = [[*each, LabelMatcher(rollups.LABEL, "=", kind)] for each in selection.selectors]
-    keys = selection.keys and [rollups.with_kind(key, kind) for key in selection.keys]
-    return replace(selection, selectors=selectors, keys=keys)

@@ -29,7 +29,7 @@ from plasmacloud.flaredb.storage.blocks import (
     write_file,
 )
 from plasmacloud.flaredb.storage.compaction import due_blocks, rewrite
-from plasmacloud.flaredb.storage.region_data import RegionData, Tombstone
+from plasmacloud.flaredb.storage.region_data import RegionData, SplitFence, Tombstone
 from plasmacloud.flaredb.storage.series_table import SeriesTable
 
 _NAME: Final = "checkpoint"
@@ -47,6 +47,7 @@ class RegionCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     floor_ms: int = 0
     frozen: bool = False
     last_wins: bool = False
+    fence: SplitFence = SplitFence()
 
     def files(self) -> list[StoredFile]:
         """Return all files of the checkpoint, those that change least often first."""
@@ -101,6 +102,7 @@ def load(directory: Path, checkpoint: RegionCheckpoint) -> RegionData:
         block.check()
     data.tombstones, data.floor_ms = [*checkpoint.tombstones], checkpoint.floor_ms
     data.frozen, data.last_wins = checkpoint.frozen, checkpoint.last_wins
+    data.fence = checkpoint.fence
     return data
 
 
@@ -117,7 +119,7 @@ class CheckpointWriter:
 
     def __init__(self, data: RegionData, group: GroupState, keys: StoredFile | None, *, parquet: bool = False) -> None:
         data.close_chunk()
-        self._last_wins = data.last_wins
+        self._last_wins, self._fence = data.last_wins, data.fence
         newer = data.last_wins or any(chunk.run.histograms for chunk in data.chunks)
         self._parquet = parquet and not newer and all(block.info.file.is_parquet for block in data.blocks)
         self._data, self._group, self._keys, self._frozen = data, group, keys, data.frozen
@@ -148,6 +150,7 @@ class CheckpointWriter:
             floor_ms=view.floor_ms,
             frozen=self._frozen,
             last_wins=self._last_wins,
+            fence=self._fence,
         )
         write_checkpoint(directory, checkpoint)
         return checkpoint

@@ -1,7 +1,7 @@
 """The commands in a region's Raft log, and its read requests, as MessagePack arrays.
 
 Every command is idempotent. Release 0.2.0 ignores the fields that have defaults, so commands set them only once
-`RegionMap.upgraded` is true.
+`RegionMap.upgraded` is true. The fields of the split fence change only results, so any release may ignore them.
 """
 
 from typing import Final
@@ -12,6 +12,8 @@ from plasmacloud.flaredb.labels import SLOTS, LabelMatcher
 
 OUTDATED: Final = b"?"
 """The result that tells a command's sender to refresh its cached regions and series IDs."""
+FENCED: Final = b"!"
+"""The prefix of an append's result if its sender assumes slots beyond the region's fence; see `node.split_fence`."""
 
 
 class RegisterSeries(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -19,6 +21,9 @@ class RegisterSeries(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     The result has one int32 per key: its ID, or -1 if ``slots`` would exceed ``most`` series with a sample at or after
     ``active_ms``.
+
+    The command also lowers the region's fence to the end of ``slots``, or raises it if ``lifts`` is the fence's
+    version. Without keys, the result is the new version.
     """
 
     keys: list[bytes]
@@ -26,17 +31,20 @@ class RegisterSeries(msgspec.Struct, frozen=True, array_like=True, tag=1):
     slots: tuple[int, int]
     most: int
     active_ms: int = 0
+    lifts: int = 0
 
 
 class AppendSamples(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Command that appends samples encoded by `samples.pack_run`. The result is the expiry floor, if there is one.
 
     From the first command with ``last_wins`` on, the region's new samples replace earlier ones with the same timestamp.
+    ``end_slot`` is where the sender assumes that the region ends. The samples are stored even if it is `FENCED`.
     """
 
     run: bytes
     histograms: list[bytes] = []
     last_wins: bool = False
+    end_slot: int = 0
 
 
 class DeleteSamples(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -7,9 +7,10 @@ import msgspec
 import numpy as np
 
 from plasmacloud.flaredb.errors import TooManySamples
+from plasmacloud.flaredb.labels import SLOTS
 from plasmacloud.flaredb.storage import commands
 from plasmacloud.flaredb.storage.blocks import SampleBlock
-from plasmacloud.flaredb.storage.commands import OUTDATED, Selection
+from plasmacloud.flaredb.storage.commands import FENCED, OUTDATED, Selection
 from plasmacloud.flaredb.storage.kernels import decode_deltas
 from plasmacloud.flaredb.storage.native import Array
 from plasmacloud.flaredb.storage.parallel import CORES, in_threads
@@ -45,6 +46,13 @@ class Tombstone(msgspec.Struct, frozen=True):
     def hits(self, as_of: int, start: int, end: int) -> bool:
         """Return whether the deletion may affect data as of log index ``as_of`` in the given time range."""
         return as_of < self.index and start <= self.end and self.start <= end
+
+
+class SplitFence(msgspec.Struct, frozen=True):
+    """The slot from which a later region may have newer samples. ``version`` is the log index that last set it."""
+
+    end_slot: int = SLOTS
+    version: int = -1
 
 
 class HeadChunk(NamedTuple):
@@ -163,6 +171,7 @@ class RegionData:
         self.blocks: list[SampleBlock] = []
         self.tombstones: list[Tombstone] = []
         self.floor_ms = 0
+        self.fence = SplitFence()
         self.frozen = self.last_wins = False
         self._open = _empty_run(0)  # the part visible to views never changes
         self._open_histograms: list[bytes] = []  # only appended to
@@ -184,9 +193,12 @@ class RegionData:
                 if command.last_wins and not self.last_wins:
                     self.close_chunk()
                     self.last_wins = True
-                return self._append(index, unpack_steps(command.run)._replace(histograms=command.histograms))
+                result = self._append(index, unpack_steps(command.run)._replace(histograms=command.histograms))
+                return FENCED + result if command.end_slot > self.fence.end_slot and result != OUTDATED else result
             case commands.RegisterSeries():
-                return self._register(command)
+                limit = SLOTS if command.lifts == self.fence.version else self.fence.end_slot
+                self.fence = SplitFence(min(command.slots[1], limit), index)
+                return self._register(command) if command.keys else index.to_bytes(8)
             case commands.DeleteSamples(keys, start, end):
                 self.close_chunk()
                 ids = np.array([series.ids[key] for key in keys if key in series.ids], np.int32)

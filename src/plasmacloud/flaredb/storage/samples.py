@@ -183,6 +183,17 @@ def count(runs: Iterable[SampleRun], row_of: Array, span: TimeSpan, most: int = 
     return counts
 
 
+def count_duplicates(series: Array, times: Array) -> int:
+    """Return how many samples repeat the series number (int64) and the timestamp of another."""
+    if (series[1:] > series[:-1]).all():
+        return 0
+    hashes = np.sort(series * 0x1E3779B97F4A7C15 + times)  # Sorting one column is much faster than sorting by two.
+    if (hashes[1:] != hashes[:-1]).all():
+        return 0
+    order = np.lexsort((times, series))
+    return int(np.count_nonzero((np.diff(series[order]) == 0) & (np.diff(times[order]) == 0)))
+
+
 def gather(
     runs: Sequence[SampleRun],
     replacing: Sequence[SampleRun],
