@@ -207,3 +207,15 @@ def test_a_deleted_series_stays_deleted(when):
         assert await store.query("t", "logins", HOUR) == ({kept: 1}, "")
 
     asyncio.run(main())
+
+
+def test_a_source_that_has_lost_samples_does_not_overwrite_their_rollups():
+    async def main():
+        await run_job(store := await new_store(steady(key("up"))))
+        await store.router.delete("t", [[]], 0, 4 * HOUR + 30 * MINUTE)  # as after a restore
+        await store.delete(done_key("t", HOURLY))
+        await store.write("t", [(key("imported"), 5, 1), (key("up"), 5 * HOUR + 1000, STALE)])
+        await run_job(store, END)
+        assert (await store.query("t", "count_over_time(up[6h])", END))[0] == {b"": 359}
+
+    asyncio.run(main())

@@ -13,6 +13,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.control.duties import agreed_ms
 from plasmacloud.flaredb.errors import RegionUnavailable
+from plasmacloud.flaredb.jobs.rollup_replacement import clear_replaced
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node import late_samples
 from plasmacloud.flaredb.node.deletion import divided_intervals
@@ -20,7 +21,7 @@ from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.promql.rollups import summarize
 from plasmacloud.flaredb.records import Rollup, Tenant, floor_key
-from plasmacloud.flaredb.rollup_keys import KINDS, rollup_selectors, with_kind
+from plasmacloud.flaredb.rollup_keys import rollup_selectors
 from plasmacloud.flaredb.rollup_state import done_key, note_gap, oldest_key, read_state, read_time
 from plasmacloud.flaredb.storage.commands import ExpireSamples, Selection
 
@@ -139,12 +140,8 @@ class RetentionJob:
         selection, every = Selection(selectors or [[]], start, end - 1, PAGE_SAMPLES), rollup.every_ms
         again = await self._router.has_samples(rollup.into, rollup_selectors(selection.selectors), start + 1, end)
         async for page in self._router.scan(name, selection, unit_ms=every):
-            if again:  # The larger value may win, and an interval may no longer have every kind.
-                keys = await asyncio.to_thread(list, (with_kind(key, kind) for key in page.keys for kind in KINDS))
-                await self._router.delete_series(
-                    rollup.into, keys, int(page.times.min()) + 1, int(page.times.max()) + every
-                )
-            for batch in await asyncio.to_thread(summarize, page, every):
+            samples = await clear_replaced(self._router, rollup, page) if again else page
+            for batch in await asyncio.to_thread(summarize, samples, every):
                 if refusal := (await self._writer.write(rollup.into, batch, limited=False)).refusal:
                     log.warning("rollup is incomplete: some samples were rejected", tenant=rollup.into, problem=refusal)
 
