@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 
+import pytest
 from nbd_client import SECTOR, NbdClient
 from pool_rig import guest, replicated, serving
 from replica_rig import DATA, flip
@@ -13,6 +14,7 @@ from plasmacloud.vmc.model.records import Phase, Volume
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.snapshots import operations, rollback
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from support.wait import DEADLINE_S, wait_until_async
 
 
@@ -92,6 +94,12 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
                     flip(path, 2 * CHUNK_BYTES, mask)
             assert await scrub(first) == (ExitCode.STORAGE, 0, {"disk", "snapshot", "image"})
             assert "3 chunks DAMAGED" in await asyncio.to_thread(first.cli.ok, "pool", "list")
+            await first.owner("web", 3)
+            async with guest(first, generation=3) as (_, data):
+                await data.write(2 * CHUNK_BYTES // SECTOR, b"later")
+            await first.owner("web", 4, host="", phase=Phase.STOPPED)
+            with pytest.raises(ImageRefused, match="is damaged at offset"):
+                await rollback.request_rollback(first.client, "web", "one", None)
             assert "internal error" not in first.log() + second.log()
 
     asyncio.run(main())

@@ -12,6 +12,7 @@ from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.replication import staged_resync
 from plasmacloud.vmc.storage.replication.staged_resync import StagedResync
+from support.wait import wait_until
 
 RESERVE = 4 * CHUNK_BYTES
 
@@ -76,6 +77,18 @@ def test_a_resync_in_place_may_overwrite_but_not_allocate_within_the_reserve(tmp
         with pytest.raises(ConnectionError, match="its disk is full"):
             replicas.resync(2)
         assert replicas.intact() == [True, True, False]
+
+
+def test_a_new_replica_that_would_not_fit_takes_no_space(tmp_path, set_free):
+    with Replicas(tmp_path, 2) as replicas:
+        replicas.files[1].write_note(partial=True)
+        volume, receiver = replicas.volumes[1], replicas.listener.exports["1"]
+        volume.write(0, SIZE, None)
+        set_free(RESERVE + CHUNK_BYTES)
+        assert receiver.has_space_for(volume, 0, 512)
+        replicas.link(1, in_sync=False)
+        wait_until(lambda: volume.primary_bytes, "the primary has announced its size")
+        assert not receiver.has_space_for(volume, 0, 512)
 
 
 @pytest.mark.parametrize("crash_at", range(3))

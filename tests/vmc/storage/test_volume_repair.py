@@ -105,6 +105,17 @@ def test_a_view_has_intact_data_even_where_the_guest_overwrites_the_damage(repli
     assert ((tmp_path / "saved.raw").read_bytes() == DATA, replicas.faults) == (True, [])
 
 
+def test_damage_without_an_intact_copy_fails_a_backup_until_the_operator_accepts_it(replicas):
+    checksum(replicas.primary)
+    flip(replicas.paths[0], 0)
+    with contextlib.closing(replicas.group.capture([""], "", 0)) as moment:
+        with pytest.raises(OSError, match="no available replica has intact data at offset 0"):
+            moment.read("", 0, SIZE)
+        replicas.paths[0].with_suffix(".sums").unlink()
+        assert moment.read("", 0, SIZE) == replicas.paths[0].read_bytes()
+    assert replicas.scrub() == {}
+
+
 def test_checksums_tell_which_of_two_copies_is_right(replicas):
     replicas.link(1)
     assert replicas.scrub() == {}

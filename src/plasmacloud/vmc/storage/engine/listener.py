@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from plasmacloud.base.address import Address
+from plasmacloud.base.address import Address, is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.guest_certificates import guest_of
@@ -43,6 +43,7 @@ class NbdListener:
         self.options: dict[int, Callable[[bytes], bytes]] = {}
         """Handlers of private NBD options. Their result is sent as one reply whose type is the option's number."""
         self._tls = tls
+        self._lists_exports = tls is not None or is_loopback(address.host)  # Without TLS, a name grants access.
         self._handshakes = threading.BoundedSemaphore(_HANDSHAKES)
         self._channels: set[Channel] = set()
         self._closed = False
@@ -163,7 +164,7 @@ class NbdListener:
         names = sorted(
             volume_export_name(export.name, volume)
             for export in self.exports.copy().values()
-            if export.guest is not None and not export.closed and guest in (None, export.guest)
+            if self._lists_exports and export.guest is not None and not export.closed and guest in (None, export.guest)
             for volume in export.group.volumes
         )
         for name in map(str.encode, names):

@@ -98,7 +98,7 @@ class VolumeView:
                     _clone, self._live.fileno(), self._kept.fileno(), offset, length
                 ):
                     continue
-            data = self._volume.read_verified(offset, length)
+            data = self._volume.read_verified(offset, length, strict=True)
             with self._lock:
                 self._check()
                 call(write_at, self._kept.fileno(), offset, length, data)
@@ -109,7 +109,7 @@ class VolumeView:
         base, data = chunks.start * CHUNK_BYTES, bytearray(len(chunks) * CHUNK_BYTES)
         unchanged = (chunk for chunk in chunks if self._preserved[chunk : chunk + 1] == b"\0")
         for start, count in runs(unchanged, self.size_bytes):
-            data[start - base : start - base + count] = self._volume.read_verified(start, count)
+            data[start - base : start - base + count] = self._volume.read_verified(start, count, strict=True)
         with self._lock:
             self._check()
             for start, count in runs(self._overwritten(chunks), self.size_bytes):

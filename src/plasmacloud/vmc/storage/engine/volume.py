@@ -167,14 +167,20 @@ class Volume:
         data = b"".join(self._recover(self, chunk) for chunk in chunks.chunks_of(offset, length))
         return data[offset % CHUNK_BYTES :][:length].ljust(length, b"\0")
 
-    def read_verified(self, offset: int, length: int) -> bytes:
-        """Read a range that is about to be copied, and also repair the chunks that differ from their checksums."""
+    def read_verified(self, offset: int, length: int, *, strict: bool = False) -> bytes:
+        """Read a range that is about to be copied, and also repair the chunks that differ from their checksums.
+
+        A chunk that stays different is an error if ``strict``, and is otherwise returned as the guest reads it.
+        """
         touched, size_bytes = chunks.chunks_of(offset, length), self.size_bytes
         start = touched.start * CHUNK_BYTES
         data = self.read(start, max(0, min(touched.stop * CHUNK_BYTES, size_bytes) - start))
         for chunk in mismatches(start, data, self.call(self.valid_checksums, touched, size_bytes)):
-            position = chunk * CHUNK_BYTES - start
-            data = data[:position] + self._recover(self, chunk) + data[position + CHUNK_BYTES :]
+            position, content = chunk * CHUNK_BYTES - start, self._recover(self, chunk)
+            checksum = self.valid_checksums(range(chunk, chunk + 1), size_bytes) if strict else {}
+            if mismatches(start + position, content, checksum):
+                raise OSError(errno.EIO, f"no available replica has intact data at offset {start + position}")
+            data = data[:position] + content + data[position + CHUNK_BYTES :]
         return data[offset - start :][:length].ljust(length, b"\0")
 
     def valid_checksums(self, numbers: range, size_bytes: int) -> dict[int, bytes]:

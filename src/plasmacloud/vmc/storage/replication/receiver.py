@@ -57,7 +57,13 @@ class Receiver(DiskExport):
             return True
         file, chunks = volume.file(), chunks_of(offset, length)
         free_bytes, reserve_bytes = reserve.space(file.fileno())
-        if free_bytes - length >= reserve_bytes:
+        # A replica that cannot be completed would only take space from guests, so it is refused from the start.
+        missing_bytes = sum(
+            max(0, each.primary_bytes - reserve.allocated_bytes(each.file().fileno()))
+            for each in self.group.volumes.values()
+            if each.primary_bytes and each.stage is None
+        )
+        if free_bytes - max(length, missing_bytes) >= reserve_bytes:
             return True
         # Overwriting needs no space, unless a snapshot shares the blocks.
         is_allocated = len(list(allocated_chunks(file.fileno(), chunks))) == len(chunks)

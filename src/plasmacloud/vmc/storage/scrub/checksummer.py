@@ -19,6 +19,7 @@ from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
 
+_REGIONS_PER_TURN: Final = 256
 _LOOK_S: Final = 2.0
 _IDLE_INTERVAL_S: Final = 10.0
 _BUSY_INTERVAL_S: Final = 300.0
@@ -103,8 +104,8 @@ class Checksummer:
 
     def _checksum_file(self, subject: ScrubSubject) -> Iterator[int]:
         with self._stored.open(self._stored.path(subject)) as file:
-            for region in file.regions():
-                if read_bytes := file.update(region):
+            for count, region in enumerate(file.regions(), 1):
+                if (read_bytes := file.update(region)) or count % _REGIONS_PER_TURN == 0:
                     yield read_bytes
 
     async def _advance(self, key: Volume | ScrubSubject) -> None:

@@ -30,6 +30,7 @@ from plasmacloud.vmc.storage.images.protocol import (
     NOT_HERE,
     Answer,
     CheckRollback,
+    Extent,
     ImageRefused,
     ImportSnapshot,
     ReadDisk,
@@ -49,6 +50,8 @@ from plasmacloud.vmc.storage.snapshots.space import rollback_bytes, whole_chunks
 from plasmacloud.vmc.storage.tls import PoolTls
 
 _ALIVE_S: Final = 1.0
+_VERIFY_S: Final = 60.0
+"""How long the check of a rollback reads the snapshot. The client waits for twice as long."""
 _ATTEMPTS: Final = 10
 
 log = get_logger("pool")
@@ -235,7 +238,8 @@ class SnapshotManager:
 
     async def _rollback_bytes(self, snapshot_id: str) -> int:
         snapshot = await self._find(snapshot_id)
-        saved, needed = FileSource(self._paths(snapshot)), 0
+        saved, needed = FileSource(self._paths(snapshot), self._verifier), 0
+        to_copy: dict[str, list[Extent]] = {}
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
         async with using(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
             await live.find_changes()
@@ -243,6 +247,8 @@ class SnapshotManager:
                 changed = await live.extents(volume, changed=True) if volume in live.incremental else None
                 data = await asyncio.to_thread(whole_chunks, await saved.extents(volume), saved.sizes[volume])
                 needed += rollback_bytes(data, await live.extents(volume), changed, reflinks=reflinks)
+                to_copy[volume] = data if changed is None else changed
+        await _verify(saved, to_copy)
         return needed
 
     def _has_reflinks(self, snapshot_id: str) -> bool:
@@ -274,3 +280,16 @@ class SnapshotManager:
 
     def _has_replica(self, disk: str) -> bool:
         return disk in self._disks and any(path.exists() for path in self._disks[disk].volumes().values())
+
+
+async def _verify(saved: FileSource, extents: Mapping[str, list[Extent]]) -> None:
+    """Refuse a rollback to damaged data before the VM is stopped. The rollback itself verifies whatever is left."""
+    deadline = time.monotonic() + _VERIFY_S
+    for volume, ranges in extents.items():
+        for offset, length in ranges:
+            if offset >= saved.sizes[volume] or time.monotonic() > deadline:
+                break
+            try:
+                await saved.read(volume, offset, min(length, saved.sizes[volume] - offset))
+            except OSError as error:
+                raise ImageRefused(error.strerror or str(error), hint="roll back to another snapshot") from error
