@@ -8,6 +8,7 @@ from plasmacloud.vmc.controller.migration import ATTEMPTS, incompatibility, time
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Host
 from plasmacloud.vmc.model.records import Departure, HostRecord, MigrationTarget, RunState
+from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
 
 
 def running(hosts: int = 3) -> Cluster:
@@ -51,6 +52,22 @@ def test_a_paused_vm_leaves_a_drained_host_with_its_memory_and_its_devices() -> 
     cluster.order("a", paused=False)
     cluster.settle()
     assert (cluster.where(), cluster.owner("a").network) == ({"a": "running h2"}, "none")
+
+
+@pytest.mark.parametrize("has_ended", [has_moved, has_stayed])
+@pytest.mark.parametrize("after_switchover", [False, True])
+def test_a_guest_that_crashed_is_not_reported_as_migrated(has_ended, after_switchover) -> None:
+    cluster = running()
+    cluster.settle()
+    assert has_ended(cluster.vm("a"), cluster.vm("a").spec)
+    cluster.order("a", migrations=2)
+    cluster.decide()
+    if after_switchover:
+        cluster.settle()
+    cluster.guest_ends("a", "signal 11")
+    cluster.settle()
+    with pytest.raises(NotConverging, match="a was not migrated: it was restarted"):
+        has_ended(cluster.vm("a"), cluster.vm("a").spec)
 
 
 def test_its_user_may_name_the_host() -> None:

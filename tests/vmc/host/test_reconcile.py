@@ -147,6 +147,7 @@ def test_one_that_is_stopped_before_it_ran_is_reported_as_ended() -> None:
         ({"exit_code": 0, "cause": "guest-shutdown"}, "powered off", True),
         ({"exit_code": 0, "cause": "host-qmp-quit", "ordered": True}, "ended by the host", True),
         ({"exit_code": -9, "ordered": True}, "ended by the host", True),
+        ({"ordered": True, "arrives": True, "running_ns": 0}, "its migration did not complete", False),
         ({"exit_code": -9}, "signal 9", False),
         ({"exit_code": 0, "cause": "host-signal"}, "QEMU quit: host-signal", False),
         ({"exit_code": 1}, "exit 1", False),

@@ -1,8 +1,10 @@
 """A guest's certificate opens its own disk, and nothing else."""
 
+import asyncio
 import contextlib
 import os
 import stat
+from unittest.mock import AsyncMock
 
 import pytest
 from volume_files import opened
@@ -17,7 +19,7 @@ from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run, open_aut
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.guest_files import remove_leftovers
 from plasmacloud.vmc.host.qemu.confinement import guest_user
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.records import Export, MigrationTarget
 from plasmacloud.vmc.sandbox import can_become
 from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.link import dial
@@ -79,6 +81,18 @@ def test_only_a_server_of_the_previous_release_makes_a_guest_get_the_hosts_key(t
     assert HostTls("n1", machine, tmp_path, required=True).for_disk(WEB, EXPORT) == own, "after an agent's restart"
     with pytest.raises(NoCertificate):
         HostTls("n1", TlsFiles(), tmp_path, required=False).for_disk(WEB, EXPORT)
+
+
+def test_both_sides_of_a_migration_insist_on_a_tls_version_without_key_changes(tmp_path, machine):
+    tls, monitor = HostTls("n1", machine, tmp_path, required=True), AsyncMock()
+    monitor.execute.return_value = []
+    asyncio.run(tls.add_for_source(monitor, WEB, MigrationTarget(uuid=WEB.uuid, generation=2, host="n2", tls=True)))
+    asyncio.run(tls.add_for_target(monitor, WEB, ""))
+    source, target = (call.args[1] for call in monitor.execute.call_args_list if call.args[0] == "object-add")
+    assert source["priority"] == target["priority"] == "NORMAL:-VERS-ALL:+VERS-TLS1.2"
+    disk = tls.for_disk(WEB, OLD_EXPORT)
+    assert disk["id"] != source["id"]
+    assert "priority" not in disk
 
 
 def test_credentials_end_with_their_guest(tmp_path, machine):

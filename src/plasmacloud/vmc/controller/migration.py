@@ -89,6 +89,11 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     return Choice(vm=vm.name, why="; ".join([*([choice.why] if fitting else []), *reasons]) or "no other host is alive")
 
 
+def was_booted(owner: Owner) -> bool:
+    """Return whether the current generation began with a boot, and no migration has been attempted since."""
+    return owner.next_generation < owner.generation
+
+
 def time_limit_s(memory_mib: int) -> float:
     """Return the timeout of a memory copy. Beyond it, the guest is assumed to dirty memory too fast to converge."""
     return 120.0 + memory_mib / 10

@@ -1,10 +1,11 @@
 """Predicates for whether a request for a VM has taken effect, used by everything that waits for one."""
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.vmc.controller.migration import was_booted
 from plasmacloud.vmc.model.devices import hot_plugged
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.inventory import Vm
-from plasmacloud.vmc.model.records import Phase, RunState, VmSpec
+from plasmacloud.vmc.model.records import Owner, Phase, RunState, VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
 
 
@@ -57,19 +58,29 @@ def has_applied(vm: Vm | None, ordered: VmSpec) -> bool:
 
 
 def has_moved(vm: Vm | None, ordered: VmSpec) -> bool:
-    """Return whether a requested migration has completed. Raises `NotConverging` if it was refused or aborted."""
+    """Return whether a requested migration has completed. Raises `NotConverging` if it has failed."""
     owner = vm.owner if vm is not None else None
     if vm is None or owner is None or owner.uuid != ordered.uuid or owner.migrations < ordered.migrations:
         return False
     if owner.phase is Phase.RUNNING and owner.stayed:
         raise NotConverging(f"{ordered.name} stays on {owner.host}: {owner.stayed}")
+    _refuse_restarted(owner, ordered)
     return _runs(vm, ordered)
 
 
 def has_stayed(vm: Vm | None, ordered: VmSpec) -> bool:
-    """Return whether a cancelled migration has ended, even if the cancellation came too late."""
+    """Return whether a cancelled migration has ended, even if it had completed. Raises `NotConverging`."""
     owner = vm.owner if vm is not None else None
-    return owner is not None and owner.migrations >= ordered.migrations and owner.phase is Phase.RUNNING
+    if owner is None or owner.migrations < ordered.migrations:
+        return False
+    _refuse_restarted(owner, ordered)
+    return owner.phase is Phase.RUNNING
+
+
+def _refuse_restarted(owner: Owner, ordered: VmSpec) -> None:
+    """Raise `NotConverging` if a migration request was ended by a new boot of the guest."""
+    if owner.phase is Phase.RUNNING and not owner.stayed and was_booted(owner):
+        raise NotConverging(f"{ordered.name} was not migrated: it was restarted on {owner.host} ({owner.cause})")
 
 
 def _runs(vm: Vm, ordered: VmSpec) -> bool:

@@ -268,6 +268,8 @@ def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
     """Return a description of how the guest exited, and whether the exit was intended."""
     if guest.cause == "guest-shutdown":
         return "powered off", True
+    if guest.ordered and guest.arrives and not guest.running_ns:
+        return "its migration did not complete", False
     if guest.ordered:
         return "ended by the host", True
     code = guest.exit_code or 0

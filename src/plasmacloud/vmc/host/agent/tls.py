@@ -29,6 +29,12 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
 
 _SOURCE_CHECK: Final = "migration-source"
+_MIGRATION_PRIORITY: Final = "NORMAL:-VERS-ALL:+VERS-TLS1.2"
+"""In TLS 1.3, GnuTLS changes AES keys every 2^24 records, or about 32 GiB of guest memory.
+
+That crashes the source QEMU, whose return path reads in another thread. It is enough that one side insists on TLS 1.2,
+and hosts of earlier releases accept it. ChaCha20 would also avoid the key change, but is several times slower.
+"""
 
 
 class NoCertificate(ConfigError):
@@ -76,7 +82,7 @@ class HostTls:
         """Load credentials into a migration's source, and return its parameters. Empty values mean plain text."""
         if not target.tls:
             return {"tls-creds": ""}
-        credentials = self._object(guest, "client", own=bool(target.guest_ca), trusted=target.guest_ca)
+        credentials = _for_migration(self._object(guest, "client", own=bool(target.guest_ca), trusted=target.guest_ca))
         name = host_name(guest.uuid) if target.guest_ca else ""
         return {"tls-creds": await add_credentials(monitor.execute, credentials), "tls-hostname": name}
 
@@ -84,7 +90,7 @@ class HostTls:
         """Do the same for a migration's target. ``source_ca`` is the source's `HostRecord.guest_ca`."""
         if not self.required:
             return {"tls-creds": ""}
-        credentials = self._object(guest, "server", own=bool(source_ca), trusted=source_ca)
+        credentials = _for_migration(self._object(guest, "server", own=bool(source_ca), trusted=source_ca))
         parameters: dict[str, object] = {"tls-creds": await add_credentials(monitor.execute, credentials)}
         if source_ca:
             check = {"qom-type": "authz-simple", "id": _SOURCE_CHECK, "identity": distinguished_name(guest.uuid)}
@@ -134,6 +140,11 @@ class HostTls:
             if self._own_users:
                 os.chown(file, guest_user(run_stem(run.vm, run.uuid, run.generation)), GUEST_GROUP)
         draft.rename(directory)
+
+
+def _for_migration(credentials: dict[str, object]) -> dict[str, object]:
+    """Restrict the TLS version. The ID differs, because QEMU may hold the same certificate without that limit."""
+    return credentials | {"id": f"{credentials['id']}-migration", "priority": _MIGRATION_PRIORITY}
 
 
 def open_authority(files: TlsFiles, data_dir: Path) -> GuestAuthority | None:
