@@ -8,6 +8,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import RunState
 from plasmacloud.vmc.service.evacuated_vms import evacuated_from
+from plasmacloud.vmc.service.events import events_between
 
 
 def inventory_of(cluster: Cluster) -> Inventory:
@@ -215,3 +216,13 @@ def test_the_only_host_can_neither_be_emptied_nor_die() -> None:
     assert cluster.where() == {"a": "running h1"}
     for ask in (departures, plan_failover):
         assert ask(inventory_of(cluster), "h1")["a"].why == "no other host is alive"
+
+
+def test_a_guest_that_loses_power_instead_of_shutting_down_is_reported() -> None:
+    for status, reports in ((records.POWER_CUT, 1), ("powered off", 0)):
+        cluster = drained(100)
+        cluster.decide()
+        before = inventory_of(cluster)
+        cluster.guest_ends("a", status, clean=True)
+        cluster.decide()
+        assert sum("did not shut down" in it.what for it in events_between(before, inventory_of(cluster))) == reports

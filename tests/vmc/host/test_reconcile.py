@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from plasmacloud.vmc.host.agent.reconcile import Step, VmRecords, how_it_ended, plan
+from plasmacloud.vmc.host.agent.reconcile import Step, VmRecords, how_it_ended, plan, shutdown_timeout_s
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.records import Departure, Export, MigrationTarget, Owner, Phase, Report, RunState, VmSpec
 
@@ -225,3 +225,14 @@ def test_a_guest_follows_its_disk_before_anything_else(state: GuestState) -> Non
     assert plan("h1", "life", wanted, guest, behind=True).step is Step.FOLLOW
     other = msgspec.structs.replace(guest, generation=2)
     assert plan("h1", "life", wanted, other, behind=True).step is Step.KILL
+
+
+@pytest.mark.parametrize(
+    ("running", "next_host", "requested_s", "expected_s"),
+    [(False, "", 300, 300), (False, "", 1, 30), (True, "h1", 300, 300), (True, "h2", 300, 30), (False, "h2", 300, 300)],
+    ids=["stop", "short wait", "restart", "later drain", "stop during a drain"],
+)
+def test_a_request_extends_the_shutdown_timeout(running, next_host, requested_s, expected_s) -> None:
+    spec = msgspec.structs.replace(SPEC, running=running, shutdown_timeout_s=requested_s)
+    owner = msgspec.structs.replace(OWNER, phase=Phase.STOPPING, next_host=next_host)
+    assert shutdown_timeout_s(VmRecords(spec=spec, owner=owner), 30) == expected_s

@@ -238,9 +238,18 @@ def start(settings: CloudSettings, name: str, within: float, wait: bool) -> None
 @wait_options
 @project_command("name")
 def stop(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
-    """Ask a VM's guest to shut down, and wait until it has."""
+    """Ask a VM's guest to shut down, and wait until it has.
 
-    _carry_out(settings, name, lambda cloud: cloud.power(name, "stop", force=force), within, wait=wait)
+    A guest that does not shut down is powered off after the host's --stop-timeout. Pass --within to give it longer.
+    """
+    timeout_s = _shutdown_timeout_s(within)
+    _carry_out(
+        settings,
+        name,
+        lambda cloud: cloud.power(name, "stop", force=force, shutdown_timeout_s=timeout_s),
+        within,
+        wait=wait,
+    )
 
 
 vm.add_command(stop, "shutdown")
@@ -254,10 +263,12 @@ def restart(settings: CloudSettings, name: str, within: float, wait: bool) -> No
     """Shut a VM's guest down and start it again.
 
     The VM stays on its host if it still fits there. A guest that does not shut down is powered off after the host's
-    --stop-timeout.
+    --stop-timeout. Pass --within to give it longer.
     """
-
-    _carry_out(settings, name, lambda cloud: cloud.power(name, "restart"), within, wait=wait)
+    timeout_s = _shutdown_timeout_s(within)
+    _carry_out(
+        settings, name, lambda cloud: cloud.power(name, "restart", shutdown_timeout_s=timeout_s), within, wait=wait
+    )
 
 
 @vm.command(epilog=examples("plasma vm pause web1", "plasma vm resume web1"))
@@ -369,6 +380,12 @@ class _Ambiguous(PlasmaError):
     """The command name means different things in other tools."""
 
     exit_code = ExitCode.USAGE
+
+
+def _shutdown_timeout_s(within_s: float) -> float:
+    """Return the time that the user has given the guest, or 0 to leave that to its host."""
+    is_default = click.get_current_context().get_parameter_source("within") is ParameterSource.DEFAULT
+    return 0.0 if is_default else within_s
 
 
 def _carry_out(

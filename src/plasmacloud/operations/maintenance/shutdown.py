@@ -19,11 +19,13 @@ from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.supervisor.readiness import ask, ask_state
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.inventory import Vm
-from plasmacloud.vmc.model.records import HAS_GUEST, Phase, VmSpec
+from plasmacloud.vmc.model.records import HAS_GUEST, POWER_CUT, Phase, VmSpec
 from plasmacloud.vmc.service import vms as vm_service
 
 _LOOK_S: Final = 0.3
 _FORCED_S: Final = 30.0
+_OPERATOR_DECIDES_S: Final = 24 * 3600.0
+"""How long hosts leave a guest running after its timeout, because only --force may power it off."""
 _ROLES_S: Final = 180.0
 _STAGES: Final = {Stage.SERVICES: "hosts and services", Stage.STORAGE: "storage", Stage.STORE: "the store"}
 
@@ -129,6 +131,9 @@ class ClusterPower:
         for wave in reversed(waves):
             self._say(f"stopping {', '.join(wave)}")
             late = await self._stop_wave(wave, timeout_s, force=False)
+            for vm in (await vm_service.read_inventory(self._client)).vms.values():
+                if vm.name in wave and vm.owner is not None and vm.owner.reason == POWER_CUT:
+                    self._say(f"{vm.name} was powered off, because the guest did not shut down")
             if late and force:
                 self._say(f"powering off {', '.join(late)}")
                 await self._stop_wave(late, _FORCED_S, force=True)
@@ -139,7 +144,9 @@ class ClusterPower:
     async def _stop_wave(self, names: list[str], timeout_s: float, *, force: bool) -> list[str]:
         for name in names:
             with contextlib.suppress(vm_service.NoSuchVm):
-                await vm_service.stop(self._client, name, force=force)
+                await vm_service.stop(
+                    self._client, name, force=force, shutdown_timeout_s=timeout_s + _OPERATOR_DECIDES_S
+                )
         return await self._wait_for_vms(names, lambda phase: phase not in (*HAS_GUEST, Phase.FENCING), timeout_s)
 
     async def _wait_for_vms(self, names: list[str], is_done: Callable[[Phase], bool], within_s: float) -> list[str]:

@@ -113,10 +113,14 @@ def project_key(key: str, name: str) -> str:
 
 def wait_seconds(wait: str) -> float:
     """Parse the ``wait`` parameter. Raises `Problem`."""
-    if not wait or wait == "0":
+    return min(duration_seconds("wait", wait), LONGEST_WAIT_S)
+
+
+def duration_seconds(parameter: str, text: str) -> float:
+    """Parse an optional query parameter that is a duration. Raises `Problem`."""
+    if not text or text == "0":
         return 0.0
     try:
-        seconds = parse_duration(wait)
+        return parse_duration(text)
     except ConfigError as error:
-        raise Problem(INVALID, f"wait: {error}", hint=error.hint) from error
-    return min(seconds, LONGEST_WAIT_S)
+        raise Problem(INVALID, f"{parameter}: {error}", hint=error.hint) from error

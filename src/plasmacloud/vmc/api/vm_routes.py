@@ -21,7 +21,7 @@ from plasmacloud.common.http_api.problems import (
 )
 from plasmacloud.vmc.api.auth import SECRET
 from plasmacloud.vmc.api.bodies import ProjectFilter, VmAnswer, vm_answer
-from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, VmActions, Wait
+from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, VmActions, Wait, duration_seconds
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
@@ -39,6 +39,9 @@ OnlyNew = Annotated[
     str, HeaderParameter(name="If-None-Match", required=False, description="With *, an existing VM is not changed.")
 ]
 Force = Annotated[bool, QueryParameter(name="force", description="Power off without a guest shutdown.")]
+ShutdownTimeout = Annotated[
+    str, QueryParameter(name="shutdown_timeout", description="Do not power the guest off before this time, such as 5m.")
+]
 WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Also move the disk, in the background.")]
 Tags = Annotated[list[str] | None, QueryParameter(name="tag", description="A tag that the VM must have.")]
 Target = Annotated[str, QueryParameter(name="to", description="Target host. Default: the least loaded one.")]
@@ -163,10 +166,19 @@ class VmRoutes(Controller):
         opt=needs("vm.stop"),
     )
     async def stop_vm(
-        self, name: str, client: Client, orders: VmActions, force: Force = False, wait: Wait = ""
+        self,
+        name: str,
+        client: Client,
+        orders: VmActions,
+        force: Force = False,
+        shutdown_timeout: ShutdownTimeout = "",
+        wait: Wait = "",
     ) -> Response[VmAnswer]:
         """Ask the guest to shut down. With ``force``, power it off."""
-        return await orders.carry_out(name, lambda: vm_service.stop(client, name, force=force), wait)
+        timeout_s = duration_seconds("shutdown_timeout", shutdown_timeout)
+        return await orders.carry_out(
+            name, lambda: vm_service.stop(client, name, force=force, shutdown_timeout_s=timeout_s), wait
+        )
 
     @post(
         "/{name:str}/restart",
@@ -176,10 +188,19 @@ class VmRoutes(Controller):
         opt=needs("vm.restart"),
     )
     async def restart_vm(
-        self, name: str, client: Client, orders: VmActions, key: IdempotencyKey = "", wait: Wait = ""
+        self,
+        name: str,
+        client: Client,
+        orders: VmActions,
+        key: IdempotencyKey = "",
+        shutdown_timeout: ShutdownTimeout = "",
+        wait: Wait = "",
     ) -> Response[VmAnswer]:
         """Shut the guest down and start it again, on the same host if it still fits."""
-        return await orders.once(key, "restart", name, lambda: vm_service.restart(client, name), wait)
+        timeout_s = duration_seconds("shutdown_timeout", shutdown_timeout)
+        return await orders.once(
+            key, "restart", name, lambda: vm_service.restart(client, name, shutdown_timeout_s=timeout_s), wait
+        )
 
     @post(
         "/{name:str}/pause", status_code=200, summary="Pause a VM", responses=_ACTION_RESPONSES, opt=needs("vm.pause")

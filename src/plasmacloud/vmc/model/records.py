@@ -81,6 +81,9 @@ SEEDS = "/plasmacloud/vmc/seeds/v1/"
 
 CONTROLLER_ELECTION = "vmc-controller"
 
+POWER_CUT = "ended by the host"
+"""The `Report.status` of a guest that its host has powered off, as opposed to one that has shut down."""
+
 MAX_PRIORITY = 100
 """VM priorities range from ``-MAX_PRIORITY`` to ``MAX_PRIORITY``."""
 
@@ -211,6 +214,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """If set, the controller stops the VM, the pool removes its disk, and then the records are deleted."""
     force: bool = False
     """With ``running=False``: power off instead of asking the guest to shut down."""
+    shutdown_timeout_s: float = 0.0
+    """The time that the latest stop or restart request gives the guest. It can only extend the host's timeout."""
     paused: bool = False
     """Whether the running VM's CPUs should be paused."""
     starts: int = 0

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import msgspec
 
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
-from plasmacloud.vmc.model.records import Owner, Phase, RunState, VmSpec
+from plasmacloud.vmc.model.records import POWER_CUT, Owner, Phase, RunState, VmSpec
 from plasmacloud.vmc.service.vm_state import last_failure
 
 
@@ -28,6 +28,8 @@ def events_between(before: Inventory, after: Inventory) -> Iterator[InventoryEve
     for name in sorted(before.pools.keys() ^ after.pools.keys()):
         yield InventoryEvent(kind="pool", name=name, what="is online" if name in after.pools else "is offline")
     for name in sorted({*before.vms, *after.vms}):
+        if name in before.vms and name in after.vms and _has_lost_power(before.vms[name], after.vms[name]):
+            yield InventoryEvent(kind="vm", name=name, what="was powered off, because the guest did not shut down")
         if what := _vm(before.vms.get(name), after.vms.get(name)):
             yield InventoryEvent(kind="vm", name=name, what=what)
 
@@ -67,6 +69,12 @@ def _vm(before: Vm | None, after: Vm | None) -> str:
     if after.spec.deleted and not before.spec.deleted:
         return "is being deleted"
     return ""
+
+
+def _has_lost_power(before: Vm, after: Vm) -> bool:
+    """Return whether a host has just powered off a guest that was asked to shut down."""
+    report, is_forced = after.report, after.spec is None or after.spec.force
+    return report is not None and report.status == POWER_CUT and report != before.report and not is_forced
 
 
 def _state(vm: Vm) -> RunState | None:

@@ -1,5 +1,6 @@
 """One guest, with a program in QEMU's place that answers as the test wants."""
 
+import json
 import os
 import select
 import sys
@@ -73,3 +74,28 @@ def test_an_ignored_power_button_is_pressed_again(tmp_path: Path) -> None:
     hear_until(guest, lambda: guest.state is GuestState.ENDED)
     assert (guest.view().cause, guest.view().ordered) == ("guest-shutdown", True)
     guest.monitor.close()
+
+
+def running_guest():
+    guest = Guest(Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=()), Mock(), Mock(), Mock())
+    receive(guest, {"event": "RESUME"})
+    return guest
+
+
+def receive(guest, *messages):
+    guest.monitor.receive.return_value = [json.dumps(message) for message in messages]
+    guest.hear(0.0)
+
+
+def commands(guest):
+    return [json.loads(call.args[0])["id"] for call in guest.monitor.send.call_args_list]
+
+
+def test_a_second_shutdown_request_only_moves_the_deadline() -> None:
+    guest = running_guest()
+    guest.power_down(0.0, within_s=30.0)
+    guest.power_down(10.0, within_s=300.0)
+    guest.tick(309.0)
+    assert commands(guest) == ["human-monitor-command"]
+    guest.tick(310.0)
+    assert commands(guest)[-1] == "quit"

@@ -81,14 +81,14 @@ class DirectCloud(Cloud):
     async def launch(self, new: vm_requests.NewVm, warn: Say) -> "VmSpec":
         return await vm_requests.launch_vm(self._client, new, warn)
 
-    async def power(self, vm: str, action: Power, *, force: bool = False) -> "VmSpec":
+    async def power(self, vm: str, action: Power, *, force: bool = False, shutdown_timeout_s: float = 0.0) -> "VmSpec":
         match action:
             case "start":
                 return await vms.start(self._client, vm)
             case "stop":
-                return await vms.stop(self._client, vm, force=force)
+                return await vms.stop(self._client, vm, force=force, shutdown_timeout_s=shutdown_timeout_s)
             case "restart":
-                return await vms.restart(self._client, vm)
+                return await vms.restart(self._client, vm, shutdown_timeout_s=shutdown_timeout_s)
             case "pause" | "resume":
                 return await vms.pause(self._client, vm, paused=action == "pause")
 

@@ -171,8 +171,9 @@ class RemoteCloud(Cloud):
     async def launch(self, new: NewVm, warn: Say) -> VmSpec:
         return await self._stored(await self._api.call("POST", "/v1/vms", VmChange, new), warn, running=new.running)
 
-    async def power(self, vm: str, action: Power, *, force: bool = False) -> VmSpec:
-        answer = await self._order(vm, action, {"force": True} if force else None, repeatable=action != "restart")
+    async def power(self, vm: str, action: Power, *, force: bool = False, shutdown_timeout_s: float = 0.0) -> VmSpec:
+        timeout = {"shutdown_timeout": f"{shutdown_timeout_s:.3f}s"} if shutdown_timeout_s else None
+        answer = await self._order(vm, action, {"force": True} if force else timeout, repeatable=action != "restart")
         return await self._stored(answer, None, **_REQUESTED[action])
 
     async def delete(self, vm: str, *, force: bool) -> VmSpec:

@@ -43,6 +43,7 @@ from plasmacloud.vmc.host.agent.reconcile import (
     cannot_arrive,
     never_ran,
     plan,
+    shutdown_timeout_s,
     startable_devices,
 )
 from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run
@@ -143,6 +144,7 @@ class GuestLoop:
         self._not_before: dict[str, float] = {}  # by VM: earliest retry after a failure, in loop time
         self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
         self._still_paused: set[str] = set()  # VMs that have not obeyed the last request to resume
+        self._shutdown_timeouts: dict[str, float] = {}  # by VM: the timeout last sent to the keeper
         self._problems: dict[str, str] = {}  # by VM: the last error logged
 
     def monitor_of(self, vm: str) -> GuestMonitor | None:
@@ -271,9 +273,15 @@ class GuestLoop:
                 step = Step.PLUG if report is not None and self._hot_plug.is_due(guest, spec, to) else step
             case Step.DEPART, _ if arrival and arrival.hardware == hardware and not self._departures.has(guest.vm):
                 step = step if plugged.devices == (arrival.plugged or Plugged()).devices else Step.REFUSE_TO_DEPART
+            case Step.NOTHING, VmRecords(owner=Owner(phase=Phase.STOPPING)) if guest.state is GuestState.RUNNING:
+                if not guest.killed and self._shutdown_timeouts.get(guest.vm) != self._shutdown_timeout_s(wanted):
+                    step = Step.POWER_DOWN  # A later request has changed the timeout.
             case Step.POWER_DOWN, _ if watch is not None and guest.state is GuestState.RUNNING:
-                step = Step.NOTHING if watch.is_shutting_down(self._config.host.stop_within_s) else step
+                step = Step.NOTHING if watch.is_shutting_down(self._shutdown_timeout_s(wanted)) else step
         return msgspec.structs.replace(planned, step=step, report=report)
+
+    def _shutdown_timeout_s(self, wanted: VmRecords) -> float:
+        return shutdown_timeout_s(wanted, self._config.host.stop_within_s)
 
     def _done(self, vm: str, _work: asyncio.Task[None]) -> None:
         del self._busy[vm]
@@ -319,14 +327,16 @@ class GuestLoop:
                 case Step.RESUME if guest is not None and owner is not None:
                     await self._resume(guest, owner)
                 case Step.POWER_DOWN if guest is not None:
-                    watch = self._watches.get(vm)
-                    within_s = max(1.0, self._config.host.stop_within_s - (watch.shutdown_age_s if watch else 0.0))
+                    watch, timeout_s = self._watches.get(vm), self._shutdown_timeout_s(wanted)
+                    within_s = max(1.0, timeout_s - (watch.shutdown_age_s if watch else 0.0))
                     await self._request(protocol.PowerDown, guest, within_s=within_s)
+                    self._shutdown_timeouts[vm] = timeout_s
                 case Step.KILL if guest is not None and await self._is_so(vm, owner):
                     log.info("killing a guest that must not run on this host", vm=vm, generation=guest.generation)
                     await self._request(protocol.End, guest)
                 case Step.FORGET if guest is not None:
                     await self._request(protocol.Forget, guest)
+                    self._shutdown_timeouts.pop(vm, None)
             self._problems.pop(vm, None)
         except (ClientError, KeeperRefused, KeeperTimeout, MonitorError, NoCertificate) as error:
             self._wait(vm)

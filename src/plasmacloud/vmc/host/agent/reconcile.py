@@ -30,6 +30,7 @@ import msgspec
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.records import (
+    POWER_CUT,
     Departure,
     Export,
     Freeze,
@@ -194,6 +195,14 @@ def _copy_begun(owner: Owner, wanted: VmRecords) -> bool:
     return told is not None and (told.uuid, told.generation) == (owner.uuid, owner.next_generation)
 
 
+def shutdown_timeout_s(wanted: VmRecords, host_timeout_s: float) -> float:
+    """Return the time that a guest gets to shut down. The timeout of a request does not apply to a later drain."""
+    spec, owner = wanted.spec, wanted.owner
+    if spec is None or owner is None or (spec.running and owner.next_host not in ("", owner.host)):
+        return host_timeout_s
+    return max(host_timeout_s, spec.shutdown_timeout_s)
+
+
 def _forced(wanted: VmRecords) -> bool:
     return wanted.spec is not None and wanted.spec.force
 
@@ -271,7 +280,7 @@ def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
     if guest.ordered and guest.arrives and not guest.running_ns:
         return "its migration did not complete", False
     if guest.ordered:
-        return "ended by the host", True
+        return POWER_CUT, True
     code = guest.exit_code or 0
     if code < 0:
         return f"signal {-code}", False

@@ -244,11 +244,15 @@ class Guest:
             self.process.signal(signal.SIGKILL)
 
     def power_down(self, now_s: float, within_s: float) -> None:
-        """Press the ACPI power button if the guest has enabled it; otherwise quit immediately."""
+        """Press the ACPI power button if the guest has enabled it; otherwise quit immediately.
+
+        If the guest is already shutting down, only its deadline changes.
+        """
         self._ordered = True
         if self.state is GuestState.RUNNING and not self.frozen:
+            if self._quit_at_s is None:
+                self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
             self._quit_at_s = now_s + within_s
-            self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
         else:
             self._quit(now_s)
 

@@ -36,13 +36,15 @@ async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
     return await update_spec(client, name, stands)
 
 
-async def restart(client: "Client", name: str) -> VmSpec:
+async def restart(client: "Client", name: str, *, shutdown_timeout_s: float = 0.0) -> VmSpec:
     """Shut a VM down and start it again, on the same host if it still fits. Raises `VmError`."""
 
     def restarted(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         if not spec.running:
             raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
-        return msgspec.structs.replace(spec, restarts=spec.restarts + 1, force=False, paused=False)
+        return msgspec.structs.replace(
+            spec, restarts=spec.restarts + 1, force=False, paused=False, shutdown_timeout_s=shutdown_timeout_s
+        )
 
     return await update_spec(client, name, restarted)
 
@@ -75,11 +77,14 @@ async def stay(client: "Client", name: str) -> VmSpec:
     return await update_spec(client, name, stays)
 
 
-async def stop(client: "Client", name: str, *, force: bool = False) -> VmSpec:
-    """Ask the guest to shut down; with ``force``, cut its power. Raises `VmError`."""
+async def stop(client: "Client", name: str, *, force: bool = False, shutdown_timeout_s: float = 0.0) -> VmSpec:
+    """Ask the guest to shut down; with ``force``, cut its power. Raises `VmError`.
+
+    The guest is powered off after ``shutdown_timeout_s`` or the host's timeout, whichever is longer.
+    """
 
     def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
-        return msgspec.structs.replace(spec, running=False, force=force)
+        return msgspec.structs.replace(spec, running=False, force=force, shutdown_timeout_s=shutdown_timeout_s)
 
     return await update_spec(client, name, stopped)
 
