@@ -3,7 +3,7 @@
 import msgspec
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.controller.drain import departures, plan_failover
+from plasmacloud.vmc.controller.drain import departures, plan_failover, planned_restarts, progress
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import RunState
@@ -226,3 +226,13 @@ def test_a_guest_that_loses_power_instead_of_shutting_down_is_reported() -> None
         cluster.guest_ends("a", status, clean=True)
         cluster.decide()
         assert sum("did not shut down" in it.what for it in events_between(before, inventory_of(cluster))) == reports
+
+
+def test_a_drain_prefers_a_compatible_host_and_names_every_restart() -> None:
+    for qemu, target, restarts in (("h1", "h3", []), ("another", "h2", ["a"])):
+        cluster = drained(100)
+        cluster.put(records.HOSTS + "h3", msgspec.structs.replace(inventory_of(cluster).hosts["h3"].record, qemu=qemu))
+        assert planned_restarts(inventory_of(cluster), departures(inventory_of(cluster), "h1")) == restarts
+        cluster.settle()
+        result = progress(inventory_of(cluster), "h1", ["a"])
+        assert (result.moved, list(result.restarted)) == ({"a": target}, restarts)

@@ -177,7 +177,21 @@ def test_a_drained_host_hands_its_vms_over_while_they_run_and_shuts_them_down_on
     cluster.decide()
     assert cluster.where() == {"a": "stopping h1"}
     cluster.settle()
-    assert cluster.where() == {"a": "running h2"}
+    assert cluster.where() == {"a": "running h3"}, "h2 has failed twice"
+
+
+def test_a_drain_tries_every_compatible_host_before_it_restarts_a_guest() -> None:
+    cluster = running(hosts=5)
+    cluster.order("a", migrations=0)
+    cluster.drain("h1")
+    for target in ("h2", "h3", "h4"):
+        cluster.decide()
+        owner = cluster.owner("a")
+        assert owner.next_host == target
+        refusal = MigrationTarget(uuid=owner.uuid, generation=owner.next_generation, host=target, problem="disk full")
+        cluster.put(records.ARRIVALS + "a", refusal)
+    cluster.decide()
+    assert (cluster.where(), cluster.owner("a").next_host) == ({"a": "migrating h1"}, "h5")
 
 
 def test_moves_that_its_user_broke_off_do_not_cost_a_vm_a_restart_when_its_host_is_drained() -> None:

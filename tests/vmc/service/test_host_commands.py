@@ -30,11 +30,13 @@ def test_a_host_is_drained_and_undrained(plane: RunningPlane, plasma: Plasma) ->
     planned = plasma("host", "drain", "h1", "--dry-run")
     assert planned.exit_code == ExitCode.OK
     assert [line.split()[:2] for line in planned.stdout.splitlines()[1:]] == [["a", "h2"], ["d", "h3"]]
+    assert "will be restarted, because they cannot migrate: a, d" in planned.stderr
     assert hosts(plasma)["h1"] == ("ready", ["a", "d"])
 
     drained = plasma("host", "drain", "h1", "--reason", "new memory")
     assert drained.exit_code == ExitCode.OK, drained.output
     assert [line.split() for line in drained.stdout.splitlines()[1:3]] == [["a", "h2"], ["d", "h3"]]
+    assert "restarted instead of migrated: a, d" in drained.stdout
     assert drained.stdout.splitlines()[-1].startswith("h1 is drained after ")
     output = [line.split(maxsplit=1)[1] for line in drained.stderr.splitlines()]
     assert output[0] == "h1  draining; VMs to move: a, d"
@@ -102,7 +104,12 @@ def test_vms_that_fit_nowhere_else_stay_and_the_exit_code_says_so(plane: Running
     planned = plasma("host", "drain", "h1", "--dry-run", "-o", "json")
     assert planned.exit_code == ExitCode.INCOMPLETE
     why = "h2 has 124 of 1024 MiB free, 900 are needed; h3 has 124 of 1024 MiB free, 900 are needed"
-    assert json.loads(planned.stdout) == {"name": "h1", "empty": False, "vms": [{"name": "a", "to": None, "why": why}]}
+    assert json.loads(planned.stdout) == {
+        "name": "h1",
+        "empty": False,
+        "vms": [{"name": "a", "to": None, "why": why}],
+        "restarts": [],
+    }
 
     stayed = plasma("host", "drain", "h1")
     assert stayed.exit_code == ExitCode.INCOMPLETE

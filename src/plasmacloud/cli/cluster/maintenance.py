@@ -66,7 +66,7 @@ def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, ag
     from plasmacloud.cluster.supervisor.releases import LINK, PACKAGED, accepted_release
     from plasmacloud.operations.maintenance.installation import check_release, install, remove_unused
     from plasmacloud.operations.maintenance.upgrade import Upgrade
-    from plasmacloud.vmc.controller.drain import departures
+    from plasmacloud.vmc.controller.drain import departures, planned_restarts
 
     machine = own_machine(config)
     if source is None and not PACKAGED.is_dir():
@@ -89,8 +89,11 @@ def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, ag
             return
         await job.check()
         inventory = site.cloud.current().inventory
-        for vm, choice in departures(inventory, site.name).items() if site.name in inventory.hosts else ():
+        choices = departures(inventory, site.name) if site.name in inventory.hosts else {}
+        for vm, choice in choices.items():
             click.echo(safe(f"{vm} would move to {choice.host}, and back" if choice.host else f"{vm}: {choice.why}"))
+        for vm in planned_restarts(inventory, choices):
+            click.echo(safe(f"{vm} would be restarted, because it cannot migrate"))
         click.echo(f"{site.name} would start {job.name} on trial")
 
     try:

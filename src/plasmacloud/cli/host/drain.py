@@ -88,7 +88,7 @@ def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry
 
 
 def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
-    from plasmacloud.vmc.controller.drain import departures
+    from plasmacloud.vmc.controller.drain import departures, planned_restarts
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.hosts import no_such_host
     from plasmacloud.vmc.service.vms import VmError
@@ -101,14 +101,17 @@ def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)
     choices = departures(inventory, name)
+    restarts = planned_restarts(inventory, choices)
     disks = sorted(Placement(inventory, replica_status_in(state.view)).on_host(name))
     staying = sum(not choice.host for choice in choices.values())
     if settings.output != "table":
-        emit({"name": name, "empty": not staying, "vms": choices_plain(choices)}, settings.output)
+        emit({"name": name, "empty": not staying, "vms": choices_plain(choices), "restarts": restarts}, settings.output)
     elif not choices:
         click.echo(f"{name} has no VMs")
     else:
         table(["VM", "GOES TO", "WHY"], choice_cells(choices, nowhere="stays"))
+        if restarts:
+            errors.say(f"VMs that will be restarted, because they cannot migrate: {', '.join(map(safe, restarts))}")
     if disks and not keep_disks and settings.output == "table":
         click.echo(f"disks that will move if their pool has another server: {', '.join(map(safe, disks))}")
     return ExitCode.INCOMPLETE if staying else ExitCode.OK
@@ -119,11 +122,18 @@ def _print_result(settings: CloudSettings, name: str, progress: "Progress", took
     incomplete = bool(progress.staying or progress.down)
     if settings.output != "table":
         state = "draining" if progress.staying else "drained"
-        facts = {"moved": progress.moved, "staying": progress.staying, "down": progress.down}
+        facts = {
+            "moved": progress.moved,
+            "staying": progress.staying,
+            "down": progress.down,
+            "restarted": list(progress.restarted),
+        }
         emit({"name": name, "state": state, "seconds": round(took_s, 3), **facts}, settings.output)
         return ExitCode.INCOMPLETE if incomplete else ExitCode.OK
     if progress.moved:
         table(["VM", "RUNS ON"], [[safe(vm), safe(host)] for vm, host in progress.moved.items()])
+    if progress.restarted:
+        click.echo(f"VMs that were restarted instead of migrated: {', '.join(map(safe, progress.restarted))}")
     if not incomplete:
         click.echo(f"{name} is drained after {format_duration(took_s)}")
         return ExitCode.OK

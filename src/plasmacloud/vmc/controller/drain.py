@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.controller.capacity import demands, host_capacities
-from plasmacloud.vmc.controller.placement import Choice, place
+from plasmacloud.vmc.controller.migration import can_migrate, was_booted
+from plasmacloud.vmc.controller.placement import Choice, Demand, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Phase, RunState
@@ -25,10 +26,17 @@ def plan_failover(inventory: Inventory, host: str) -> Mapping[str, Choice]:
 
 
 def departures(inventory: Inventory, host: str) -> Mapping[str, Choice]:
-    """Like `plan_failover`, but for a drain: a VM that cannot shut down also stays."""
+    """Like `plan_failover`, but for a drain: live migration is preferred, and a VM that cannot shut down stays."""
     blocked = [vm.name for vm in inventory.vms.values() if _state(vm) is RunState.BLOCKED]
     stuck = dict.fromkeys(blocked, "its disk is unreachable, so the guest cannot shut down")
-    return _place_elsewhere(inventory, host, stuck)
+    return _place_elsewhere(inventory, host, stuck, prefer_live=True)
+
+
+def planned_restarts(inventory: Inventory, choices: Mapping[str, Choice]) -> list[str]:
+    """Return the VMs among `departures` that cannot be live-migrated to their target."""
+    return [
+        name for name, to in choices.items() if to.host and not can_migrate(inventory.vms[name], inventory, to.host)
+    ]
 
 
 def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | None:
@@ -51,6 +59,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     staying: dict[str, str]
     down: dict[str, str]
     moved: dict[str, str]  # the new host of each VM
+    restarted: tuple[str, ...] = ()  # the moved VMs whose guests have booted again
 
 
 def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Progress:
@@ -69,7 +78,8 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
             down[vm.name] = owner.reason
         elif owner.host:
             moved[vm.name] = owner.host
-    return Progress(leaving=tuple(leaving), staying=staying, down=down, moved=moved)
+    restarted = tuple(name for name in moved if (owner := inventory.vms[name].owner) and was_booted(owner))
+    return Progress(leaving=tuple(leaving), staying=staying, down=down, moved=moved, restarted=restarted)
 
 
 def _should_run_on(vm: Vm, host: str) -> bool:
@@ -80,17 +90,28 @@ def _should_run_on(vm: Vm, host: str) -> bool:
     return bool(vm.illegible) or (spec is not None and spec.uuid == owner.uuid and spec.running and not spec.deleted)
 
 
-def _place_elsewhere(inventory: Inventory, host: str, stuck: Mapping[str, str]) -> Mapping[str, Choice]:
+def _place_elsewhere(
+    inventory: Inventory, host: str, stuck: Mapping[str, str], *, prefer_live: bool = False
+) -> Mapping[str, Choice]:
     """Place a host's VMs on the other hosts. ``stuck`` maps the VMs that cannot leave to the reason."""
     there = [vm for vm in inventory.vms.values() if _should_run_on(vm, host)]
     going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck}
     others = [room for room in host_capacities(inventory, without=going) if room.host != host]
-    choices = dict(place(demands(inventory, going), others)) if others else {}
+    requested = [_prefer_live(each, inventory) if prefer_live else each for each in demands(inventory, going)]
+    choices = dict(place(requested, others)) if others else {}
     for vm in there:
         if vm.name not in choices:
             why = stuck.get(vm.name) or _why_not_placed(vm, inventory)
             choices[vm.name] = Choice(vm=vm.name, why=why)
     return choices
+
+
+def _prefer_live(demand: Demand, inventory: Inventory) -> Demand:
+    """Make a demand prefer the hosts that the VM can migrate to, and among them those where it has not failed."""
+    vm = inventory.vms[demand.vm]
+    assert vm.owner is not None
+    incompatible = frozenset(host for host in inventory.hosts if not can_migrate(vm, inventory, host))
+    return msgspec.structs.replace(demand, needs_restart_on=incompatible, failed_on=vm.owner.drain_targets)
 
 
 def _why_not_placed(vm: Vm, inventory: Inventory) -> str:

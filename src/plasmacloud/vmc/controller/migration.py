@@ -16,6 +16,8 @@ from plasmacloud.vmc.model.records import Departure, MigrationTarget, Owner, Pha
 
 ATTEMPTS: Final = 3
 """How often a drain tries to live-migrate a VM before it shuts the VM down and restarts it elsewhere."""
+MAX_ATTEMPTS: Final = 10
+"""The higher limit that applies while there are compatible hosts which the drain has not tried."""
 
 
 def incompatibility(source: Host, target: Host, cpu_model: str = "") -> str:
@@ -60,7 +62,8 @@ def can_migrate(vm: Vm, inventory: Inventory, target: str) -> bool:
     source, there = inventory.hosts.get(owner.host), inventory.hosts.get(target)
     if source is None or there is None or there.record is None or incompatibility(source, there, running_cpu_model(vm)):
         return False
-    return owner.drain_attempts < ATTEMPTS and (vm.running_hardware or 0) <= there.record.hardware
+    limit = ATTEMPTS if target in owner.drain_targets else MAX_ATTEMPTS
+    return owner.drain_attempts < limit and (vm.running_hardware or 0) <= there.record.hardware
 
 
 def choose_target(vm: Vm, inventory: Inventory) -> Choice:

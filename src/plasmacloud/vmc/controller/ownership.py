@@ -130,6 +130,7 @@ class OwnerEditor:
             migrations=vm.spec.migrations,
             stayed="",
             drain_attempts=before.drain_attempts + (cause is Cause.HOST_DRAINED),
+            drain_targets=before.drain_targets + ((choice.host,) if cause is Cause.HOST_DRAINED else ()),
         )
         move = Move(
             uuid=owner.uuid,
@@ -163,6 +164,7 @@ class OwnerEditor:
             next_host="",
             next_incarnation="",
             drain_attempts=0,
+            drain_targets=(),
         )
         proof = (records.DEPARTURES + vm.name, records.ALIVE + owner.host, records.DRAINS + owner.host)
         why = f"generation {owner.generation} continues on {owner.host}"

@@ -64,6 +64,8 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     cpu_model: str = ""
     devices: Devices = Devices()
     among: frozenset[str] | None = None  # the hosts that reach its disk, if not all do
+    failed_on: tuple[str, ...] = ()  # a host for each failed attempt; those with the fewest are preferred
+    needs_restart_on: frozenset[str] = frozenset()  # the hosts that it cannot migrate to, which are the last resort
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,6 +100,8 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
     fitting.sort(
         key=lambda room: (
             room.host == demand.avoid,
+            room.host in demand.needs_restart_on,
+            demand.failed_on.count(room.host),
             _of_its_kind(demand, room),
             fullness(with_demand(room, demand)),
             room.host,
@@ -206,6 +210,10 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
         for room in fitting[:_NAMED]
         if _of_its_kind(demand, room)
     ]
+    if fitting[0].host not in demand.needs_restart_on:
+        parts += [f"{it.host} would need a restart" for it in fitting[:_NAMED] if it.host in demand.needs_restart_on]
+    failed_on = set(demand.failed_on) - {demand.avoid}
+    parts += [f"an attempt on {it.host} has failed" for it in fitting[:_NAMED] if it.host in failed_on]
     if any(room.host == demand.avoid for room in fitting):
         parts.append(f"{demand.avoid} has just failed to start it")
     return "; ".join(parts)

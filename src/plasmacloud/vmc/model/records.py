@@ -317,6 +317,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     migrations: int = 0  # the last `VmSpec.migrations` that was handled
     stayed: str = ""  # why the last migration did not happen
     drain_attempts: int = 0  # how often a drain has tried to live-migrate this generation
+    drain_targets: tuple[str, ...] = ()  # the targets of those attempts
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
