@@ -191,12 +191,15 @@ def test_a_certificate_is_renewed_by_a_machine_with_the_ca_key(
             await ask_to_join(await cluster.token(), asked)
             assert not (asked.pki / "ca.key").exists()
             machine = Machine(name="n2", url="", run_dir=tmp_path, pki=asked.pki)
-            before = pki.read_certificate(asked.pki / "n2.crt")
+            request = pki.request_certificate(asked.pki, "n2")
+            hosts = [NEW, "10.9.0.2", "n2", "n2.example"]
+            before = pki.install(asked.pki, "n2", pki.sign_request(cluster.machine.pki, request, hosts))
 
             monkeypatch.setattr("plasmacloud.cluster.registration.now", lambda: datetime.now(UTC) + timedelta(days=300))
             renewing = asyncio.ensure_future(keep_certificate(cluster.client, machine))
             await wait_until_async(lambda: pki.read_certificate(asked.pki / "n2.crt").serial != before.serial)
             renewing.cancel()
+            assert set(pki.read_certificate(asked.pki / "n2.crt").hosts) == set(hosts)
             assert pki.verify_issued(asked.pki, pki.read_certificate(asked.pki / "n2.crt"))
 
     asyncio.run(story())

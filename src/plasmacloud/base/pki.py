@@ -164,13 +164,32 @@ def _digest(holder: x509.Certificate | x509.CertificateSigningRequest) -> str:
     return hashlib.sha256(holder.public_key().public_bytes(*form)).hexdigest()
 
 
-def sign_request(directory: Path, request: bytes, hosts: Sequence[str], *, days: int = DEFAULT_DAYS) -> bytes:
-    """Sign a request and return the PEM certificate for ``hosts``, without writing it. Raises `ConfigError`."""
+def sign_request(
+    directory: Path, request: bytes, hosts: Sequence[str], *, days: int = DEFAULT_DAYS, replaces: bytes | None = None
+) -> bytes:
+    """Sign a request and return the PEM certificate for ``hosts``, without writing it. Raises `ConfigError`.
+
+    ``replaces`` is a verified DER certificate, whose hosts and period of validity the new one includes.
+    """
     key = _load_request(request).public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise ConfigError("the signing request is not for an ECDSA key")
-    made = _sign(directory, read_request(request).name, key, hosts, days=days)
+    previous = _describe(Path(), x509.load_der_x509_certificate(replaces)) if replaces else None
+    made = _sign(directory, read_request(request).name, key, hosts, days=days, previous=previous)
     return made.public_bytes(serialization.Encoding.PEM)
+
+
+def renew(directory: Path, file: Path) -> Certificate:
+    """Renew the server certificate in ``file``, even if it has expired. It keeps its key. Raises `ConfigError`."""
+    previous, key = read_certificate(file), _load_certificate(file).public_key()
+    if previous.is_authority or not previous.server or not isinstance(key, ec.EllipticCurvePublicKey):
+        raise ConfigError(f"{file} is not the certificate of a machine", hint="use `plasma pki issue --renew`")
+    if not verify_issued(directory, previous):
+        raise ConfigError(f"{file} was not issued by the CA in {directory}", hint="use `plasma pki issue --renew`")
+    renewed = _sign(directory, previous.name, key, (), days=DEFAULT_DAYS, previous=previous)
+    with _writing(file.parent):
+        _write(file, renewed.public_bytes(serialization.Encoding.PEM), secret=False)
+    return read_certificate(file)
 
 
 def install(directory: Path, name: str, certificate: bytes) -> Certificate:
@@ -214,8 +233,13 @@ def _sign(
     *,
     days: int,
     client_only: bool = False,
+    previous: Certificate | None = None,
 ) -> x509.Certificate:
-    """Issue a certificate from the CA in ``directory``."""
+    """Issue a certificate from the CA in ``directory``.
+
+    It is valid for every host and at every time that ``previous`` is, so a renewal under a wrong clock does no harm.
+    """
+    hosts = [*hosts, *(previous.hosts if previous else ())]
     authority, authority_key = _load_authority(directory)
     if datetime.now(UTC) + timedelta(days=days) > authority.not_valid_after_utc:
         raise ConfigError(
@@ -227,7 +251,7 @@ def _sign(
         ExtendedKeyUsageOID.CLIENT_AUTH,
     ]  # fmt: skip
     builder = (
-        _builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), authority.subject, key, days)
+        _builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), authority.subject, key, days, previous)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(digital_signature=True), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -244,6 +268,14 @@ def _sign(
 def read_certificate(file: Path) -> Certificate:
     """Describe a PEM certificate. Raises `ConfigError`."""
     return _describe(file, _load_certificate(file))
+
+
+def parse_certificate(pem: bytes) -> Certificate:
+    """Describe a PEM certificate that has no file yet. Raises `ConfigError`."""
+    try:
+        return _describe(Path(), x509.load_pem_x509_certificate(pem))
+    except ValueError as error:
+        raise ConfigError("the data is not a PEM certificate") from error
 
 
 class Holder(NamedTuple):
@@ -309,17 +341,24 @@ def _check_days(days: int) -> None:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
+    days: int,
+    previous: Certificate | None = None,
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
+    not_before, not_after = now - _BACKDATED, now + timedelta(days=days)
+    if previous is not None:
+        not_before, not_after = min(not_before, previous.not_before), max(not_after, previous.not_after)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _BACKDATED)
-        .not_valid_after(now + timedelta(days=days))
+        .not_valid_before(not_before)
+        .not_valid_after(not_after)
     )
 
 

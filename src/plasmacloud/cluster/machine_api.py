@@ -102,7 +102,7 @@ async def join(data: JoinRequest, gate: JoinService) -> JoinAnswer:
 @post("/v1/certificate", summary="Renew a machine's certificate", media_type="application/x-pem-file")
 async def renew(request: Request[Any, Any, Any], gate: JoinService) -> bytes:
     """Sign the PEM signing request in the body. The caller authenticates with its current certificate."""
-    return await gate.renew(await request.body(), _caller(request))
+    return await gate.renew(await request.body(), _caller(request), client_certificate(request.scope))
 
 
 @get("/v1/roles", summary="Get the state of all roles", sync_to_thread=False)

@@ -20,18 +20,18 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import Lease
 from plasmacloud.cluster import records
+from plasmacloud.cluster.certificate_renewal import renew_if_due
 from plasmacloud.cluster.closing import SIGN_IN_ROLES, follow_roster
 from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
-from plasmacloud.cluster.join.server import JoinService, endpoints_of
+from plasmacloud.cluster.join.server import endpoints_of
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
 from plasmacloud.cluster.supervisor.machine_state import read_state
-from plasmacloud.cluster.supervisor.readiness import ask
 
 LEASE_S: Final = 10
 _LOOK_S: Final = 2.0
 _AGAIN_S: Final = 1.0
-_RENEW_EVERY_S: Final = 3600.0
+_RENEW_EVERY_S: Final = 60.0
 
 log = get_logger("cluster")
 
@@ -152,32 +152,9 @@ async def keep_certificate(client: Client, machine: Machine) -> None:
     if directory is None:
         return
 
-    async def once() -> None:
-        own = pki.read_certificate(directory / f"{machine.name}.crt")
-        left = own.not_after - now()
-        if left > (own.not_after - own.not_before) / 3:
-            return
-        request = pki.request_certificate(directory, machine.name)
-        made = pki.install(directory, machine.name, await _ask_for_certificate(client, machine, request))
-        log.info("certificate renewed", until=f"{made.not_after:%F}")
-
-    await _persist("cannot renew the certificate", once, _RENEW_EVERY_S)
-
-
-async def _ask_for_certificate(client: Client, machine: Machine, request: bytes) -> bytes:
-    """Get a request signed by the local CA key, or by another machine that has it. Raises `PlasmaError`."""
-    if machine.admits:
-        assert machine.pki is not None
-        return await JoinService(client, machine.pki, insecure=False).renew(request, machine.name)
-    problem = "no machine with the CA key is running"
-    for kv in await client.get(records.ALIVE, prefix=True):
-        other = records.decode(kv.value, MachineStatus)
-        if other.admits:
-            answer = await ask("POST", f"{other.url}/v1/certificate", machine.tls, request)
-            if answer.status == 201:
-                return answer.body
-            problem = f"{other.name}: {answer.body.decode(errors='replace')}"
-    raise PlasmaError(problem)
+    await _persist(
+        "cannot renew the certificate", lambda: renew_if_due(client, directory, machine.name, now()), _RENEW_EVERY_S
+    )
 
 
 async def _persist(trouble: str, once: Callable[[], Awaitable[None]], every_s: float) -> None:

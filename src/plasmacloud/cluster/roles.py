@@ -4,7 +4,9 @@ Each role has a command, default flags derived from the machine's address and ce
 Values in the machine's configuration file override the defaults.
 """
 
+import os
 from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from plasmacloud.base.address import Address, is_loopback, parse_address
@@ -173,7 +175,12 @@ def _notify(machine: MachineConfig, _given: Flags) -> Flags:
 
 
 def _page(name: str) -> Callable[[MachineConfig, Flags], Probe]:
-    return lambda machine, flags: answers(f"{url_of(flags, 'listen')}{name}", machine.tls)
+    def probe(machine: MachineConfig, flags: Flags) -> Probe:
+        served = Path(os.path.expanduser(str(flags["tls-cert"]))) if flags.get("tls-cert") else None
+        is_machines = machine.tls is not None and served == machine.tls.certificate
+        return answers(f"{url_of(flags, 'listen')}{name}", machine.tls, None if is_machines else served)
+
+    return probe
 
 
 def url_of(flags: Flags, listen: str) -> str:

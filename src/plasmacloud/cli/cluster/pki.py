@@ -80,6 +80,20 @@ def issue(name: str, directory: Path, hosts: tuple[str, ...], client: bool, days
     click.echo(f"{made.path}: {about}, valid until {made.not_after:%F}")
 
 
+@pki.command(epilog=examples("plasma pki renew n4.crt --dir /etc/plasma/pki"))
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory with ca.crt and ca.key.")
+def renew(file: Path, directory: Path) -> None:
+    """Renew the machine certificate in FILE for a year, even if it has expired.
+
+    The certificate keeps its key, addresses and names. The machine's private key is not needed.
+    """
+    from plasmacloud.base.pki import renew as renew_file
+
+    renewed = renew_file(directory, file)
+    click.echo(f"{renewed.path}: {', '.join(renewed.hosts)}, valid until {renewed.not_after:%F}")
+
+
 @pki.command(name="list", epilog=examples("plasma pki list --dir pki", "plasma pki list --dir pki -o json"))
 @click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory of `plasma pki init`.")
 @click.option("-o", "--output", type=click.Choice(["table", "json", "yaml"]), help="Output format.")

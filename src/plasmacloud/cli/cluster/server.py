@@ -117,6 +117,10 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
 
     configure_logging(log_level, log_format)
     prepare(machine)
+    if machine.pki:
+        from plasmacloud.cluster.certificate_renewal import repair_at_startup
+
+        repair_at_startup(Path(machine.pki), machine.name)
     asyncio.run(make_supervisor(machine, file).run())
 
 

@@ -81,15 +81,16 @@ class JoinService:
                 return self._answer(machine, certificate, endpoints_of(members), roster)
         raise Refused("the join conflicted with concurrent joins", hint="try again")
 
-    async def renew(self, request: bytes, name: str) -> bytes:
-        """Sign a new certificate for a machine that authenticated with its old one.
+    async def renew(self, request: bytes, name: str, replaces: bytes | None = None) -> bytes:
+        """Sign a new certificate for a machine that authenticated with the DER certificate ``replaces``.
 
         Raises `Refused` and `ClientError`.
         """
         found = (await self._client.get(records.MACHINES + name)).first
         if found is None or pki.read_request(request).name != name:
             raise Refused(f"{name!r} is not a cluster machine, or the signing request is for another name")
-        return pki.sign_request(self._directory, request, hosts_of(records.decode(found.value, MachineRecord)))
+        hosts = hosts_of(records.decode(found.value, MachineRecord))
+        return pki.sign_request(self._directory, request, hosts, replaces=replaces)
 
     def _answer(
         self, machine: MachineRecord, certificate: bytes, endpoints: tuple[str, ...], roster: dict[str, str] | None

@@ -7,7 +7,9 @@ A probe returns an empty string if the role is ready, and otherwise the reason. 
 import asyncio
 import base64
 import contextlib
+import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -37,12 +39,26 @@ async def ask_state(url: str, tls: TlsFiles | None) -> MachineState | None:
     return None
 
 
-def answers(url: str, tls: TlsFiles | None) -> Probe:
-    """Return a probe that expects status 200 from a URL, and otherwise reports the body's first line."""
+def _trusting(certificate: Path, tls: TlsFiles | None) -> ssl.SSLContext:
+    """Return a context that accepts this certificate, whatever its CA and names. Raises `ConfigError`."""
+    context = client_tls(ca=certificate, cert=tls.certificate if tls else None, key=tls.key if tls else None)
+    context.check_hostname = False
+    context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
+def answers(url: str, tls: TlsFiles | None, certificate: Path | None = None) -> Probe:
+    """Return a probe that expects status 200 from a URL, and otherwise reports the body's first line.
+
+    ``certificate`` is what the server presents, if the operator has configured another than the machine's.
+    """
 
     async def test() -> str:
         try:
-            answer = await ask("GET", url, tls)
+            if certificate is None:
+                answer = await ask("GET", url, tls)
+            else:
+                answer = await fetch("GET", parse_url(url), timeout_s=ANSWER_S, tls=_trusting(certificate, tls))
         except PlasmaError as error:
             return str(error)
         said = answer.body.decode(errors="replace").strip().partition("\n")[0]

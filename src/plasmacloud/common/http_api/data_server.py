@@ -8,7 +8,8 @@ from typing import Final
 
 from aiohttp import web
 
-from plasmacloud.base.tls import ServerTls, TlsFiles
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.common.http_api.server_tls import HttpServerTls
 
 _IDLE_S: Final = 75.0
 """The timeout for an idle connection, and for reading the headers of a request."""
@@ -25,7 +26,7 @@ async def serve_data(
     it.
     """
     logging.getLogger("aiohttp.server").disabled = True  # It would log a traceback for every malformed request.
-    tls = None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
+    tls = None if files is None else HttpServerTls(files)
     server = web.Server(
         handler,
         access_log=None,

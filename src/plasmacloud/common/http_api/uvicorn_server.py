@@ -16,9 +16,10 @@ from litestar.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
-from plasmacloud.base.tls import ServerTls, TlsFiles
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY, PEER_SCOPE_KEY
 from plasmacloud.common.http_api.listener import bind
+from plasmacloud.common.http_api.server_tls import HttpServerTls
 from plasmacloud.common.http_api.websocket import with_handshakes_as_requests
 
 __all__ = ["DRAIN_S", "HttpServer", "PeerCertificateProtocol", "bind"]
@@ -69,9 +70,7 @@ class HttpServer(uvicorn.Server):
     """
 
     def __init__(self, app: ASGIApp, files: TlsFiles | None, *, proxy_headers: bool = True) -> None:
-        tls = (
-            None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
-        )
+        tls = None if files is None else HttpServerTls(files)
         for name in ("uvicorn.error", "uvicorn.access", "uvicorn.asgi"):
             logging.getLogger(name).disabled = True
         super().__init__(

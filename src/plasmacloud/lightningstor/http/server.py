@@ -9,7 +9,8 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.base.tls import ServerTls, TlsFiles
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.common.http_api.server_tls import HttpServerTls
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
 from plasmacloud.lightningstor.http.message_head import (
     MOST_HEAD_BYTES,
@@ -44,7 +45,7 @@ async def serve_http(
 
     ``refuse`` builds the response to a malformed request. If ``files`` has a CA, clients may present a certificate.
     """
-    tls = None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
+    tls = None if files is None else HttpServerTls(files)
     connections = _Connections(handler, refuse)
     server = await asyncio.get_running_loop().create_server(
         connections.new, sock=sock, ssl=None if tls is None else tls.context, backlog=1024
