@@ -52,6 +52,9 @@ iam = "yes"
     [
         ("name = ?", "line 1"),
         ("", "no role is configured"),
+        ('[pool]\ndata-dir = ["/old", "/new"]', ":2: pool: data-dir: takes a single value"),
+        ("[backup]\nto = []", ":2: backup: to: takes a single value"),
+        ('[pool]\ndata-dir = {ssd = "/new"}', "data-dir: cannot be a table"),
         ("[store]\nname = 1 2", "line 2"),
         ('pki = "pki"\n[store]', ":1: pki"),
     ],
@@ -79,6 +82,12 @@ stop-timeout = "1m"
     assert said.endswith("--tls /pki --join 10.0.0.1:2379 --join 10.0.0.3:2379")
     assert "--endpoints @/data/server/endpoints --cacert /pki/ca.crt" in " ".join(host.argv)
     assert host.stops_within_s == 70.0
+
+
+def test_keys_with_comma_separated_values_take_lists(tmp_path: Path) -> None:
+    text = '[store]\ninitial-cluster = ["a=a:1", "b=b:1"]\n[pool]\nendpoints = ["a:2", "b:2"]\ndata-dir = ["/only"]'
+    store, _, pool = read_server(written(tmp_path, text))[1]
+    assert {"a=a:1,b=b:1", "a:2,b:2", "/only"} <= {*store.argv, *pool.argv}
 
 
 def test_secrets_stay_out_of_command_lines(tmp_path: Path) -> None:

@@ -110,7 +110,7 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
 @click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
 @click.option("--listen-client-urls", default="", metavar="URL,…", help="URLs for clients, instead of --listen-client.")
 @click.option(
-    "--listen-peer-urls", default="", metavar="URL", help="URL for the other members, instead of --listen-peer."
+    "--listen-peer-urls", default="", metavar="URL,…", help="URL for the other members, instead of --listen-peer."
 )
 @click.option(
     "--listen-metrics-urls",
@@ -183,6 +183,7 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
 )
 @click.option(
     "--initial-cluster",
+    metavar="MEMBER,…",
     default="",
     help="All founding members: n1=host:port,n2=host:port,… with their peer addresses. Without it: this member alone.",
 )

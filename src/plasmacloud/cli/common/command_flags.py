@@ -26,10 +26,25 @@ def find_mistakes(command: click.Command, values: Mapping[str, Any]) -> Iterator
         if option.is_flag is not isinstance(value, bool):
             yield key, "must be true or false" if option.is_flag else f"{value} is not a valid value"
             continue
+        if problem := _shape_problem(option, value):
+            yield key, problem
+            continue
         try:
             option.type_cast_value(ctx, value if isinstance(value, bool) else _texts(option, value))
         except click.BadParameter as error:
             yield key, error.message
+
+
+def _shape_problem(option: click.Option, value: object) -> str:
+    """Return why a list or table cannot be the option's value, or "". A list of one value stands for that value.
+
+    An option takes a list if it is repeatable, or if its metavar shows comma-separated values.
+    """
+    items = value if isinstance(value, list | tuple) else [value]
+    if any(isinstance(item, dict | list) for item in items):
+        return "cannot be a table or a nested list"
+    takes_list = option.multiple or (option.metavar or "").endswith((",…", ",..."))
+    return "" if takes_list or len(items) == 1 else "takes a single value, not a list"
 
 
 def to_arguments(command: click.Command, values: Mapping[str, Any]) -> list[str]:

@@ -441,5 +441,7 @@ def _defaults(
             option = flags[key]
             assert option.name is not None
             many = isinstance(value, list) and not option.multiple
+            if many and len(value) != 1 and isinstance(option.type, click.Path):
+                raise ConfigError(f"{place}: {key} takes a single path, not a list")
             defaults[option.name] = ",".join(map(str, value)) if many else value
     return defaults
