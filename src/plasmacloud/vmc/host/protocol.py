@@ -21,6 +21,9 @@ import msgspec
 MAX_REQUEST_BYTES = 1 << 16
 MAX_REPLY_BYTES = 1 << 24
 
+DEAD_STATES = ("internal-error", "guest-panicked", "shutdown")
+"""QEMU's run states that a guest cannot resume from. The keeper kills such a guest, with the state as its ``cause``."""
+
 
 class GuestState(Enum):
     """The state of a QEMU process as the keeper knows it."""

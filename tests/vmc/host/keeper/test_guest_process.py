@@ -11,6 +11,7 @@ from typing import cast
 from unittest.mock import Mock
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.vmc.host.agent.reconcile import how_it_ended
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, Guest
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
@@ -99,3 +100,23 @@ def test_a_second_shutdown_request_only_moves_the_deadline() -> None:
     assert commands(guest) == ["human-monitor-command"]
     guest.tick(310.0)
     assert commands(guest)[-1] == "quit"
+
+
+def test_a_guest_that_qemu_can_never_resume_has_crashed() -> None:
+    guest = running_guest()
+    receive(guest, {"event": "STOP"})
+    for status, is_dead in (("finish-migrate", False), ("internal-error", True)):
+        guest.run()
+        receive(guest, {"id": "cont", "error": {"class": "GenericError"}})
+        assert commands(guest)[-1] == "query-status"
+        receive(guest, {"id": "query-status", "return": {"status": status}})
+        assert guest.view().killed == is_dead
+    assert how_it_ended(guest.view(), "") == ("QEMU stopped the guest permanently: internal-error", False)
+
+
+def test_a_sleeping_guest_is_woken_without_losing_a_pause() -> None:
+    guest = running_guest()
+    receive(guest, {"event": "SUSPEND"})
+    guest.pause()
+    receive(guest, {"event": "SUSPEND"})
+    assert commands(guest) == ["system_wakeup", "stop", "system_wakeup", "stop"]

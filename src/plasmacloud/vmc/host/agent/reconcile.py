@@ -27,7 +27,7 @@ from enum import Enum
 
 import msgspec
 
-from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.host.protocol import DEAD_STATES, GuestState, GuestView
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.records import (
     POWER_CUT,
@@ -281,6 +281,8 @@ def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
         return "its migration did not complete", False
     if guest.ordered:
         return POWER_CUT, True
+    if guest.cause in DEAD_STATES:
+        return f"QEMU stopped the guest permanently: {guest.cause}", False
     code = guest.exit_code or 0
     if code < 0:
         return f"signal {-code}", False

@@ -26,7 +26,7 @@ from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.vmc.host.data_dir import DataDir, run_stem
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.keeper.priority import make_ordinary
-from plasmacloud.vmc.host.protocol import GuestState, GuestView, Start
+from plasmacloud.vmc.host.protocol import DEAD_STATES, GuestState, GuestView, Start
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.model.grants import Instance
 
@@ -49,6 +49,7 @@ class _Message(msgspec.Struct, frozen=True):
     event: str = ""
     data: dict[str, Any] = {}
     id: str = ""
+    error: Any = None
     value: Any = msgspec.field(default=None, name="return")
 
 
@@ -286,6 +287,10 @@ class Guest:
                 self.ready = True
             elif message.id == self._unanswered:
                 self._unanswered = ""
+                if message.id == "cont" and message.error:
+                    self._say("query-status")
+            elif message.id == "query-status":
+                self._on_run_state(message.value)
             elif message.id == "query-yank":
                 old = nbd_connection.stale_connections(message.value or (), self._keep_way)
                 self._say("yank", {"instances": old}, at_once=True)
@@ -320,10 +325,20 @@ class Guest:
             self._disk_failed = self._disk_failed or data.get("action") == "stop"
         elif event == "MIGRATION" and self._running_ns:
             self._migrates = data.get("status") not in ("failed", "cancelled")
+        elif event == "SUSPEND":  # Nothing else would wake a guest that has suspended itself to RAM.
+            self._say("system_wakeup")
+            if self._unanswered == "stop":  # QEMU ignores a pause while the guest sleeps.
+                self._say("stop")
         elif event == "SHUTDOWN":
             self._cause = str(data.get("reason", ""))
         elif event == "RESET" and data.get("guest"):
             self.resets += 1
+
+    def _on_run_state(self, reply: object) -> None:
+        """Treat a guest that QEMU has stopped permanently, as after a KVM internal error, as crashed."""
+        if isinstance(reply, dict) and reply.get("status") in DEAD_STATES and self._cause != "guest-shutdown":
+            self._cause = reply["status"]
+            self.kill(ordered=False)
 
     def _on_power_button(self, now_s: float, said: str) -> None:
         value = _PORT_VALUE.search(said)
