@@ -430,3 +430,22 @@ def test_a_hundred_vms_move_in_a_few_transactions() -> None:
         assert max(len(write.txn.compares), len(write.txn.success)) < 128
     cluster.settle()
     assert all(where.startswith("running") and where.split()[1] not in lost for where in cluster.where().values())
+
+
+def test_hosts_that_cannot_start_a_vm_do_not_use_up_its_retries() -> None:
+    cluster = Cluster(hosts=3)
+    cluster.launch("a")
+    cluster.settle()
+    cluster.guest_ends("a", "signal 9")
+    for broken in ("h1", "h2"):
+        cluster.decide()
+        cluster.work()
+        cluster.decide()
+        assert cluster.where() == {"a": f"starting {broken}"}
+        cluster.guest_ends("a", "exit 1", ran=False)
+        cluster.decide()
+        cluster.now_s += 10
+    cluster.settle()
+    assert cluster.where() == {"a": "running h3"}
+    cluster.settle(after_s=60)
+    assert cluster.owner("a").failed_hosts == ()

@@ -26,6 +26,7 @@ from plasmacloud.vmc.model.transactions import Edit, unchanged
 
 KEPT_MOVES: Final = 20
 """The number of move records kept per VM."""
+_KEPT_FAILED_HOSTS: Final = 20
 
 
 class OwnerEditor:
@@ -45,6 +46,7 @@ class OwnerEditor:
             phase=before.phase if change.event is None else after(before.phase, change.event),
             reason=change.reason,
             failures=change.failures,
+            failed_hosts=failed_hosts(vm, change.failures),
             next_host=change.next_host,
             next_incarnation="",
         )
@@ -93,6 +95,7 @@ class OwnerEditor:
             screen=vm.spec.screen,
             cpu_model=vm.spec.cpu_model,
             failures=need.failures,
+            failed_hosts=failed_hosts(vm, need.failures),
         )
         move = Move(
             uuid=owner.uuid,
@@ -184,6 +187,7 @@ class OwnerEditor:
                 cause=need.cause.value,
                 starts=vm.spec.starts,
                 failures=need.failures,
+                failed_hosts=failed_hosts(vm, need.failures),
                 next_generation=before.next_generation,
             )
         if owner == before:
@@ -258,6 +262,16 @@ class OwnerEditor:
             return records.decode_record(self._view[records.move_key(vm.name, generation)].value, Move)
         except (KeyError, msgspec.MsgspecError):
             return Move(uuid=owner.uuid, generation=generation, cause=owner.cause, to_host=owner.host)
+
+
+def failed_hosts(vm: Vm, failures: int) -> tuple[str, ...]:
+    """Return `Owner.failed_hosts` for the VM's next owner record, which counts ``failures``."""
+    owner, report = vm.owner, vm.current_report
+    if owner is None or not failures:
+        return ()
+    if failures > owner.failures and owner.phase is Phase.STARTING and not (report and report.running_ns):
+        return (*owner.failed_hosts, owner.host)[-_KEPT_FAILED_HOSTS:]
+    return owner.failed_hosts
 
 
 def _free_generation(vm: Vm) -> int:

@@ -32,7 +32,7 @@ from plasmacloud.vmc.controller.next_step import (
     next_step,
 )
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
-from plasmacloud.vmc.controller.ownership import OwnerEditor
+from plasmacloud.vmc.controller.ownership import OwnerEditor, failed_hosts
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, format_cpus, place, provides_cpu_model
 from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.controller.storage_partition import cut_off_vms
@@ -240,7 +240,11 @@ def _place(
     kept = {name: choice for name in needs if (choice := reserved_host(inventory, name)) is not None}
     avoid = {name: need.avoid for name, need in needs.items() if name not in kept}
     free = host_capacities(inventory, without=avoid)
-    asked = (replace(demand, among=needs[demand.vm].among) for demand in demands(inventory, avoid))
+    failed_on = {name: failed_hosts(inventory.vms[name], need.failures) for name, need in needs.items()}
+    asked = (
+        replace(demand, among=needs[demand.vm].among, failed_on=failed_on[demand.vm])
+        for demand in demands(inventory, avoid)
+    )
     choices = {**place(asked, free), **kept}
     held = held_back(inventory, {name: each for name, each in choices.items() if name not in kept}, starts_at_once)
     for name, need in needs.items():

@@ -311,6 +311,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     screen: bool | None = None  # None: as in `VmSpec`
     cpu_model: str | None = None  # None: as in `VmSpec`
     failures: int = 0  # consecutive failed starts and early crashes
+    failed_hosts: tuple[str, ...] = ()  # the hosts of those failed starts, which placement avoids
     next_host: str = ""  # the target of a move, which reserves capacity for the VM
     next_incarnation: str = ""  # during a migration: the incarnation of the target's keeper
     next_generation: int = 0  # the highest generation number reserved by a migration
