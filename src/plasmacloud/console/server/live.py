@@ -140,6 +140,7 @@ def _remembered(snapshot: Snapshot) -> Iterable[TimedEvent]:
     """Reconstruct the events from before the console started out of the VMs' move history, oldest first."""
     moves = [(move.detected_ns, vm, move) for vm, known in snapshot.moves.items() for move in known if move.detected_ns]
     for at_ns, vm, move in sorted(moves, key=lambda each: each[:2])[-_KEPT:]:
-        yield TimedEvent(
-            at_ns=at_ns, kind="vm", name=vm, what=f"{move.cause}: generation {move.generation} on {move.to_host}"
-        )
+        what = f"{move.cause}: generation {move.generation} on {move.to_host}"
+        if not move.committed_ns:
+            what = f"migration to {move.to_host} " + (f"failed: {move.problem}" if move.problem else "was started")
+        yield TimedEvent(at_ns=at_ns, kind="vm", name=vm, what=what)
