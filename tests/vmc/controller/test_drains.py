@@ -236,3 +236,13 @@ def test_a_drain_prefers_a_compatible_host_and_names_every_restart() -> None:
         cluster.settle()
         result = progress(inventory_of(cluster), "h1", ["a"])
         assert (result.moved, list(result.restarted)) == ({"a": target}, restarts)
+
+
+def test_a_slow_restart_on_another_host_does_not_hold_up_a_drain() -> None:
+    cluster = drained(100, 100)
+    cluster.undrain("h1")
+    cluster.order("b", restarts=1)
+    cluster.decide()
+    cluster.drain("h1")
+    cluster.decide()
+    assert cluster.where() == {"a": "stopping h1", "b": "stopping h2"}

@@ -21,11 +21,10 @@ from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST, POWER_CUT, Phase, VmSpec
 from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.vms.actions import MAX_SHUTDOWN_TIMEOUT_S
 
 _LOOK_S: Final = 0.3
 _FORCED_S: Final = 30.0
-_OPERATOR_DECIDES_S: Final = 24 * 3600.0
-"""How long hosts leave a guest running after its timeout, because only --force may power it off."""
 _ROLES_S: Final = 180.0
 _STAGES: Final = {Stage.SERVICES: "hosts and services", Stage.STORAGE: "storage", Stage.STORE: "the store"}
 
@@ -95,6 +94,8 @@ class ClusterPower:
             self._say(f"starting {', '.join(wave)}")
             for name in wave:
                 if (spec := vms[name].spec) is not None and not spec.running:
+                    # A guest that is still shutting down now gets only its host's timeout.
+                    await vm_service.stop(self._client, name, force=spec.force)
                     await vm_service.start(self._client, name)
             late += await self._wait_for_vms(wave, lambda phase: phase is Phase.RUNNING, within_s)
         await self._client.delete(SHUTDOWN)
@@ -138,15 +139,14 @@ class ClusterPower:
                 self._say(f"powering off {', '.join(late)}")
                 await self._stop_wave(late, _FORCED_S, force=True)
             elif late:
-                hint = "repeat with --force to power it off, or undo with `plasma cluster start`"
+                hint = "repeat with --force to power it off, or undo with `plasma cluster start`, which restarts it"
                 raise Incomplete(f"{', '.join(late)} did not shut down within {timeout_s:.0f} s", hint=hint)
 
     async def _stop_wave(self, names: list[str], timeout_s: float, *, force: bool) -> list[str]:
+        """Stop VMs and return the late ones. Their hosts leave them running, so that the operator can decide."""
         for name in names:
             with contextlib.suppress(vm_service.NoSuchVm):
-                await vm_service.stop(
-                    self._client, name, force=force, shutdown_timeout_s=timeout_s + _OPERATOR_DECIDES_S
-                )
+                await vm_service.stop(self._client, name, force=force, shutdown_timeout_s=MAX_SHUTDOWN_TIMEOUT_S)
         return await self._wait_for_vms(names, lambda phase: phase not in (*HAS_GUEST, Phase.FENCING), timeout_s)
 
     async def _wait_for_vms(self, names: list[str], is_done: Callable[[Phase], bool], within_s: float) -> list[str]:

@@ -41,7 +41,7 @@ def planned_restarts(inventory: Inventory, choices: Mapping[str, Choice]) -> lis
 
 def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | None:
     """Choose the next VM to leave a drained host, and its target. Only the idle VMs in ``settled`` are eligible."""
-    if any(map(_leaves, inventory.vms.values())):
+    if any(_leaves(vm) and not _restarts_in_place(vm, inventory) for vm in inventory.vms.values()):
         return None
     for host in inventory.hosts.values():
         if host.drain is None or host.lease is None:
@@ -128,6 +128,13 @@ def _runs(vm: Vm, incarnation: str) -> bool:
     """Return whether a VM is running normally in this incarnation of its host."""
     assert vm.owner is not None
     return vm.owner.phase is Phase.RUNNING and vm.owner.incarnation == incarnation and vm.matches_spec
+
+
+def _restarts_in_place(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a VM is shutting down to restart on its own host. That may take hours, and concerns no drain."""
+    owner = vm.owner
+    host = inventory.hosts.get(owner.host) if owner is not None and owner.next_host == owner.host else None
+    return host is not None and not host.closed
 
 
 def _leaves(vm: Vm) -> bool:

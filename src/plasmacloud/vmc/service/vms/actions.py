@@ -1,6 +1,6 @@
 """Starts, stops, pauses, migrates and deletes VMs."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -14,6 +14,8 @@ from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_s
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+
+MAX_SHUTDOWN_TIMEOUT_S: Final = 24 * 3600.0
 
 
 async def start(client: "Client", name: str) -> VmSpec:
@@ -43,7 +45,11 @@ async def restart(client: "Client", name: str, *, shutdown_timeout_s: float = 0.
         if not spec.running:
             raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
         return msgspec.structs.replace(
-            spec, restarts=spec.restarts + 1, force=False, paused=False, shutdown_timeout_s=shutdown_timeout_s
+            spec,
+            restarts=spec.restarts + 1,
+            force=False,
+            paused=False,
+            shutdown_timeout_s=min(shutdown_timeout_s, MAX_SHUTDOWN_TIMEOUT_S),
         )
 
     return await update_spec(client, name, restarted)
@@ -84,7 +90,9 @@ async def stop(client: "Client", name: str, *, force: bool = False, shutdown_tim
     """
 
     def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
-        return msgspec.structs.replace(spec, running=False, force=force, shutdown_timeout_s=shutdown_timeout_s)
+        return msgspec.structs.replace(
+            spec, running=False, force=force, shutdown_timeout_s=min(shutdown_timeout_s, MAX_SHUTDOWN_TIMEOUT_S)
+        )
 
     return await update_spec(client, name, stopped)
 
