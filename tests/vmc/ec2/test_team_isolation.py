@@ -5,6 +5,7 @@ from botocore.exceptions import ClientError
 
 from plasmacloud.common.authorization.records import PROJECTS, Project
 from plasmacloud.common.network_model.changes import change, end_trial
+from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.references import unassigned
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import (
@@ -24,6 +25,7 @@ from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
 from plasmacloud.operations.backup.quota import admit_backup
 from plasmacloud.operations.backup.records import BY_SCHEDULE, BY_USER, Backup
 from plasmacloud.vmc.ec2 import call as calls
+from plasmacloud.vmc.ec2.records import derived_id, prefix_of
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
@@ -190,8 +192,57 @@ def test_only_requested_backups_count_against_the_backup_quota(cloud):
         cloud.do(lambda client: admit_backup(client, f"third@{project}", backups_of))
 
 
-def test_a_recreated_security_group_has_a_new_id(cloud):
+def test_recreated_network_resources_inherit_no_id_tag_or_rule(cloud):
+    project = cloud.add_project()
+    ec2 = cloud.ec2(project)
+    resources = {
+        "network": LAN,
+        "group": {"web": SecurityGroup()},
+        "router": {"gw": Router(("lan",), "192.0.2.210/24")},
+        "floating": {"web": FloatingAddress("192.0.2.211", "web")},
+    }
+
+    def ids():
+        return {
+            *(it["SubnetId"] for it in ec2.describe_subnets()["Subnets"] if not it["DefaultForAz"]),
+            *(it["GroupId"] for it in ec2.describe_security_groups()["SecurityGroups"]),
+            *(it["SecurityGroupRuleId"] for it in ec2.describe_security_group_rules()["SecurityGroupRules"]),
+            *(it["AllocationId"] for it in ec2.describe_addresses()["Addresses"]),
+        }
+
+    add(cloud, project, **resources)
+    ipv6 = {"IpProtocol": "-1", "Ipv6Ranges": [{"CidrIpv6": "::/0"}]}
+    ec2.authorize_security_group_ingress(GroupName="web", IpPermissions=[ipv6])
+    old_ids = ids()
+    assert derived_id("subnet", f"lan@{project}") in old_ids, "the IDs of release 0.3.0 stay valid"
+    ec2.create_tags(Resources=list(old_ids), Tags=[{"Key": "old", "Value": ""}])
+    cloud.do(lambda client: change(client, lambda now: now.with_project(project, Topology())))
+    add(cloud, project, **resources)
+    new_ids = ids()
+    assert (len(old_ids), len(new_ids), old_ids & new_ids) == (5, 4, set())
+    assert not ec2.describe_tags(Filters=[{"Name": "key", "Values": ["old"]}])["Tags"]
+
+    first = ec2.create_security_group(GroupName="db", Description="")["GroupId"]
+    assert f"db@{project}" in cloud.do(read_state).topology.group
+    ec2.delete_security_group(GroupId=first)
+    assert ids() == new_ids
+    assert not cloud.do(lambda client: client.get(prefix_of(project), prefix=True)).kvs
+    assert ec2.create_security_group(GroupName="db", Description="")["GroupId"] != first
+
+
+def test_a_rollback_keeps_the_identities_that_it_restores_and_retires_the_others():
+    old, new = (Topology(group={name: SecurityGroup()}) for name in ("old", "new"))
+    before = Incarnations("1").after_change(Topology(), old, on_trial=False)
+    trial = before.after_change(old, new, on_trial=True)
+    assert trial.identity("group", "old") == before.identity("group", "old")
+    assert trial.after_change(old, new, on_trial=False).identity("group", "new") != trial.identity("group", "new")
+
+
+def test_the_id_of_a_deleted_key_pair_does_not_select_its_successor(cloud):
     ec2 = cloud.ec2(cloud.add_project())
-    first = ec2.create_security_group(GroupName="web", Description="")["GroupId"]
-    ec2.delete_security_group(GroupName="web")
-    assert ec2.create_security_group(GroupName="web", Description="")["GroupId"] != first
+    first = ec2.create_key_pair(KeyName="ann", KeyType="ed25519")["KeyPairId"]
+    ec2.delete_key_pair(KeyPairId=first)
+    second = ec2.create_key_pair(KeyName="ann", KeyType="ed25519")["KeyPairId"]
+    ec2.delete_key_pair(KeyPairId=first)
+    ec2.create_tags(Resources=[second], Tags=(tags := [{"Key": "team", "Value": "web"}]))
+    assert [it["Tags"] for it in ec2.describe_key_pairs(KeyPairIds=[second])["KeyPairs"]] == [tags]

@@ -6,7 +6,7 @@ by itself, even if the client has died. Each project has its own trial, so it ne
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -27,6 +27,7 @@ from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
+from plasmacloud.common.network_model.incarnations import INCARNATIONS, Incarnations, incarnations_in
 from plasmacloud.common.network_model.lockout import lockouts
 from plasmacloud.common.network_model.projects import check_share, check_size, uplink_addresses, with_full_references
 from plasmacloud.common.network_model.references import without_members
@@ -58,11 +59,12 @@ async def change(
     trial_s: int = TRIAL_S,
     dry_run: bool = False,
     actor: Actor = UNRESTRICTED,
-    also: Txn | None = None,
+    also: Txn | Callable[[Mapping[str, Incarnations]], Txn] | None = None,
 ) -> Change:
     """Apply ``edit`` to the resources that the actor may see. It may be called more than once.
 
     With ``trial_s=0`` the change needs no confirmation. The conditions and writes of ``also`` join the transaction.
+    If it is a function, it receives the new `Incarnations` of each changed project.
     Raises `NetworkError`, or a `Problem` if the actor may not change one of the resources.
     """
     current_notes().dry_run = dry_run
@@ -73,14 +75,15 @@ async def change(
         if set(projects) & set(state.trials):
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
         wanted, made = await asyncio.to_thread(_evaluate, state, wanted)
-        txn = unchanged(state)
+        txn, tried = unchanged(state), bool(made.lockouts and trial_s)
+        incarnations, recording = await _incarnations(client, state.topology, wanted, projects, on_trial=tried)
+        extra = also(incarnations) if callable(also) else also or Txn()
         claims = [await _claim(client, state, wanted, project, actor) for project in projects]
-        for part in [*claims, await _withdrawals(client, state.topology, wanted), also or Txn()]:
+        for part in [*claims, await _withdrawals(client, state.topology, wanted), recording, extra]:
             txn = txn.when(*part.compares).then(*part.success)
         current_notes().details = "; ".join(made.differences)
         if dry_run or not (made.differences or also):
             return made
-        tried = bool(made.lockouts and trial_s)
         if tried:
             lease, txn = (await client.lease_grant(trial_s)).id, txn.then(put(records.ALLOCATION, b""))
             values = {trial_key(project): msgspec.json.encode(wanted.of_project(project)) for project in projects}
@@ -147,6 +150,19 @@ async def _claim(client: Client, state: NetworkState, wanted: Topology, project:
     except ProjectError as error:
         raise NetworkError(str(error), hint=error.hint) from error
     return claim(view, project, exclusive=False)
+
+
+async def _incarnations(
+    client: Client, before: Topology, after: Topology, projects: list[str], *, on_trial: bool
+) -> tuple[dict[str, Incarnations], Txn]:
+    """Return the projects' new records and their writes, which the comparison of the topology also guards."""
+    view, updated, txn = (await read_state(client, INCARNATIONS)).view, {}, Txn()
+    for project in projects:
+        stored = incarnations_in(view, project)
+        updated[project] = stored.after_change(before.of_project(project), after.of_project(project), on_trial=on_trial)
+        if updated[project] != stored:
+            txn = txn.then(put(INCARNATIONS + project, msgspec.json.encode(updated[project])))
+    return updated, txn
 
 
 async def _withdrawals(client: Client, before: Topology, after: Topology) -> Txn:

@@ -134,7 +134,6 @@ async def allocate_address(call: Call, asked: AllocateAddress) -> Document:
     tags = asked.tags_for("elastic-ip")
     name = call.qualify(unique_name(tags.get("Name", ""), "address"))
     call.authorize(name)
-    allocation_id = derived_id("eipalloc", name)
     address = asked.address
 
     def allocated(topology: Topology) -> Topology:
@@ -142,7 +141,7 @@ async def allocate_address(call: Call, asked: AllocateAddress) -> Document:
         address = asked.address or _free_address(call, topology)
         return topology.with_one("floating", name, FloatingAddress(address, unassigned(name)))
 
-    await call.edit_network(allocated, call.storing({allocation_id: Record(tags=tags)}))
+    allocation_id = await call.create_in_network("floating", name, allocated, Record(tags=tags))
     return {
         "allocationId": allocation_id,
         "publicIp": address,

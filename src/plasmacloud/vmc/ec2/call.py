@@ -2,7 +2,7 @@
 
 import hashlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -14,9 +14,10 @@ from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.projects import qualify
 from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
-from plasmacloud.vmc.ec2.records import Record, derived_id, prefix_of
+from plasmacloud.vmc.ec2.records import Record, derived_id, network_id, prefix_of
 from plasmacloud.vmc.ec2.view import ProjectView, read_view
 from plasmacloud.vmc.service.vms import Busy
 
@@ -91,6 +92,21 @@ class Call:
     async def edit_network(self, edit: Callable[[Topology], Topology], also: Txn | None = None) -> None:
         """Change the project's topology. EC2 has no way to confirm a change, so there is no trial period."""
         await change(self.client, edit, trial_s=0, actor=self.actor, also=also)
+
+    async def create_in_network(
+        self, kind: str, name: str, edit: Callable[[Topology], Topology], record: Record
+    ) -> str:
+        """Apply an edit that creates a resource of the topology, store its record with it, and return its ID."""
+        resource_id = ""
+
+        def storing(incarnations: Mapping[str, Incarnations]) -> Txn:
+            nonlocal resource_id
+            resource_id = network_id(incarnations[self.project], kind, name)
+            return self.storing({resource_id: record})
+
+        await self.sweep()
+        await change(self.client, edit, trial_s=0, actor=self.actor, also=storing)
+        return resource_id
 
     def key(self, resource_id: str) -> str:
         return prefix_of(self.project) + resource_id
@@ -167,9 +183,9 @@ class Call:
         return derived_id("token", token, str(index))
 
     async def sweep(self) -> None:
-        """Remove some expired client tokens, and records whose VM is gone. A conflict leaves them for the next time."""
+        """Remove some expired client tokens, and records of deleted objects. A conflict leaves them for later."""
         now_s = time.time()
-        stale: dict[str, Record | None] = {}
+        stale: dict[str, Record | None] = dict.fromkeys(self.view.orphaned_network_records())
         for name, record in self.view.records.items():
             if name in self.view.terminated and not record.ended_s:
                 stale[name] = replace(record, ended_s=now_s)

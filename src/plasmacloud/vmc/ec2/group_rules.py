@@ -14,7 +14,7 @@ from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters
-from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import GroupRule, find
 
@@ -75,10 +75,9 @@ class Permission(Parameters, frozen=True, kw_only=True):
     groups: tuple[PeerGroup, ...] = ()
 
 
-class Rules(Parameters, frozen=True, kw_only=True):
+class Rules(GroupReference, frozen=True, kw_only=True):
     """The parameters of the actions that update the descriptions of rules."""
 
-    group_id: str
     ip_permissions: tuple[Permission, ...] = ()
 
 
@@ -91,7 +90,8 @@ class Revoke(Rules, frozen=True, kw_only=True):
 class Authorize(Tagged, frozen=True, kw_only=True):
     """The parameters of the actions that add rules."""
 
-    group_id: str
+    group_id: str = ""
+    group_name: str = ""
     ip_permissions: list[Permission]
 
 
@@ -101,10 +101,12 @@ class DescribeSecurityGroupRules(Listing, frozen=True, kw_only=True):
     security_group_rule_id: tuple[str, ...] = ()
 
 
-def find_group(call: Call, reference: GroupReference) -> str:
+def find_group(call: Call, reference: GroupReference | Authorize) -> str:
     """Return the full name of a security group. Raises `Ec2Error`."""
     if reference.group_id:
         return find("security-group", call.view.groups, reference.group_id)
+    if not reference.group_name:
+        raise Ec2Error("MissingParameter", "the parameter GroupId or GroupName is required")
     by_name = {call.view.group_name(name): name for name in call.view.groups.values()}
     return find("security-group", by_name, reference.group_name)
 
@@ -169,7 +171,7 @@ def _peer_of(call: Call, rule: GroupRule) -> tuple[str | None, Document | None]:
     if rule.is_ipv6:
         return str(peer), None
     if isinstance(peer, str) and peer not in networks:
-        return None, {"groupId": derived_id("sg", peer), "userId": call.project}
+        return None, {"groupId": call.view.id_of("group", peer), "userId": call.project}
     return networks[peer].subnet if isinstance(peer, str) else str(peer), None
 
 
@@ -181,7 +183,7 @@ def permissions_of(call: Call, group: str, direction: Direction) -> list[Documen
             traffic, (cidr, peer) = _traffic_document(rule), _peer_of(call, rule)
             lists: Document = {"ipRanges": [], "groups": [], "ipv6Ranges": [], "prefixListIds": []}
             permission = found.setdefault(str(traffic), traffic | lists)
-            described = {"description": call.view.record(rule.id).description or None}
+            described = {"description": call.view.record(call.view.rule_id(rule)).description or None}
             ranges, field = ("ipv6Ranges", "cidrIpv6") if rule.is_ipv6 else ("ipRanges", "cidrIp")
             permission["groups" if peer else ranges].append((peer or {field: cidr}) | described)
     return list(found.values())
@@ -190,8 +192,8 @@ def permissions_of(call: Call, group: str, direction: Direction) -> list[Documen
 def _rule(call: Call, rule: GroupRule, record: Record) -> Document:
     cidr, peer = _peer_of(call, rule)
     return {
-        "securityGroupRuleId": rule.id,
-        "groupId": derived_id("sg", rule.group),
+        "securityGroupRuleId": call.view.rule_id(rule),
+        "groupId": call.view.id_of("group", rule.group),
         "groupOwnerId": call.project,
         "isEgress": rule.direction == "to",
         **({"fromPort": -1, "toPort": -1} | _traffic_document(rule)),
@@ -218,7 +220,7 @@ def _with_rules(topology: Topology, group: str, direction: Direction, rules: Seq
 
 
 async def authorize(direction: Direction, call: Call, asked: Authorize) -> Document:
-    group, tags = find("security-group", call.view.groups, asked.group_id), asked.tags_for("security-group-rule")
+    group, tags = find_group(call, asked), asked.tags_for("security-group-rule")
     rules = {
         rule: Record(tags=tags, description=description)
         for rule, description in _rules(call, group, direction, asked.ip_permissions).items()
@@ -228,13 +230,14 @@ async def authorize(direction: Direction, call: Call, asked: Authorize) -> Docum
 
     def added(topology: Topology) -> Topology:
         before = [*_stored(topology, group, direction), *call.view.ipv6_rules.get(group, ())]
+        existing = set(map(call.view.rule_id, before))
         for rule in rules:
-            if rule.id in (it.id for it in before):
+            if call.view.rule_id(rule) in existing:
                 raise Ec2Error("InvalidPermission.Duplicate", f"the rule {rule.text!r} already exists")
         return _with_rules(topology, group, direction, [*before, *rules])
 
     await call.edit_network(
-        added, call.storing({rule.id: it if it != Record() else None for rule, it in rules.items()})
+        added, call.storing({call.view.rule_id(rule): it if it != Record() else None for rule, it in rules.items()})
     )
     return {"return": True, "securityGroupRuleSet": [_rule(call, rule, record) for rule, record in rules.items()]}
 
@@ -243,18 +246,18 @@ def _existing(
     call: Call, direction: Direction, asked: Rules, rule_ids: Sequence[str] = ()
 ) -> tuple[str, dict[str, str]]:
     """Authorise a request about existing rules. Return the group, and the requested descriptions by rule ID."""
-    group = find("security-group", call.view.groups, asked.group_id)
+    group = find_group(call, asked)
     wanted = _rules(call, group, direction, asked.ip_permissions)
     call.authorize(group)
     stored = [rule for rule in call.view.rules_of(group) if rule.direction == direction]
-    ids = {}
+    ids, by_id = {}, {call.view.rule_id(rule): rule for rule in stored}
     for name in rule_ids[:_MAX_RULES]:
-        ids[find("security-group-rule", {rule.id: rule for rule in stored}, name).id] = ""
+        ids[call.view.rule_id(find("security-group-rule", by_id, name))] = ""
     for rule, description in wanted.items():
         same = [it for it in stored if it.parsed[:2] == rule.parsed[:2] and _peer_of(call, it) == _peer_of(call, rule)]
         if not same:
             raise Ec2Error("InvalidPermission.NotFound", f"the rule {rule.text!r} does not exist")
-        ids |= {it.id: description for it in same}
+        ids |= {call.view.rule_id(it): description for it in same}
     if not ids or len(rule_ids) > _MAX_RULES:
         raise invalid(f"give 1 to {_MAX_RULES} rules, as IpPermissions or SecurityGroupRuleId")
     return group, ids
@@ -264,7 +267,7 @@ async def revoke(direction: Direction, call: Call, asked: Revoke) -> Document:
     group, ids = _existing(call, direction, asked, asked.security_group_rule_id)
 
     def removed(topology: Topology) -> Topology:
-        left = [rule for rule in _stored(topology, group, direction) if rule.id not in ids]
+        left = [rule for rule in _stored(topology, group, direction) if call.view.rule_id(rule) not in ids]
         return _with_rules(topology, group, direction, left)
 
     await call.edit_network(removed, call.storing(dict.fromkeys(ids)))

@@ -10,7 +10,7 @@ from plasmacloud.vmc.ec2.call import TERMINATED_S, Call
 from plasmacloud.vmc.ec2.instance_types import type_of
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
-from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.tags import tag_set
 from plasmacloud.vmc.ec2.view import USER_SUBNET, Instance, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE, attachment_of
@@ -112,7 +112,7 @@ def reservation(call: Call, instances: list[Document]) -> Document:
 
 def groups_of(call: Call, instance: Instance) -> list[Document]:
     names = call.view.network.topology.groups_of(instance.name)
-    return [{"groupId": derived_id("sg", name), "groupName": call.view.group_name(name)} for name in names]
+    return [{"groupId": call.view.id_of("group", name), "groupName": call.view.group_name(name)} for name in names]
 
 
 def interface_id(instance: Instance) -> str:
@@ -183,7 +183,7 @@ def _interface(call: Call, instance: Instance) -> Document | None:
     if nic is None:
         return None
     card = parse_nic(spec.segment)
-    subnet_id = derived_id("subnet", card.network) if card else USER_SUBNET if nic.network == "user" else None
+    subnet_id = call.view.id_of("network", card.network) if card else USER_SUBNET if nic.network == "user" else None
     floating = next((it for it in call.view.network.topology.floating.values() if it.to == spec.name), None)
     return {
         "networkInterfaceId": interface_id(instance),

@@ -16,8 +16,9 @@ from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, not_found
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
-from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.records import Record, derived_id, random_id
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
+from plasmacloud.vmc.ec2.view import find
 from plasmacloud.vmc.service.vms import Busy
 
 _FILTERS: Final = filter_paths("key-pair-id key-name key-type fingerprint=keyFingerprint")
@@ -58,6 +59,7 @@ class DeleteKeyPair(Parameters, frozen=True, kw_only=True):
 
 
 def key_id(name: str) -> str:
+    """Return the ID of a key pair's record. It follows from the name, which keeps names unique."""
     return derived_id("key", name)
 
 
@@ -72,7 +74,7 @@ def _fingerprint(public_key: str) -> str:
 
 def _key_pair(record: Record) -> Document:
     return {
-        "keyPairId": key_id(record.name),
+        "keyPairId": record.key_pair_id or key_id(record.name),
         "keyName": record.name,
         "keyType": record.public_key.split()[0].removeprefix("ssh-"),
         "keyFingerprint": _fingerprint(record.public_key),
@@ -89,7 +91,8 @@ async def describe_key_pairs(call: Call, asked: DescribeKeyPairs) -> Document:
         name: _key_pair(record) | {"publicKey": record.public_key if asked.include_public_key else None}
         for name, record in call.view.key_pairs.items()
     }
-    page, _ = select(asked, "key-pair", documents, [*asked.key_pair_id, *map(key_id, asked.key_name)], _FILTERS)
+    by_id = [find("key-pair", call.view.key_pair_ids, name) for name in asked.key_pair_id]
+    page, _ = select(asked, "key-pair", documents, [*by_id, *map(key_id, asked.key_name)], _FILTERS)
     return {"keySet": page}
 
 
@@ -114,7 +117,13 @@ async def create_key_pair(call: Call, asked: CreateKeyPair) -> Document:
 
 async def _store(call: Call, asked: NewKeyPair, public_key: str) -> Document:
     name = key_id(asked.key_name)
-    record = Record(tags=asked.tags_for("key-pair"), name=asked.key_name, created_s=time.time(), public_key=public_key)
+    record = Record(
+        tags=asked.tags_for("key-pair"),
+        name=asked.key_name,
+        created_s=time.time(),
+        public_key=public_key,
+        key_pair_id=random_id("key"),
+    )
     document = _key_pair(record)
     if not await call.commit_new(call.storing({name: record}).when(missing(call.key(name)))):
         if name not in call.view.key_pairs:
@@ -126,7 +135,7 @@ async def _store(call: Call, asked: NewKeyPair, public_key: str) -> Document:
 async def delete_key_pair(call: Call, asked: DeleteKeyPair) -> Document:
     if not asked.key_name and not asked.key_pair_id:
         raise Ec2Error("MissingParameter", "the parameter KeyName or KeyPairId is required")
-    name = key_id(asked.key_name) if asked.key_name else asked.key_pair_id
+    name = key_id(asked.key_name) if asked.key_name else call.view.key_pair_ids.get(asked.key_pair_id, "")
     call.authorize(*([call.qualify(name)] if name in call.view.key_pairs else []))
     if name in call.view.key_pairs:  # As in EC2, deleting a key pair that does not exist succeeds.
         await call.client.txn(call.storing({name: None}))

@@ -11,8 +11,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.common.network_model.incarnations import Incarnations
+
 PREFIX: Final = "/plasmacloud/ec2/v1/"
 _DIGITS: Final = 17
+_NETWORK_PREFIXES: Final = {"network": "subnet", "group": "sg", "floating": "eipalloc"}
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -43,6 +46,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ipv6_rule: str = ""  # the text of a rule of the group ``name``, which the IPv4 topology cannot hold
 
     public_key: str = ""
+    key_pair_id: str = ""  # empty if a release up to 0.3.0 created the key pair; its ID is then that of the record
     problem: str = ""  # why a snapshot or image could not be created
     digest: str = ""  # of the request that a client token belongs to
 
@@ -54,6 +58,11 @@ def prefix_of(project: str) -> str:
 def derived_id(kind: str, *parts: str) -> str:
     """Return an ID such as ``subnet-0123456789abcdef0`` that depends only on ``parts``."""
     return f"{kind}-{hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:_DIGITS]}"
+
+
+def network_id(incarnations: Incarnations, kind: str, name: str) -> str:
+    """Return the ID of a ``network``, ``group`` or ``floating`` address, which a successor does not inherit."""
+    return derived_id(_NETWORK_PREFIXES[kind], incarnations.identity(kind, name))
 
 
 def random_id(kind: str) -> str:

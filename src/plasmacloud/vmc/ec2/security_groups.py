@@ -1,6 +1,5 @@
 """Security groups and their members."""
 
-import secrets
 from collections.abc import Collection, Sequence
 from typing import Annotated, Final
 
@@ -74,7 +73,7 @@ async def describe_security_groups(call: Call, asked: DescribeSecurityGroups) ->
         }
         for group_id, name in call.view.groups.items()
     }
-    named = [derived_id("sg", find_group(call, GroupReference(group_name=name))) for name in asked.group_name]
+    named = [call.view.id_of("group", find_group(call, GroupReference(group_name=name))) for name in asked.group_name]
     page, token = select(asked, "security-group", documents, [*asked.group_id, *named], _FILTERS)
     return {"securityGroupInfo": page, "nextToken": token}
 
@@ -86,25 +85,16 @@ async def create_security_group(call: Call, asked: CreateSecurityGroup) -> Docum
     if slug(asked.group_name, 32) != asked.group_name or name in call.view.network.topology.network:
         # The ending is derived, not random, so that concurrent requests for one name conflict.
         name = call.qualify(derived_id(slug(asked.group_name, 14) or "group", asked.group_name))
-    # An ID follows from the name. A random ending gives a recreated group a new ID, and the stem reveals duplicates.
-    stem = derived_id(slug(asked.group_name, 14) or "group", asked.group_name)[:-8]
-    if call.view.has_strict_defaults:
-        name = call.qualify(stem + secrets.token_hex(4))
     call.authorize(name)
     taken = asked.group_name in map(call.view.group_name, call.view.groups.values())
 
     def created(topology: Topology) -> Topology:
-        if (
-            taken
-            or name in topology.group
-            or any(it.startswith(stem) for it in topology.of_project(call.project).group)
-        ):
+        if taken or name in topology.group:
             raise Ec2Error("InvalidGroup.Duplicate", f"the security group {asked.group_name!r} already exists")
         return topology.with_one("group", name, SecurityGroup())
 
-    leftovers = [rule.id for rule in call.view.ipv6_rules.get(name, ())][:_RECORDS_AT_ONCE]
-    await call.edit_network(created, call.storing({**dict.fromkeys(leftovers), derived_id("sg", name): record}))
-    return {"return": True, "groupId": derived_id("sg", name), "tagSet": tag_set(record.tags)}
+    group_id = await call.create_in_network("group", name, created, record)
+    return {"return": True, "groupId": group_id, "tagSet": tag_set(record.tags)}
 
 
 async def delete_security_group(call: Call, asked: GroupReference) -> Document:
@@ -120,6 +110,8 @@ async def delete_security_group(call: Call, asked: GroupReference) -> Document:
             raise Ec2Error("DependencyViolation", f"the security group is used by {', '.join(users)}")
         return topology.without("group", name)
 
-    rules = [rule.id for rule in view.rules_of(name) if rule.id in view.records]
-    await call.edit_network(deleted, call.storing(dict.fromkeys([derived_id("sg", name), *rules][:_RECORDS_AT_ONCE])))
+    rules = [rule_id for rule_id in map(view.rule_id, view.rules_of(name)) if rule_id in view.records]
+    await call.edit_network(
+        deleted, call.storing(dict.fromkeys([call.view.id_of("group", name), *rules][:_RECORDS_AT_ONCE]))
+    )
     return {"return": True}

@@ -142,8 +142,7 @@ async def create_subnet(call: Call, asked: CreateSubnet) -> Document:
         ((key, router),) = routers
         return topology.with_one("router", key, replace(router, networks=(*router.networks, name)))
 
-    subnet_id = derived_id("subnet", name)
-    await call.edit_network(created, call.storing({subnet_id: Record(tags=tags)}))
+    subnet_id = await call.create_in_network("network", name, created, Record(tags=tags))
     find("subnet", (await call.refresh()).subnets, subnet_id)
     return {"subnet": _subnet(call, subnet_id)}
 

@@ -75,10 +75,11 @@ class _Taggable(NamedTuple):
     permission: str
     name: str
     """The full name of the object on which the permission is checked."""
+    stored_as: str = ""
 
     @property
     def record_id(self) -> str:
-        return derived_id("ami", self.id) if self.kind == "image" else self.id
+        return self.stored_as or self.id
 
 
 def tag_set(tags: Mapping[str, str]) -> list[Document]:
@@ -130,21 +131,21 @@ def _authorized(call: Call, ids: Sequence[str]) -> list[str]:
             raise not_found(_KINDS.get(name.partition("-")[0], "image"), name)
         call.require(known[name].permission, known[name].name)
     call.authorize()
-    return [known[name].record_id for name in ids]
+    return [known[name].record_id for name in dict.fromkeys(ids)]
 
 
 def _taggables(call: Call) -> Iterator[_Taggable]:
     view = call.view
     for name in view.images:
-        yield _Taggable(name, "image", "image.put", call.qualify(name))
+        yield _Taggable(name, "image", "image.put", call.qualify(name), derived_id("ami", name))
     for name, instance in view.instances.items():
         yield _Taggable(name, "instance", "vm.put", instance.name)
     for name, volume in view.volumes.items():
         yield _Taggable(name, "volume", "vm.put", volume.instance.name if volume.instance else call.qualify(name))
     for name, snapshot in view.snapshots.items():
         yield _Taggable(name, "snapshot", "vm.snapshot", snapshot.instance.name)
-    for name in view.key_pairs:
-        yield _Taggable(name, "key-pair", "vm.put", call.qualify(name))
+    for name, record_id in view.key_pair_ids.items():
+        yield _Taggable(name, "key-pair", "vm.put", call.qualify(record_id), record_id)
     for kind, resources in (("subnet", view.subnets), ("security-group", view.groups), ("elastic-ip", view.addresses)):
         for name, full_name in resources.items():
             yield _Taggable(name, kind, "network.change", full_name)

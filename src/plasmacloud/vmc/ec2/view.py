@@ -1,27 +1,27 @@
 """One project's objects at one revision of the store, indexed by their EC2 IDs."""
 
 from collections.abc import Iterator, Mapping
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
-from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.project_limits import (
     ProjectLimits,
     claim,
-    has_strict_defaults,
     keys_of,
     limits_in,
 )
 from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as network_records
+from plasmacloud.common.network_model.incarnations import INCARNATIONS, incarnations_in
 from plasmacloud.common.network_model.rules import Direction, Rule, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.vmc.ec2.errors import not_found
-from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, prefix_of
+from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, network_id, prefix_of
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
@@ -94,11 +94,6 @@ class GroupRule(NamedTuple):
             return parse_rule(traffic, self.direction)._replace(peer=peer)
         return parse_rule(self.text, self.direction)
 
-    @property
-    def id(self) -> str:
-        protocol, ports, peer = self.parsed
-        return derived_id("sgr", self.group, self.direction, protocol, f"{ports[0]}-{ports[-1]}", str(peer))
-
 
 class ProjectView:
     """The objects of a project that an actor may see."""
@@ -108,6 +103,7 @@ class ProjectView:
         self.project = project
         self.inventory = InventoryReader().read(stored)
         self.network = NetworkState(stored)
+        self._incarnations = cache(partial(incarnations_in, stored))
         self.vpc_id = derived_id("vpc", project)
 
     def revision_of(self, key: str) -> int:
@@ -118,9 +114,27 @@ class ProjectView:
     def limits(self) -> ProjectLimits:
         return limits_in(self._stored, self.project)
 
-    @property
-    def has_strict_defaults(self) -> bool:
-        return has_strict_defaults(self._stored, self.project)
+    def id_of(self, kind: str, name: str) -> str:
+        """Return the ID of a resource of the topology. It may be another project's network."""
+        return network_id(self._incarnations(project_of(name)), kind, name)
+
+    def rule_id(self, rule: GroupRule) -> str:
+        protocol, ports, peer = rule.parsed
+        group = self._incarnations(self.project).identity("group", rule.group)
+        return derived_id("sgr", group, rule.direction, protocol, f"{ports[0]}-{ports[-1]}", str(peer))
+
+    def orphaned_network_records(self) -> list[str]:
+        """Return the records whose network resources were deleted through another interface."""
+        if self.project in self.network.trials:
+            return []  # A rollback may bring them back.
+        whole = ProjectView(self._stored, self.project, UNRESTRICTED)
+        existing: dict[str, Mapping[str, object]] = {
+            "subnet": whole.subnets,
+            "sg": whole.groups,
+            "sgr": whole.rules,
+            "eipalloc": whole.addresses,
+        }
+        return [name for kind, ids in existing.items() for name in self._records_of(kind).keys() - set(ids)]
 
     @property
     def default_subnet(self) -> str:
@@ -271,25 +285,30 @@ class ProjectView:
         return self._records_of("key")
 
     @cached_property
+    def key_pair_ids(self) -> dict[str, str]:
+        """The IDs of the key pairs' records, by the IDs that clients see."""
+        return {record.key_pair_id or name: name for name, record in self.key_pairs.items()}
+
+    @cached_property
     def subnets(self) -> dict[str, str]:
-        return self._of_topology("network", "subnet")
+        return self._of_topology("network")
 
     @cached_property
     def groups(self) -> dict[str, str]:
-        return self._of_topology("group", "sg")
+        return self._of_topology("group")
 
     @cached_property
     def addresses(self) -> dict[str, str]:
-        return self._of_topology("floating", "eipalloc")
+        return self._of_topology("floating")
 
-    def _of_topology(self, kind: str, id_prefix: str) -> dict[str, str]:
+    def _of_topology(self, kind: str) -> dict[str, str]:
         """Return the full names of the project's resources of one kind, by ID."""
         names = (name for name in self.network.topology.of(kind) if project_of(name) == self.project)
-        return {derived_id(id_prefix, name): name for name in names if self._actor.may("network.read", name)}
+        return {self.id_of(kind, name): name for name in names if self._actor.may("network.read", name)}
 
     @cached_property
     def rules(self) -> dict[str, GroupRule]:
-        return {rule.id: rule for name in self.groups.values() for rule in self.rules_of(name)}
+        return {self.rule_id(rule): rule for name in self.groups.values() for rule in self.rules_of(name)}
 
     def rules_of(self, name: str) -> Iterator[GroupRule]:
         group = self.network.topology.group[name]
@@ -301,16 +320,15 @@ class ProjectView:
     def ipv6_rules(self) -> dict[str, list[GroupRule]]:
         """The IPv6 rules by group. They match no traffic, because networks carry only IPv4."""
         rules: dict[str, list[GroupRule]] = {}
-        for record in self._records_of("sgr").values():
-            if text := record.ipv6_rule:
-                rules.setdefault(record.name, []).append(
-                    GroupRule(record.name, "to" if " to " in text else "from", text)
-                )
+        for name, record in self._records_of("sgr").items():
+            rule = GroupRule(record.name, "to" if " to " in record.ipv6_rule else "from", record.ipv6_rule)
+            if rule.text and self.rule_id(rule) == name:  # Otherwise it belonged to an earlier group of that name.
+                rules.setdefault(rule.group, []).append(rule)
         return rules
 
     def group_name(self, name: str) -> str:
         """Return the name by which EC2's clients know a security group."""
-        return self.record(derived_id("sg", name)).name or relative_name(name, self.project)
+        return self.record(self.id_of("group", name)).name or relative_name(name, self.project)
 
     def live_instance(self, name: str) -> Instance:
         """Return an instance that is not being terminated. Raises `Ec2Error`."""
@@ -329,7 +347,7 @@ def find(kind: str, resources: Mapping[str, T], name: str) -> T:
 
 async def read_view(client: Client, project: str, actor: Actor) -> ProjectView:
     prefixes = (*vms.PREFIXES, *replica_status.PREFIXES, SNAPSHOTS, IMAGES, network_records.PREFIX, prefix_of(project))
-    reads = [*(get(prefix, prefix=True) for prefix in prefixes), *map(get, keys_of(project))]
+    reads = [*(get(prefix, prefix=True) for prefix in (*prefixes, INCARNATIONS)), *map(get, keys_of(project))]
     answer = await client.txn(Txn().then(*reads))
     found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
     return ProjectView({kv.key.decode(errors="surrogateescape"): kv for kv in found}, project, actor)
