@@ -136,7 +136,7 @@ def test_an_instance_is_a_vm_of_the_project_from_launch_to_termination(cloud, pr
     ec2.modify_instance_attribute(InstanceId=web, DisableApiTermination={"Value": True})
     with refused("OperationNotPermitted", "protected"):
         ec2.terminate_instances(InstanceIds=[web])
-    ec2.modify_instance_attribute(InstanceId=web, DisableApiTermination={"Value": False})
+    ec2.modify_instance_attribute(InstanceId=web, Attribute="disableApiTermination", Value="false")
     ec2.terminate_instances(InstanceIds=[web])
     reach(ec2, "terminated", web)
     assert not specs(cloud, project)
@@ -168,7 +168,13 @@ def test_quotas_apply_and_a_launch_below_its_minimum_leaves_nothing(cloud, proje
     with refused("ResourceLimitExceeded", "quota"):
         ec2.run_instances(**SMALL | {"MinCount": 3, "MaxCount": 3})
     wait_until(lambda: not specs(cloud, project), "the VMs are gone")
-    assert len(ec2.run_instances(**SMALL | {"MaxCount": 3})["Instances"]) == 2
+    request = SMALL | {"MaxCount": 3, "ClientToken": "up-to-three"}
+    launched = ec2.run_instances(**request)
+    cloud.set_limits(project, vms=3)
+    ids = [it["InstanceId"] for it in ec2.run_instances(**request)["Instances"]]
+    assert ids == [it["InstanceId"] for it in launched["Instances"]]
+    (reservation,) = ec2.describe_instances(InstanceIds=ids)["Reservations"]
+    assert (reservation["ReservationId"], len(reservation["Instances"])) == (launched["ReservationId"], 2)
 
 
 def test_tags_filters_and_pages_also_cover_vms_that_were_launched_in_other_ways(cloud, project, ec2):
@@ -187,6 +193,8 @@ def test_tags_filters_and_pages_also_cover_vms_that_were_launched_in_other_ways(
     assert names(**{"tag:tier": ["\\*"]}) == []
     pages = ec2.get_paginator("describe_tags").paginate(PaginationConfig={"PageSize": 2})
     assert [len(page["Tags"]) for page in pages] == [2, 2, 1]
+    with refused("InvalidPaginationToken"):
+        ec2.describe_instances(NextToken="wrong")
     ec2.delete_tags(Resources=[web], Tags=[{"Key": "tier", "Value": "other"}, {"Key": "empty"}])
     assert [tag["Key"] for tag in instances(ec2, InstanceIds=[web])[0]["Tags"]] == ["Name", "tier"]
     with refused("TagLimitExceeded"):
@@ -485,6 +493,7 @@ def requests_for_all_actions(cloud, project):
         "DescribeInstanceAttribute": one | {"Attribute": "instanceType"},
         "ModifyInstanceAttribute": one | {"DisableApiTermination": {"Value": True}},
         **{f"{verb}Instances": {"InstanceIds": [instance]} for verb in ("Start", "Stop", "Reboot", "Terminate")},
+        "GetConsoleOutput": one,
         "CreateImage": one | {"Name": "new"},
         "DeregisterImage": {"ImageId": "own"},
         "CreateVolume": {"AvailabilityZone": "plasmaa", "Size": 1},

@@ -42,6 +42,7 @@ def test_data_reaches_other_instances_through_snapshots_and_images(tmp_path):
         cluster.plasma("quota", "set", PROJECT, "--allow-network", "user")
         cluster.wait("the pool has images", lambda: ec2.describe_images()["Images"])
         first = launch("ticker", "first")
+        cluster.wait("the console has output", lambda: ec2.get_console_output(InstanceId=first)["Output"])
         (root,) = ec2.describe_volumes()["Volumes"]
         snapshot = ec2.create_snapshot(VolumeId=root["VolumeId"], Description="before")["SnapshotId"]
         wait("snapshot_completed", SnapshotIds=[snapshot])
@@ -49,9 +50,9 @@ def test_data_reaches_other_instances_through_snapshots_and_images(tmp_path):
 
         with pytest.raises(ClientError, match="NoReboot"):
             ec2.create_image(InstanceId=first, Name="golden")
-        image = ec2.create_image(InstanceId=first, Name="golden", NoReboot=True)["ImageId"]
+        image = ec2.create_image(InstanceId=first, Name="golden (1.0)", NoReboot=True)["ImageId"]
         wait("image_available", ImageIds=[image])
-        assert [it["ImageId"] for it in ec2.describe_images(Owners=["self"])["Images"]] == ["golden"]
+        assert [it["Name"] for it in ec2.describe_images(Owners=["self"])["Images"]] == ["golden (1.0)"]
         second = launch(image, "second", BlockDeviceMappings=[{"DeviceName": "/dev/sdb", "Ebs": {"VolumeSize": 1}}])
 
         volume = ec2.create_volume(AvailabilityZone="us-east-1a", SnapshotId=snapshot)["VolumeId"]
@@ -71,7 +72,7 @@ def test_data_reaches_other_instances_through_snapshots_and_images(tmp_path):
 
         ec2.stop_instances(InstanceIds=[second], Force=True)
         wait("instance_stopped", InstanceIds=[second])
-        ec2.detach_volume(VolumeId=volume)
+        assert ec2.detach_volume(VolumeId=volume, Force=True)["State"] == "detached"
         ec2.delete_snapshot(SnapshotId=snapshot)
         ec2.terminate_instances(InstanceIds=[second])
         ec2.stop_instances(InstanceIds=[first], Force=True)

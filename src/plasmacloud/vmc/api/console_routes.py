@@ -23,9 +23,9 @@ from plasmacloud.common.authorization.guard import needs, still_admitted
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, Problem
 from plasmacloud.common.http_api.websocket import Upgrade, WebSocket, require_handshake
 from plasmacloud.vmc.api.auth import SECRET
-from plasmacloud.vmc.api.host_connection import connect_to_host
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
+from plasmacloud.vmc.service.host_connection import connect_to_host
 
 MOVED: Final = 4000
 """The close code after which a client should reconnect: the VM has left the host, or the host does not answer."""

@@ -14,11 +14,11 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.projects import project_of
-from plasmacloud.vmc.api.host_connection import connect_to_host
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
+from plasmacloud.vmc.service.host_connection import connect_to_host
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
 from plasmacloud.vmc.service.vms import read_inventory
 

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple, get_type_hints
 
 from plasmacloud.vmc.ec2 import (
     addresses,
+    console_output,
     group_rules,
     images,
     instance_changes,
@@ -58,6 +59,7 @@ ACTIONS: Final = {
     "StopInstances": Action(instance_changes.stop_instances, ("vm.stop",)),
     "RebootInstances": Action(instance_changes.reboot_instances, ("vm.restart",)),
     "TerminateInstances": Action(instance_changes.terminate_instances, ("vm.delete", "vm.stop"), _NETWORK),
+    "GetConsoleOutput": Action(console_output.get_console_output, ("vm.console",)),
     "DescribeInstanceTypes": Action(instance_types.describe_instance_types, _READ),
     "DescribeAvailabilityZones": Action(instance_types.describe_availability_zones, _READ),
     "DescribeRegions": Action(instance_types.describe_regions, _READ),
@@ -107,5 +109,5 @@ ACTIONS: Final = {
 
 
 def is_read_only(action: str) -> bool:
-    """Return whether an action changes nothing. Its permissions are then checked before its handler runs."""
+    """Return whether an action only describes resources. Its permissions are then checked before its handler runs."""
     return action.startswith("Describe")

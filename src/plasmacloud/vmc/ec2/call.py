@@ -29,6 +29,8 @@ ClientToken = Annotated[str, msgspec.Meta(max_length=64)]
 TERMINATED_S: Final = 3600.0
 """How long a terminated instance stays visible."""
 TOKEN_S: Final = 86_400.0
+NOT_CREATED: Final = "none"
+"""The result of a client token at the index at which its request stopped short of its maximum count."""
 MAX_RECORDS: Final = 20_000
 MAX_RECORD_BYTES: Final = 4 << 20
 _ATTEMPTS: Final = 20
@@ -178,6 +180,13 @@ class Call:
     def forgetting(self, token: str, index: int) -> Txn:
         """Return a transaction that makes a client token usable again."""
         return self.storing({self._token_id(token, index): None})
+
+    async def end_token(self, token: str, index: int) -> None:
+        """Record that a request has succeeded with only ``index`` resources, so that a replay creates no more."""
+        if token:
+            key = self.key(self._token_id(token, index))
+            record = Record(name=NOT_CREATED, digest=self.digest, created_s=time.time())
+            await self.client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(record))))
 
     def _token_id(self, token: str, index: int) -> str:
         return derived_id("token", token, str(index))

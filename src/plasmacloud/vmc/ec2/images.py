@@ -1,5 +1,6 @@
 """Maps the images of pools to AMIs. An image's ID is its name."""
 
+import re
 import time
 from typing import Annotated, Final
 
@@ -11,7 +12,7 @@ from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.instances import instance_state
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters, timestamp
-from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.records import Record, derived_id, slug
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import JOB, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE
@@ -19,6 +20,7 @@ from plasmacloud.vmc.service.requests.image_requests import delete_image
 from plasmacloud.vmc.service.snapshots.copies import save_image
 from plasmacloud.vmc.storage.images.protocol import check_image_name
 
+_VALID_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _FILTERS: Final = filter_paths("""
     image-id name description architecture virtualization-type root-device-type image-type is-public
     state=imageState owner-id=imageOwnerId
@@ -38,7 +40,7 @@ class CreateImage(Tagged, frozen=True, kw_only=True):
     """The parameters of CreateImage."""
 
     instance_id: str
-    name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$")]
+    name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9()\[\] ./'@_-]{1,128}$")]
     description: Annotated[str, Meta(max_length=255)] = ""
     no_reboot: bool = False
 
@@ -57,7 +59,7 @@ def _image(call: Call, name: str) -> Document:
     state = "pending" if JOB + record_id in call.view.records else "failed" if problem else "available"
     return {
         "imageId": name,
-        "name": name,
+        "name": record.display_name or name,
         "description": record.description or None,
         "imageLocation": image.name if image.pool is None else f"{image.pool.name}/{image.name}",
         "imageState": state,
@@ -86,19 +88,26 @@ async def describe_images(call: Call, asked: DescribeImages) -> Document:
 
 
 async def create_image(call: Call, asked: CreateImage) -> Document:
-    instance, name = call.view.live_instance(asked.instance_id), check_image_name(call.qualify(asked.name))
-    record = Record(tags=asked.tags_for("image"), name=asked.name, description=asked.description, created_s=time.time())
+    image_id = asked.name if _VALID_ID.fullmatch(asked.name) else derived_id(slug(asked.name, 40) or "ami", asked.name)
+    instance, name = call.view.live_instance(asked.instance_id), check_image_name(call.qualify(image_id))
+    record = Record(
+        tags=asked.tags_for("image"),
+        name=image_id,
+        display_name="" if image_id == asked.name else asked.name,
+        description=asked.description,
+        created_s=time.time(),
+    )
     call.authorize(instance.name, name)
-    if asked.name in call.view.images:  # Hiding a shared image would change what existing configurations launch.
+    if image_id in call.view.images:  # Hiding a shared image would change what existing configurations launch.
         raise Ec2Error("InvalidAMIName.Duplicate", f"the image {asked.name!r} already exists")
     if not asked.no_reboot and instance_state(instance) != "stopped":
         raise invalid(f"NoReboot must be true, or {instance.id} stopped; this server does not reboot it for an image")
     if sum(disk.state != "detached" for disk in call.view.disks_of(instance).values()) > 1:
         raise invalid(f"an image holds only the root volume; detach the other volumes of {instance.id} first")
     await call.jobs.run(
-        call, derived_id("ami", asked.name), record, lambda: save_image(call.client, instance.name, name, call.pool_tls)
+        call, derived_id("ami", image_id), record, lambda: save_image(call.client, instance.name, name, call.pool_tls)
     )
-    return {"imageId": asked.name}
+    return {"imageId": image_id}
 
 
 async def deregister_image(call: Call, asked: DeregisterImage) -> Document:

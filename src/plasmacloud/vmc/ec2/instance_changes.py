@@ -14,7 +14,7 @@ from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.instance_types import size_of, type_of
 from plasmacloud.vmc.ec2.instances import instance_state, state_document
 from plasmacloud.vmc.ec2.launch import decode_user_data
-from plasmacloud.vmc.ec2.query import Document, Off, Parameters
+from plasmacloud.vmc.ec2.query import Document, Off, Parameters, parse_parameters
 from plasmacloud.vmc.ec2.retained_volumes import kept_disks, retire
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
 from plasmacloud.vmc.ec2.view import Instance, find
@@ -79,6 +79,31 @@ class ModifyInstanceAttribute(Parameters, frozen=True, kw_only=True):
     ebs_optimized: Value[Off] | None = None
     source_dest_check: Value[Literal["true"]] | None = None
     instance_initiated_shutdown_behavior: Value[Literal["stop"]] | None = None
+    attribute: (
+        Literal[
+            "instanceType",
+            "userData",
+            "disableApiTermination",
+            "disableApiStop",
+            "ebsOptimized",
+            "sourceDestCheck",
+            "instanceInitiatedShutdownBehavior",
+        ]
+        | None
+    ) = None
+    value: str | None = None
+
+    def normalized(self) -> "ModifyInstanceAttribute":
+        """Return the request with ``Attribute`` and ``Value`` as the attribute's own parameter. Raises `Ec2Error`."""
+        attributes = set(self.__struct_fields__) - {"instance_id", "value"}
+        if sum(getattr(self, field) is not None for field in attributes) != 1:
+            raise Ec2Error("InvalidParameterCombination", "give exactly one attribute to modify")
+        if self.attribute is None and self.value is None:
+            return self
+        if self.attribute is None or self.value is None:
+            raise Ec2Error("InvalidParameterCombination", "give Attribute and Value together")
+        parameter = f"{self.attribute[0].upper()}{self.attribute[1:]}.Value"
+        return parse_parameters({"InstanceId": self.instance_id, parameter: self.value}, ModifyInstanceAttribute)
 
 
 def _authorized(call: Call, ids: Sequence[str]) -> list[Instance]:
@@ -170,8 +195,7 @@ async def _terminate(call: Call, instance: Instance) -> None:
 
 
 async def modify_instance_attribute(call: Call, asked: ModifyInstanceAttribute) -> Document:
-    if sum(getattr(asked, field) is not None for field in asked.__struct_fields__ if field != "instance_id") != 1:
-        raise Ec2Error("InvalidParameterCombination", "give exactly one attribute to modify")
+    asked = asked.normalized()
     instance = call.view.live_instance(asked.instance_id)
     name = instance.name
     groups = groups_named(call, network_of(instance.spec.segment), asked.group_id or (), ())

@@ -105,8 +105,13 @@ def instance_documents(call: Call) -> dict[str, Document]:
     }
 
 
+def _reservation_id(call: Call, instance: Document) -> str:
+    name: str = instance["instanceId"]
+    return (call.view.record(name).launched_with or name).replace("i-", "r-")
+
+
 def reservation(call: Call, instances: list[Document]) -> Document:
-    reservation_id = instances[0]["instanceId"].replace("i-", "r-")
+    reservation_id = _reservation_id(call, instances[0])
     return {"reservationId": reservation_id, "ownerId": call.project, "groupSet": [], "instancesSet": instances}
 
 
@@ -210,7 +215,10 @@ def _interface(call: Call, instance: Instance) -> Document | None:
 
 async def describe_instances(call: Call, asked: DescribeInstances) -> Document:
     page, token = select(asked, "instance", instance_documents(call), asked.instance_id, _FILTERS)
-    return {"reservationSet": [reservation(call, [instance]) for instance in page], "nextToken": token}
+    launches: dict[str, list[Document]] = {}
+    for instance in page:
+        launches.setdefault(_reservation_id(call, instance), []).append(instance)
+    return {"reservationSet": [reservation(call, instances) for instances in launches.values()], "nextToken": token}
 
 
 async def describe_network_interfaces(call: Call, asked: DescribeNetworkInterfaces) -> Document:

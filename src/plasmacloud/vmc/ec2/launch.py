@@ -12,7 +12,7 @@ from msgspec import Meta
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import ClientError, Txn
 from plasmacloud.common.authorization.projects import short_name
-from plasmacloud.vmc.ec2.call import Call, ClientToken
+from plasmacloud.vmc.ec2.call import NOT_CREATED, Call, ClientToken
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
 from plasmacloud.vmc.ec2.instance_types import size_of
 from plasmacloud.vmc.ec2.instances import instance_documents, reservation
@@ -215,7 +215,7 @@ class _Launch:
             return name
         return self._call.qualify(unique_name(wanted, "vm"))
 
-    async def create(self, index: int, name: str) -> tuple[str, VmSpec | None]:
+    async def create(self, index: int, name: str, first_id: str) -> tuple[str, VmSpec | None]:
         """Return the ID of one instance, and its spec unless a request with the same token has created it."""
         call, asked = self._call, self._asked
         for attempt in range(_ATTEMPTS):
@@ -236,7 +236,7 @@ class _Launch:
                     preferred_address=self._address,
                     cloud_init=self._seed,
                     configuration=Configuration(disks=self._disks or None),
-                    also=lambda spec: self._records(spec, index),
+                    also=lambda spec: self._records(spec, index, first_id),
                 )
                 return instance_id(spec.uuid), spec
             except (vms.VmError, Ec2Error) as error:
@@ -248,7 +248,7 @@ class _Launch:
             call.authorize(name)
         return call.created_before(asked.client_token, index), None
 
-    def _records(self, spec: VmSpec, index: int) -> Txn:
+    def _records(self, spec: VmSpec, index: int, first_id: str) -> Txn:
         asked = self._asked
         if self._address and ip_address(spec) != self._address:
             raise Ec2Error("InvalidIPAddress.InUse", f"the address {self._address} is reserved or in use")
@@ -261,6 +261,7 @@ class _Launch:
                 instance_type=asked.instance_type,
                 key_name=asked.key_name,
                 client_token=asked.client_token,
+                launched_with=first_id,
                 protected=asked.disable_api_termination,
                 metadata_options=asked.metadata_options.as_document() if asked.metadata_options else {},
             )
@@ -299,7 +300,9 @@ async def run_instances(call: Call, asked: RunInstances) -> Document:
     created: dict[int, VmSpec] = {}
     try:
         for index, name in enumerate(names):
-            resource_id, spec = await launch.create(index, name)
+            resource_id, spec = await launch.create(index, name, ids[0] if ids else "")
+            if resource_id == NOT_CREATED:
+                break
             created |= {} if spec is None else {index: spec}
             await launch.join_and_start(resource_id)
             ids.append(resource_id)
@@ -313,6 +316,7 @@ async def run_instances(call: Call, asked: RunInstances) -> Document:
                 await vms.delete(call.client, spec.name, force=True, also=lambda _, undo=undo: undo)  # type: ignore[misc]
         if not enough:
             raise
+        await call.end_token(asked.client_token, len(ids))
     await call.refresh()
     documents = instance_documents(call)
     if not all(name in documents for name in ids):

@@ -2,12 +2,13 @@
 
 import fnmatch
 import re
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Final
 
 import msgspec
 
-from plasmacloud.vmc.ec2.errors import invalid, not_found
+from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
 from plasmacloud.vmc.ec2.query import Document, Parameters, text_of
 
 _TAG_FILTERS: Final = {"tag-key": "tagSet.key", "tag-value": "tagSet.value"}
@@ -50,13 +51,28 @@ def select(
     for name in ids:
         if name not in documents:
             raise not_found(kind, name)
+    after = _position(asked.next_token, documents)
     names = [
         name
         for name in sorted(set(ids or documents))
-        if name > asked.next_token and all(_matches(documents[name], each, paths) for each in asked.filter)
+        if name > after and all(_matches(documents[name], each, paths) for each in asked.filter)
     ]
     page = names[: asked.max_results or None]
-    return [documents[name] for name in page], page[-1] if len(page) < len(names) else None
+    return [documents[name] for name in page], _token(page[-1]) if len(page) < len(names) else None
+
+
+def _token(last_id: str) -> str:
+    """Return a page token. Its checksum tells a wrong token from one whose resource has since been deleted."""
+    return f"{last_id}!{zlib.crc32(last_id.encode()):08x}"
+
+
+def _position(token: str, documents: Mapping[str, Document]) -> str:
+    """Return the ID after which a page begins. The tokens of release 0.3.0 were plain IDs."""
+    if token == _token(last_id := token.rpartition("!")[0]):
+        return last_id
+    if token and token not in documents:
+        raise Ec2Error("InvalidPaginationToken", "NextToken is not a token that an earlier response has returned")
+    return token
 
 
 def _matches(document: Document, wanted: Filter, paths: Mapping[str, str]) -> bool:

@@ -23,6 +23,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     tags: dict[str, str] = {}
     name: str = ""  # of a key pair, security group or image; in a client token, the ID of what it has created
+    display_name: str = ""  # of an image whose requested name is not a valid ID
     description: str = ""
     created_s: float = 0.0
     vm: str = ""  # the UUID of the VM with which the resource ends
@@ -34,6 +35,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     instance_type: str = ""  # likewise
     key_name: str = ""
     client_token: str = ""
+    launched_with: str = ""  # the first instance of the same request, after which the reservation is named
     protected: bool = False  # DisableApiTermination
     metadata_options: dict[str, str] = {}
 

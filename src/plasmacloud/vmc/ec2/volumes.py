@@ -4,6 +4,7 @@ A disk belongs to its VM's volume group, which is replicated and fails over as a
 record. It becomes a disk when it is first attached. `retained_volumes` moves it between instances.
 """
 
+import asyncio
 import contextlib
 import time
 from typing import Annotated, Final, Literal
@@ -31,6 +32,8 @@ from plasmacloud.vmc.service.vms.writes import join_transactions
 GIB: Final = 1 << 30
 ROOT_DEVICE: Final = "/dev/vda"
 ROOT_DEVICES: Final = (ROOT_DEVICE, "/dev/sda1", "/dev/xvda")
+_RELEASE_S: Final = 30.0
+_POLL_S: Final = 0.5
 
 SizeGib = Annotated[int, Meta(ge=0, le=65_536)]
 VolumeType = Literal["standard", "gp2", "gp3"]
@@ -87,7 +90,7 @@ class DetachVolume(DeleteVolume, frozen=True, kw_only=True):
 
     instance_id: str = ""
     device: str = ""
-    force: Off = "false"
+    force: bool = False
 
 
 def in_gib(size_bytes: int) -> int:
@@ -239,7 +242,19 @@ async def detach_volume(call: Call, asked: DetachVolume) -> Document:
     if asked.instance_id not in ("", instance.id) or asked.device not in ("", attachment["device"]):
         raise Ec2Error("InvalidAttachment.NotFound", f"{asked.volume_id} is at {attachment['device']} of {instance.id}")
     await vm_devices.detach_disk(call.client, instance.name, disk.name)
-    return attachment | {"status": "detaching"}
+    if asked.force:
+        await _wait_until_detached(call, asked.volume_id)
+    return attachment | {"status": "detached" if asked.force else "detaching"}
+
+
+async def _wait_until_detached(call: Call, name: str) -> None:
+    """Fail a forced detachment unless it completes, because a PCI device cannot be taken from an unwilling guest."""
+    deadline_s = time.monotonic() + _RELEASE_S
+    while name in (await call.refresh()).volumes and attachment_of(call, name):
+        if time.monotonic() > deadline_s:
+            problem = f"{name} is still detaching, because the guest has not released it; stop the instance to finish"
+            raise Ec2Error("IncorrectState", problem)
+        await asyncio.sleep(_POLL_S)
 
 
 async def delete_volume(call: Call, asked: DeleteVolume) -> Document:

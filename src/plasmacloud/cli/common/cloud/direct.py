@@ -183,7 +183,7 @@ class DirectCloud(Cloud):
         return await locate_vm(self._client, vm, last=last)
 
     async def open_socket(self, vm: str, place: VmLocation, what: str) -> "ClientConnection":
-        from plasmacloud.vmc.api.host_connection import connect_to_host
+        from plasmacloud.vmc.service.host_connection import connect_to_host
 
         return await connect_to_host(place, f"/v1/vms/{vm}/{what}", self._tls)
 
