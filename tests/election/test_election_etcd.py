@@ -11,8 +11,9 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client, Txn, put
 from plasmacloud.election.backend import open_backend
 from plasmacloud.election.errors import NoLeases
-from plasmacloud.election.etcd_keys import fence
+from plasmacloud.election.etcd_keys import epoch_name, fence
 from plasmacloud.election.leadership import Epoch
+from plasmacloud.election.server.probe_etcd import EtcdProbe
 from plasmacloud.election.timers import Timers
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
@@ -125,5 +126,21 @@ def test_a_store_that_is_not_there_is_waited_for() -> None:
         assert "cannot be reached" in contender.candidate.problem
         await contender.candidate.stop()
         await contender.running
+
+    run(main())
+
+
+def test_a_probe_key_does_not_touch_a_nested_election_and_old_values_stay_readable(etcd: str) -> None:
+    async def main() -> None:
+        outer = new_election()
+        probe = EtcdProbe(etcd, outer)
+        async with probe._client as client:
+            for election in (outer, f"{outer}/probe"):
+                await client.put(epoch_name(election), "n1")
+            assert await probe.get("epoch") is None
+            assert await probe.put("epoch", "new", Epoch(0, 1)) == await probe.get("epoch")
+            assert (await client.txn(Txn().when(fence(f"{outer}/probe", Epoch(0, 1))))).succeeded
+            await client.put(f"/plasmacloud/election/{outer}/probe/lock", '{"value": "old", "epoch": "0.1"}')
+            assert (await probe.get("lock")).value == "old"
 
     run(main())

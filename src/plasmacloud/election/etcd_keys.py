@@ -11,7 +11,14 @@ if the lock is acquired. A guarded write is a transaction with one additional co
     await client.txn(Txn().when(fence("scheduler", epoch)).then(put("job/7", "done")))
 
 The store applies transactions serially, so nothing can happen between the comparison and the write.
+
+An election's name may contain slashes, so ``a/probe`` has its keys among the probe keys of ``a``. The two keys above
+cannot move, because candidates of all releases must agree on them. Instead, `child_name` escapes the few names that
+would be ambiguous, so that every key can be read from its right end.
 """
+
+from typing import Literal
+from urllib.parse import quote
 
 from plasmacloud.client.ops import Compare, version
 from plasmacloud.election.leadership import Epoch
@@ -29,6 +36,17 @@ def lock_name(election: str) -> str:
 def epoch_name(election: str) -> str:
     """Return the key whose version is the newest epoch number."""
     return f"{PREFIX}/{election}/epoch"
+
+
+def child_prefix(election: str, kind: Literal["contenders", "probe"]) -> str:
+    """Return the prefix of an election's heartbeats or probe keys. Other elections may have keys below it too."""
+    return f"{PREFIX}/{election}/{kind}/"
+
+
+def child_name(election: str, kind: Literal["contenders", "probe"], name: str) -> str:
+    """Return the key for a node ID or probe key. These are printable, so a tab can mark an escaped one."""
+    is_ambiguous = "/" in name or name in ("lock", "epoch")
+    return child_prefix(election, kind) + ("\t" + quote(name, safe="") if is_ambiguous else name)
 
 
 def fence(election: str, epoch: Epoch) -> Compare:

@@ -1,8 +1,8 @@
 """The names (``application_name``) by which an election's sessions are found in ``pg_stat_activity``.
 
 PostgreSQL truncates these names to 63 bytes and replaces non-ASCII characters. An election name or node ID that is too
-long or not ASCII is therefore shortened and given a hash suffix. Two nodes never get the same name, and the sessions of
-one election share a prefix.
+long or not ASCII is therefore shortened and given a hash suffix. So is an election name with a space, which separates
+the parts. Two nodes never get the same name, and only the sessions of one election share a prefix.
 """
 
 import hashlib
@@ -16,7 +16,8 @@ _DIGEST_CHARS = 8
 def session_name(what: str, election: str, node_id: str) -> str:
     """Return the name of one session. ``what`` is ``lock`` or ``state``."""
     assert what in _SESSIONS
-    return f"{_FAMILY}{what} {_short(election)} {_short(node_id) if node_id else ''}"
+    election_part = _hashed(election).replace(" ", "_") if " " in election else _short(election)
+    return f"{_FAMILY}{what} {election_part} {_short(node_id) if node_id else ''}"
 
 
 def session_names(election: str, node_id: str = "") -> list[str]:
@@ -30,8 +31,10 @@ def is_candidate(name: str) -> bool:
 
 
 def _short(text: str) -> str:
-    if text.isascii() and len(text) <= _PART_CHARS:
-        return text
+    return text if text.isascii() and len(text) <= _PART_CHARS else _hashed(text)
+
+
+def _hashed(text: str) -> str:
     digest = hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_CHARS]
     kept = text.encode("ascii", "replace").decode()[: _PART_CHARS - _DIGEST_CHARS - 1]
     return f"{kept}~{digest}"

@@ -8,12 +8,13 @@ server last saw the key change, measured on this server's monotonic clock.
 import asyncio
 import contextlib
 import time
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
 
-from plasmacloud.client import Client, ClientError
-from plasmacloud.election.etcd_keys import PREFIX
+from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.election.etcd_keys import child_name, child_prefix
 from plasmacloud.election.participants import STOPPED, Participant, ServerIncarnation
 from plasmacloud.election.server.quorum import Observation
 from plasmacloud.election.server.quorum_monitor import QuorumMonitor, QuorumMonitorConfig
@@ -30,7 +31,19 @@ class _Row(msgspec.Struct, frozen=True):
 
 def contenders_prefix(election: str) -> str:
     """Return the prefix under which each server has its heartbeat key."""
-    return f"{PREFIX}/{election}/contenders/"
+    return child_prefix(election, "contenders")
+
+
+def _heartbeats(election: str, stored: Iterable[KeyValue]) -> list[tuple[_Row, int]]:
+    """Return the newest heartbeat of each of this election's servers, with its revision, in the order of their IDs."""
+    newest = {}
+    for kv in sorted(stored, key=lambda kv: kv.mod_revision):
+        with contextlib.suppress(msgspec.DecodeError):
+            row = msgspec.json.decode(kv.value, type=_Row)
+            unescaped = contenders_prefix(election) + row.node_id  # Releases up to 0.3.0 write this key.
+            if kv.key.decode(errors="replace") in (child_name(election, "contenders", row.node_id), unescaped):
+                newest[row.node_id] = row, kv.mod_revision
+    return [newest[node_id] for node_id in sorted(newest)]
 
 
 class EtcdMonitor(QuorumMonitor):
@@ -65,13 +78,10 @@ class EtcdMonitor(QuorumMonitor):
             return
         known = self._changed
         now_s, rows = time.monotonic(), []
-        for kv in found.kvs:
-            with contextlib.suppress(msgspec.DecodeError):
-                row = msgspec.json.decode(kv.value, type=_Row)
-                if known.get(row.node_id, (0, 0.0))[0] != kv.mod_revision:
-                    known[row.node_id] = (kv.mod_revision, now_s)
-                age_s = now_s - known[row.node_id][1]
-                rows.append(Participant(row.node_id, row.url, row.role, row.epoch, age_s))
+        for row, revision in _heartbeats(self.config.election, found.kvs):
+            if known.get(row.node_id, (0, 0.0))[0] != revision:
+                known[row.node_id] = (revision, now_s)
+            rows.append(Participant(row.node_id, row.url, row.role, row.epoch, now_s - known[row.node_id][1]))
         self.participants = tuple(rows)
 
     async def deregister(self) -> None:
@@ -93,7 +103,7 @@ class EtcdMonitor(QuorumMonitor):
         own = self.presence
         shown = str(epoch) if epoch is not None else ""
         row = _Row(config.node_id, config.advertise, role, shown, own.instance, own.joined)
-        key = contenders_prefix(config.election) + config.node_id
+        key = child_name(config.election, "contenders", config.node_id)
         written = await client.put(key, msgspec.json.encode(row), prev_kv=True)
         before = None
         if written.prev_kv is not None:
