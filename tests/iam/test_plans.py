@@ -10,6 +10,7 @@ from plasmacloud.iam.changes import check_administrators
 from plasmacloud.iam.plans import IamError, Plan
 from plasmacloud.iam.sessions import LOST_ANSWER_S, rotated
 from plasmacloud.iam.signing import KEPT_FOR_S, KNOWN_BEFORE_S, SIGNS_FOR_S, rotate, signing_now
+from plasmacloud.lightningstor.rules.bucket_projects import choose_project
 
 
 @pytest.fixture
@@ -108,3 +109,14 @@ def test_only_valid_api_tokens_count_against_their_limit(here: Installation, mon
     with pytest.raises(IamError, match="at most 1 valid"):
         add("second", NOW_S)
     add("second", NOW_S + 11)
+
+
+@pytest.mark.parametrize("other", ["blog", "default"])
+@pytest.mark.parametrize("first_s", [0.0, NOW_S])
+def test_a_role_from_another_team_does_not_redirect_a_users_buckets(here: Installation, other, first_s) -> None:
+    here.write(plans.add_user(here.directory, "sam", hashed="", machine=True, now_s=NOW_S))
+    for project, delegated_s in (("shop", first_s), (other, NOW_S + 1), ("shop", NOW_S + 2)):
+        here.write(plans.put_project(here.directory, project, ""))
+        here.write(plans.bind(here.directory, project, "sam", Role.ADMIN, delegated_s))
+    for bucket, project in (("invoices", "shop"), ("shop-logs", "shop"), (f"{other}-logs", other)):
+        assert choose_project(here.directory, "sam", bucket, [other, "shop"]) == project

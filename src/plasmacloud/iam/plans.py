@@ -208,7 +208,7 @@ def delete_project(directory: Directory, name: str) -> Plan:
     return {records.PROJECTS + name: None, **bound, **policies}
 
 
-def bind(directory: Directory, project: str, subject: str, role: Role) -> Plan:
+def bind(directory: Directory, project: str, subject: str, role: Role, delegated_s: float = 0.0) -> Plan:
     """Plan granting a role, replacing the subject's current role in the project."""
     if project != EVERYWHERE and project not in directory.projects:
         raise NotFound(f"project {project} does not exist", hint="use * for all projects")
@@ -218,6 +218,11 @@ def bind(directory: Directory, project: str, subject: str, role: Role) -> Plan:
     else:
         _user(directory, subject)
     binding = Binding(project=project, subject=subject, role=role)
+    if role is Role.ADMIN:
+        before = directory.bindings.get(binding.key)
+        if before is not None and before.role is role:
+            delegated_s = min(delegated_s, before.delegated_s)
+        binding = msgspec.structs.replace(binding, delegated_s=delegated_s)
     return {binding.key: binding}
 
 

@@ -146,12 +146,16 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     created_s: float = 0.0
 
 
-class Binding(msgspec.Struct, frozen=True, kw_only=True):
-    """A role granted in a project. ``subject`` is a user name or ``group:NAME``."""
+class Binding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A role granted in a project. ``subject`` is a user name or ``group:NAME``.
+
+    ``delegated_s`` is when an administrator of only this project granted the role ``admin``, and otherwise 0.
+    """
 
     project: str
     subject: str
     role: Role
+    delegated_s: float = 0.0
 
     @property
     def key(self) -> str:

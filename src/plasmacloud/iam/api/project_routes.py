@@ -107,7 +107,8 @@ class BindingRoutes(Controller):
         if data.role is Role.ADMIN:
             require_lasting(scope)
         what = f"make {subject} {data.role} of {project}"
-        await change(client, caller.name, what, lambda now: plans.bind(now, project, subject, data.role))
+        delegated_s = 0.0 if actor_of(scope).may_in("iam.change", EVERYWHERE) else time.time()
+        await change(client, caller.name, what, lambda now: plans.bind(now, project, subject, data.role, delegated_s))
         return Binding(project=project, subject=subject, role=data.role)
 
     @delete("/{project:str}/{subject:str}", summary="Revoke a role", responses=_CHANGES, opt=_BIND)

@@ -11,6 +11,7 @@ from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version, now_ms
 from plasmacloud.lightningstor.rules import acl
+from plasmacloud.lightningstor.rules.bucket_projects import choose_project
 from plasmacloud.lightningstor.rules.policies import ARN, HEADER_KEYS, QUERY_KEYS, Facts, evaluate, principal_arn
 from plasmacloud.lightningstor.rules.values import DAY_MS, iso_time, read_time
 
@@ -54,27 +55,22 @@ def may(request: S3Request, action: str, bucket: Bucket | None, key: str, versio
     effect = evaluate(texts, request.user, action, resource, facts)
     if caller is not None and caller.iam_since_s is not None:
         project = project_for_new(request, name) if bucket is None else bucket.project
-        return effect != "Deny" and _iam_allows(request, caller, action, project, name)
+        if project is None and action == "CreateBucket":
+            return False
+        return effect != "Deny" and _iam_allows(request, caller, action, project or DEFAULT_PROJECT, name)
     if effect or bucket is None:
         return effect == "Allow"
     return acl.allows(bucket, () if version is None else version.grants, request.user, action)
 
 
-def project_for_new(request: S3Request, name: str) -> str:
-    """Return the project of a bucket that the caller creates.
-
-    That is ``default``, unless an IAM user may create buckets only in other projects. It is then the one whose name and
-    a hyphen begin the bucket's name, or else the only one.
-    """
+def project_for_new(request: S3Request, name: str) -> str | None:
+    """Return the project of a bucket that the caller creates, or None if they have none or the name must tell."""
     caller = request.caller
     if caller is None or caller.iam_since_s is None:
         return DEFAULT_PROJECT
     known = {DEFAULT_PROJECT, *request.backend.identities.directory.projects}
     allowed = [project for project in known if _iam_allows(request, caller, "CreateBucket", project, name)]
-    if DEFAULT_PROJECT in allowed or not allowed:
-        return DEFAULT_PROJECT
-    named = [project for project in allowed if name.startswith(f"{project}-")]
-    return max(named, key=len) if named else allowed[0] if len(allowed) == 1 else DEFAULT_PROJECT
+    return choose_project(request.backend.identities.directory, caller.user, name, allowed)
 
 
 def is_world_readable(bucket: Bucket, key: str) -> bool:

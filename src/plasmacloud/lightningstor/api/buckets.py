@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.s3_protocol.documents import Xml, document, escape, fields
 from plasmacloud.lightningstor.api.acls import check_grants
 from plasmacloud.lightningstor.api.authorization import authorize, may, project_for_new
@@ -56,7 +57,7 @@ async def create_bucket(request: S3Request) -> Response:
     new = Bucket(
         name=name,
         owner=request.user,
-        project=project_for_new(request, name),
+        project=project_for_new(request, name) or DEFAULT_PROJECT,
         created_ms=now_ms(),
         settings=settings,
         versioning=versioning,
