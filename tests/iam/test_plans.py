@@ -109,6 +109,7 @@ def test_only_valid_api_tokens_count_against_their_limit(here: Installation, mon
     with pytest.raises(IamError, match="at most 1 valid"):
         add("second", NOW_S)
     add("second", NOW_S + 11)
+    assert list(here.directory.api_tokens) == ["second"]
 
 
 @pytest.mark.parametrize("other", ["blog", "default"])

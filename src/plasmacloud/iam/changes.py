@@ -52,6 +52,9 @@ async def change(
         revisions = {kv.key.decode(): kv.mod_revision for kv in answer.kvs}
         planned = plan(read_directory(found))
         check_administrators(found, planned)
+        if _surplus_revocations(planned):
+            await change(client, by, f"{what}: revoke API tokens", lambda now: _surplus_revocations(plan(now)))
+            continue
         if len(planned) > _MOST_RECORDS:
             raise IamError(
                 f"{what}: that would change {len(planned)} records at once", hint="split it into smaller changes"
@@ -69,6 +72,16 @@ async def change(
             return planned
         await asyncio.sleep(random.uniform(0, _PAUSE_S * (attempt + 1)))
     raise IamError("the change conflicted with too many concurrent IAM changes", hint="try again")
+
+
+def _surplus_revocations(plan: Plan) -> Plan:
+    """Return the API tokens to revoke first if they make a plan too large for one transaction.
+
+    Otherwise, creating many tokens would make a user or a token impossible to remove. They are taken from the plan's
+    end, so that an interruption leaves no derived token without its parent.
+    """
+    tokens = [key for key, record in plan.items() if record is None and key.startswith(records.API_TOKENS)]
+    return dict.fromkeys(tokens[-_MOST_RECORDS:]) if len(plan) - len(tokens) <= _MOST_RECORDS < len(plan) else {}
 
 
 def check_administrators(found: Mapping[str, bytes], plan: Plan) -> None:

@@ -253,12 +253,14 @@ def delete_policy(directory: Directory, name: str) -> Plan:
 
 
 def add_api_token(directory: Directory, token: ApiToken) -> Plan:
-    """Plan a new API token for an existing user."""
+    """Plan a new API token for an existing user. At the limit, it replaces the token that expired first."""
     _user(directory, token.user)
-    own = (it for it in directory.api_tokens.values() if it.user == token.user)
-    if sum(not it.expires_s or it.expires_s > token.created_s for it in own) >= MAX_API_TOKENS:
+    own = [it for it in directory.api_tokens.values() if it.user == token.user]
+    expired = sorted((it for it in own if 0 < it.expires_s <= token.created_s), key=lambda it: it.expires_s)
+    if len(own) - len(expired) >= MAX_API_TOKENS:
         raise IamError(f"a user can have at most {MAX_API_TOKENS} valid API tokens", hint="see `plasma token list`")
-    return {records.API_TOKENS + token.id: token}
+    replaced: Plan = {records.API_TOKENS + expired[0].id: None} if len(own) >= MAX_API_TOKENS else {}
+    return {**replaced, records.API_TOKENS + token.id: token}
 
 
 def derive_api_token(directory: Directory, token: ApiToken, parent_id: str) -> ApiToken:
@@ -279,13 +281,18 @@ def derive_api_token(directory: Directory, token: ApiToken, parent_id: str) -> A
 
 
 def revoke_api_token(directory: Directory, token_id: str) -> Plan:
-    """Plan the revocation of an API token and of those derived from it."""
+    """Plan the revocation of an API token and of those derived from it. Parents precede their children."""
     if token_id not in directory.api_tokens:
         raise NotFound(f"API token {token_id} does not exist")
-    revoked = {token_id}
-    while more := {each.id for each in directory.api_tokens.values() if each.parent in revoked} - revoked:
-        revoked |= more
-    return {records.API_TOKENS + each: None for each in sorted(revoked)}
+    children: dict[str, list[str]] = {}
+    for token in directory.api_tokens.values():
+        children.setdefault(token.parent, []).append(token.id)
+    plan: Plan = {}
+    pending = [token_id]
+    while pending:
+        plan[records.API_TOKENS + (revoked := pending.pop())] = None
+        pending += children.pop(revoked, ())
+    return plan
 
 
 def make_administrator(directory: Directory, name: str, hashed: str, now_s: float) -> Plan:

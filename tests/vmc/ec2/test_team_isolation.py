@@ -3,7 +3,7 @@
 import pytest
 from botocore.exceptions import ClientError
 
-from plasmacloud.common.authorization.records import PROJECTS, Project
+from plasmacloud.common.authorization.records import API_TOKENS, CHANGES, PROJECTS, ApiToken, Change, Project
 from plasmacloud.common.network_model.changes import change, end_trial
 from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.references import unassigned
@@ -17,6 +17,8 @@ from plasmacloud.common.network_model.topology import (
     SecurityGroup,
     Topology,
 )
+from plasmacloud.iam import changes as iam_changes
+from plasmacloud.iam import plans
 from plasmacloud.iam.project_contents import release_project
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.lightningstor.errors import S3Error
@@ -246,3 +248,16 @@ def test_the_id_of_a_deleted_key_pair_does_not_select_its_successor(cloud):
     ec2.delete_key_pair(KeyPairId=first)
     ec2.create_tags(Resources=[second], Tags=(tags := [{"Key": "team", "Value": "web"}]))
     assert [it["Tags"] for it in ec2.describe_key_pairs(KeyPairIds=[second])["KeyPairs"]] == [tags]
+
+
+@pytest.mark.parametrize("plan", [plans.delete_user, plans.revoke_api_token])
+def test_more_tokens_than_fit_a_transaction_do_not_prevent_a_removal(cloud, monkeypatch, plan):
+    user = f"viewer.{cloud.add_project()}"
+    ids = [user, *(f"{user}{number}" for number in range(12))]
+    for parent, token_id in zip(["", *ids], ids, strict=False):
+        cloud.put(API_TOKENS + token_id, ApiToken(id=token_id, user=user, digest="", parent=parent))
+    cloud.put(CHANGES, Change(id="", number=1, by="", what="", at_s=0))
+    monkeypatch.setattr(iam_changes, "_MOST_RECORDS", 5)
+    cloud.do(lambda client: iam_changes.change(client, "ann", "remove", lambda now: plan(now, user)))
+    directory = cloud.do(iam_changes.read_now)
+    assert (directory.api_tokens, user in directory.users) == ({}, plan is plans.revoke_api_token)
