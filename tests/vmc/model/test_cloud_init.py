@@ -7,7 +7,7 @@ import pytest
 from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ConfigError, ExitCode
-from plasmacloud.vmc.model.cloud_init import MAX_BYTES, digest, files_of, read_seed
+from plasmacloud.vmc.model.cloud_init import MAX_BYTES, digest, files_of, read_seed, seed_warnings
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, decode_record
 
 USER_DATA = "#cloud-config\npackages: [nginx]\n"
@@ -79,3 +79,22 @@ def test_a_file_of_vms_names_it_from_where_it_lies(plane: RunningPlane, plasma: 
     missing = plasma("vm", "apply", str(file))
     assert missing.exit_code == ExitCode.CONFIG
     assert f"{file}:4: web1: cannot read {tmp_path}/web.yaml: No such file" in missing.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "is_ignored"),
+    [
+        ("---\nusers: []\n", True),
+        ("# Web servers\n#cloud-config\n", True),
+        ("\ufeff\n#cloud-config\n---\n", False),
+        ("## template: jinja\n#cloud-config\n", False),
+        ("MIME-Version: 1.0\n\n#cloud-config\n", False),
+        ('{"ignition": {}}', False),
+    ],
+)
+def test_a_configuration_without_its_header_causes_a_warning(text, is_ignored):
+    assert any(seed_warnings(CloudInit(user_data=text), "web")) == is_ignored
+
+
+def test_the_guest_gets_user_data_without_a_byte_order_mark():
+    assert files_of(CloudInit(user_data="\ufeff#cloud-config\n"), "web", "id")["user-data"] == b"#cloud-config\n"

@@ -11,7 +11,7 @@ import binascii
 import contextlib
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +29,8 @@ MAX_BYTES: Final = 64 << 10
 """The size limit for all of a VM's files together."""
 _KEY: Final = re.compile(r"((?:ssh|ecdsa|sk)-[\w@.-]+) +([A-Za-z0-9+/=]+)( .*)?")
 _FILES: Final = {"user-data": "user_data", "meta-data": "meta_data", "network-config": "network_config"}
+_BYTE_ORDER_MARK: Final = "\ufeff"
+_HEADERS: Final = ("#cloud-", "#!", "#include", "## template:", "#part-handler")
 _NOT_YAML_TEXT: Final = re.compile(r"[0-9].*|true|false|yes|no|on|off|null")
 """The VM names that YAML may read as a number, a date, a Boolean or null."""
 
@@ -59,6 +61,15 @@ def check_size(seed: CloudInit) -> CloudInit:
     if seed.ssh_keys and (seed.meta_data.lstrip().startswith("{") or re.search("(?m)^public-keys", seed.meta_data)):
         raise ConfigError("SSH keys cannot be added to this meta-data", hint="list them under public-keys there")
     return seed
+
+
+def seed_warnings(seed: CloudInit | None, vm: str) -> Iterator[str]:
+    """Yield a warning if user data looks like a configuration, but cloud-init would not recognise it."""
+    text = "" if seed is None else seed.user_data.removeprefix(_BYTE_ORDER_MARK).lstrip().lower()
+    if text.startswith("---") or (
+        "\n#cloud-config" in text and not text.startswith(_HEADERS) and "mime-version:" not in text
+    ):
+        yield f"cloud-init will ignore the user data of {vm}, because its first line is not #cloud-config"
 
 
 def read_ssh_keys(sources: Iterable[str], directory: Path = Path()) -> tuple[str, ...]:
@@ -140,5 +151,6 @@ def files_of(seed: CloudInit, name: str, instance_id: str) -> dict[str, bytes]:
     meta_data = seed.meta_data or f"instance-id: {instance_id}\nlocal-hostname: {host_name}\n"
     if seed.ssh_keys:
         meta_data = f"{meta_data.rstrip()}\npublic-keys: {msgspec.json.encode(seed.ssh_keys).decode()}\n"
-    files = {"user-data": seed.user_data.encode(), "meta-data": meta_data.encode()}
+    # The mark would hide the header. It stays in the store, so that clients read back what they have sent.
+    files = {"user-data": seed.user_data.removeprefix(_BYTE_ORDER_MARK).encode(), "meta-data": meta_data.encode()}
     return files | ({"network-config": seed.network_config.encode()} if seed.network_config else {})

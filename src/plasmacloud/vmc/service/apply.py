@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.vmc.model.cloud_init import seed_warnings
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.spec import OWN_FIELDS, WantedVm
@@ -87,17 +88,18 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
 
 async def check(client: "Client", steps: Iterable[Step], warn: Warn = None) -> None:
     """Refuse all steps if the cluster would refuse one of them, or lacks capacity for all. Raises `PlasmaError`."""
-    specs = []
+    specs, warnings = [], list[str]()
     for step in steps:
         try:
             specs.append(await _write(client, step, dry_run=True))
         except (VmError, ConfigError) as error:
             named = str(error) if step.vm in str(error).split() else f"{step.vm}: {error}"
             raise type(error)(named, hint=error.hint) from error
+        warnings += seed_warnings(step.wanted.cloud_init, step.vm)
     for project in sorted({spec.project for spec in specs if spec is not None}):
         for refusal in (await vms.read_allocator(client, project)).quota_refusals([*filter(None, specs)]):
             raise vms.QuotaExceeded(refusal.problem, hint=refusal.hint)
-    for warning in await check_capacity(client, *filter(None, specs)):
+    for warning in (*warnings, *await check_capacity(client, *filter(None, specs))):
         if warn is not None:
             warn(warning)
 

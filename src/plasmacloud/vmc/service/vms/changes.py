@@ -9,7 +9,7 @@ from plasmacloud.client import Txn, put
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import hosts_that_count
-from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, stored_seed
+from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, seed_warnings, stored_seed
 from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
 from plasmacloud.vmc.model.cpu_models import check_model
 from plasmacloud.vmc.model.quotas import image_refusals
@@ -96,6 +96,9 @@ async def change(
         if seed is not None and digest(check_size(seed)) != before.cloud_init:
             if not before.cloud_init and owner is not None and may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
+            for warning in seed_warnings(seed, name):
+                if warn is not None:
+                    warn(warning)
             is_new = not is_same_text(seed, await stored_seed(client, before))
             instance_id = f"{spec.uuid}-{digest(seed)}" if is_new else spec.instance_id
             spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=instance_id)

@@ -14,7 +14,7 @@ from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
-from plasmacloud.vmc.model.cloud_init import check_size, digest
+from plasmacloud.vmc.model.cloud_init import check_size, digest, seed_warnings
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
@@ -188,7 +188,7 @@ async def create(
     async with in_turn(client):
         for attempt in range(ATTEMPTS):
             await back_off(attempt)
-            now, warnings = await read_allocator(client, spec.project), list[str]()
+            now, warnings = await read_allocator(client, spec.project), list(seed_warnings(cloud_init, name))
             if name in now.inventory.vms:
                 raise _taken(name, now.inventory.vms[name].spec)
             if not exempt:
