@@ -1,5 +1,7 @@
 """Nothing is inherited through a reused name, and a project stays within its limits."""
 
+import asyncio
+
 import pytest
 from botocore.exceptions import ClientError
 
@@ -29,11 +31,14 @@ from plasmacloud.operations.backup.records import BY_SCHEDULE, BY_USER, Backup
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2.records import derived_id, prefix_of
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits, read_quota
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms.memberships import read_groups
+from plasmacloud.vmc.storage.images import allowance
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
 
 LAN = {"lan": Network("10.0.0.0/24")}
 
@@ -99,7 +104,7 @@ def test_an_allowance_ends_with_its_network_or_project(cloud):
     assert cloud.do(lambda client: read_quota(client, guest)).limits.networks == ("user",)
 
 
-def test_a_clone_is_as_protected_as_its_original(cloud):
+def test_a_clone_is_as_protected_as_its_original(cloud, monkeypatch):
     project, other = cloud.add_project(), cloud.add_project()
     add(cloud, project, network=LAN, group={"ssh": SecurityGroup(("db",), ("tcp/22", "any from lan"), ())})
     original = launch(cloud, f"db@{project}", network="lan")
@@ -115,6 +120,9 @@ def test_a_clone_is_as_protected_as_its_original(cloud):
         groups_of_clone(f"copy@{other}")
     add(cloud, other, network=LAN, group={"ssh": SecurityGroup(allow=("any",))})
     assert list(groups_of_clone(f"copy@{other}").values()) == [SecurityGroup((f"copy@{other}",), ("tcp/22",), ())]
+    monkeypatch.setattr("plasmacloud.common.network_model.projects.MAX_PROJECT_BYTES", 10)
+    with pytest.raises(vms.VmError, match="exceed the limit"):
+        groups_of_clone(f"second@{other}")
 
 
 def test_a_key_for_s3_cannot_manage_vms(cloud):
@@ -150,7 +158,8 @@ def test_of_two_concurrent_snapshots_the_first_gets_the_rest_of_the_quota(cloud)
         cloud.do(lambda client: check_snapshot_quota(client, spec, second.key))
 
 
-def test_the_buckets_of_a_project_share_one_quota(cloud):
+def test_the_buckets_of_a_project_share_one_quota(cloud, monkeypatch):
+    monkeypatch.setattr("plasmacloud.lightningstor.metadata.project_quotas.MAX_BUCKETS", 2)
     project = cloud.add_project(bucket_bytes=100)
 
     async def check(client):
@@ -159,8 +168,10 @@ def test_the_buckets_of_a_project_share_one_quota(cloud):
             await catalog.create_bucket(objects.Bucket(name=name, owner="ann", created_ms=1, project=owner))
             await client.put(objects.usage_key(name, "n1"), objects.pack(objects.BucketUsage(40)))
         quotas = ProjectQuotas(client, catalog)
-        with pytest.raises(S3Error, match="already hold 80"):
-            await quotas.charge(project, 21)
+        for refusal in await asyncio.gather(*(quotas.charge(project, 21) for _ in range(2)), return_exceptions=True):
+            assert "already hold 80" in str(refusal)
+        with pytest.raises(S3Error, match="at most 2 buckets"):
+            await quotas.admit_bucket(project)
         await quotas.charge(project, 20)
 
     cloud.do(check)
@@ -172,6 +183,7 @@ def test_oversized_requests_are_refused_with_their_limit(cloud, monkeypatch):
     for settings, reason in (
         ({"spread": "x" * 256}, "at most 255"),
         ({"configuration": Configuration(disks=disks)}, "at most 64"),
+        ({"configuration": Configuration(cdrom="x" * 256)}, "at most 255"),
         ({"memory_mib": 1 << 30}, "no host is large enough"),
     ):
         with pytest.raises(vms.VmError, match=reason):
@@ -261,3 +273,12 @@ def test_more_tokens_than_fit_a_transaction_do_not_prevent_a_removal(cloud, monk
     cloud.do(lambda client: iam_changes.change(client, "ann", "remove", lambda now: plan(now, user)))
     directory = cloud.do(iam_changes.read_now)
     assert (directory.api_tokens, user in directory.users) == ({}, plan is plans.revoke_api_token)
+
+
+def test_a_project_at_its_image_limit_can_only_replace_images(cloud, monkeypatch):
+    project = cloud.add_project(disk_bytes=1 << 30)
+    monkeypatch.setattr(allowance, "MAX_IMAGES", 1)
+    cloud.put(f"{IMAGES}default/old@{project}", CatalogEntry(version="v1", size_bytes=512))
+    cloud.do(lambda client: allowance.read_allowance(client, f"{IMAGES}default/old@{project}")).check(512)
+    with pytest.raises(ImageRefused, match="at most 1 images"):
+        cloud.do(lambda client: allowance.read_allowance(client, f"{IMAGES}default/new@{project}")).check(512)

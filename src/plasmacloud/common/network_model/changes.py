@@ -101,14 +101,15 @@ async def change(
 def _evaluate(state: NetworkState, wanted: Topology) -> tuple[Topology, Change]:
     """Validate a topology and describe its effects. This runs in a thread, so that other requests are served."""
     wanted = checked(state, wanted)
-    _check_total_size(wanted)
+    check_total_size(wanted)
     after = NetworkState(state.view, wanted)
     return wanted, Change(
         differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)]
     )
 
 
-def _check_total_size(topology: Topology) -> None:
+def check_total_size(topology: Topology) -> None:
+    """Raise `InvalidNetwork` if a topology is too large for its record."""
     if len(msgspec.json.encode(topology)) > MAX_BYTES:
         raise InvalidNetwork(f"the network topology exceeds the size limit of {MAX_BYTES >> 20} MiB")
 
@@ -117,7 +118,7 @@ def _edited(state: NetworkState, edit: Callable[[Topology], Topology], actor: Ac
     """Return the whole topology after an authorised edit, and the projects whose resources have changed."""
     seen = state.topology.only(lambda name: actor.may("network.read", name))
     edited = edit(seen)
-    _check_total_size(edited)
+    check_total_size(edited)
     for project in edited.projects - {DEFAULT_PROJECT}:
         check_size(project, seen.of_project(project), edited.of_project(project))
     edited, projects = with_full_references(edited), set[str]()

@@ -66,6 +66,7 @@ async def create_bucket(request: S3Request) -> Response:
     if grants:
         authorize(request, "PutBucketAcl", None, "")
         await check_grants(request, new, grants)
+    await request.backend.project_quotas.admit_bucket(new.project)
     await request.catalog.create_bucket(new)
     return request.reply(headers={"Location": f"/{name}"})
 

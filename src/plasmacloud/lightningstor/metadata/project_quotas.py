@@ -5,7 +5,6 @@ every few seconds and adds its own writes, so several servers together can overs
 """
 
 import contextlib
-import math
 import time
 from dataclasses import dataclass
 from typing import Final
@@ -18,14 +17,15 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 
+MAX_BUCKETS: Final = 1000
 _REFRESH_S: Final = 5.0
 
 
 @dataclass
 class _Account:
+    read_at_s: float
     limit_bytes: int | None = None
     used_bytes: int = 0
-    read_at_s: float = -math.inf
 
 
 class ProjectQuotas:
@@ -39,14 +39,28 @@ class ProjectQuotas:
         """Count an upload against its project's quota, or raise `S3Error`."""
         if project == DEFAULT_PROJECT or not size_bytes:
             return
-        account = self._accounts.setdefault(project, _Account())
-        if time.monotonic() - account.read_at_s > _REFRESH_S:
-            account.read_at_s = time.monotonic()
-            await self._refresh(project, account)
+        account = await self._account(project)
         if account.limit_bytes is not None and account.used_bytes + size_bytes > account.limit_bytes:
             problem = f"the buckets of the project {project} have a quota of {account.limit_bytes} bytes"
             raise S3Error("QuotaExceeded", f"{problem} and already hold {account.used_bytes}")
         account.used_bytes += size_bytes
+
+    async def admit_bucket(self, project: str) -> None:
+        """Raise `S3Error` if a project with a quota has too many buckets, because empty ones cost it nothing."""
+        if project == DEFAULT_PROJECT or (await self._account(project)).limit_bytes is None:
+            return
+        if sum(bucket.project == project for bucket in await self._catalog.buckets()) >= MAX_BUCKETS:
+            raise S3Error("QuotaExceeded", f"the project {project} can have at most {MAX_BUCKETS} buckets")
+
+    async def _account(self, project: str) -> _Account:
+        if (account := self._accounts.get(project)) is None:
+            account = _Account(read_at_s=time.monotonic())
+            await self._refresh(project, account)  # Concurrent uploads must not see it before it has its limit.
+            return self._accounts.setdefault(project, account)
+        if time.monotonic() - account.read_at_s > _REFRESH_S:
+            account.read_at_s = time.monotonic()
+            await self._refresh(project, account)
+        return account
 
     async def _refresh(self, project: str, account: _Account) -> None:
         with contextlib.suppress(ClientError, msgspec.MsgspecError):  # During an outage, the last limit applies.

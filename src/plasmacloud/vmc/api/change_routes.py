@@ -9,13 +9,14 @@ from litestar.types import Scope
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import lists, needs, require
 from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
 from plasmacloud.vmc.model.configuration import WantedNic
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply, vm_devices, vms
 from plasmacloud.vmc.service.requests import vm_requests
 from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
 
+MAX_CHECKED_VMS = 5000
 _REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 
 
@@ -98,6 +99,8 @@ async def check_vms(data: dict[str, WantedVm], client: Client, scope: Scope) -> 
     Nothing is changed.
     """
     current_notes().dry_run = True
+    if len(data) > MAX_CHECKED_VMS:
+        raise Problem(INVALID, f"a request can check at most {MAX_CHECKED_VMS} VMs", hint="split the file")
     for name in data:
         require(scope, "vm.put", name)
     steps = list(apply.plan(data, await vms.read_inventory(client)))

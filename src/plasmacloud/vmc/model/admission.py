@@ -90,6 +90,13 @@ def bound_refusals(before: VmSpec | None, spec: VmSpec) -> Iterator[Refusal]:
     ):
         if len(getattr(spec, field)) > max(limit, len(getattr(before, field, ()))):
             yield Refusal(f"a VM can have at most {limit} {unit}")
+    known = _images_of(before) if before else set()
+    if any(len(image) > MAX_TEXT_CHARS for image in _images_of(spec) - known):
+        yield Refusal(f"a reference to an image can have at most {MAX_TEXT_CHARS} characters")
+
+
+def _images_of(spec: VmSpec) -> set[str]:
+    return {spec.image, *(volume.image for volume in spec.volumes)}
 
 
 def host_refusals(before: VmSpec | None, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:

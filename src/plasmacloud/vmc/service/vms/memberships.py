@@ -8,9 +8,13 @@ from msgspec.structs import replace
 
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.network_model.addresses import unchanged
+from plasmacloud.common.network_model.changes import check_total_size
+from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.common.network_model.projects import check_size
 from plasmacloud.common.network_model.references import release_vm
 from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
@@ -71,6 +75,12 @@ def join_groups(state: NetworkState, spec: VmSpec, groups: Mapping[str, Security
         allow_out = _portable((rule for it in groups.values() for rule in it.allow_out), "to")
         name = qualify(f"clone-{spec.uuid[:8]}", spec.project)
         topology = topology.with_one("group", name, SecurityGroup((spec.name,), allow, allow_out))
+    try:
+        check_total_size(topology)
+        if spec.project != DEFAULT_PROJECT:
+            check_size(spec.project, state.confirmed.of_project(spec.project), topology.of_project(spec.project))
+    except InvalidNetwork as error:
+        raise VmError(f"{spec.name} cannot join its security groups: {error}") from error
     return unchanged(state).then(put(network_records.TOPOLOGY, msgspec.json.encode(topology)))
 
 

@@ -1,6 +1,6 @@
 """Checks a new image against the disk quota of its project."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -13,6 +13,9 @@ from plasmacloud.vmc.model.quotas import ProjectUsage
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
 
+MAX_IMAGES: Final = 1000
+"""Every host mirrors the names of all images, and the disk quota alone would allow millions of tiny ones."""
+
 
 class ImageAllowance(NamedTuple):
     """What a project has left for one image. ``txn`` must accompany the write of the image's catalog entry."""
@@ -22,9 +25,14 @@ class ImageAllowance(NamedTuple):
     txn: Txn
     usage: ProjectUsage = ProjectUsage()
     replaced_bytes: int = 0
+    has_too_many: bool = False
 
     def check(self, size_bytes: int) -> None:
         """Raise `ImageRefused` if a file of this size would exceed the quota."""
+        if size_bytes and self.has_too_many:
+            raise ImageRefused(
+                f"the project {self.project} can have at most {MAX_IMAGES} images", hint="delete one first"
+            )
         if self.limits.disk_bytes is not None:
             disk_bytes = self.usage.disk_bytes - self.replaced_bytes + size_bytes
             after = msgspec.structs.replace(self.usage, disk_bytes=disk_bytes)
@@ -40,9 +48,10 @@ async def read_allowance(client: Client, key: str) -> ImageAllowance:
         return ImageAllowance(project, limits, claim(view, project, exclusive=False))
     view = await _read(client, *keys_of(project), *quotas.PREFIXES)
     usage = quotas.usage_of(project, InventoryReader().read(view), replica_status_in(view).copies, view)
-    replaced_bytes = quotas.image_bytes_of(view, project).get(key, 0)
+    sizes = quotas.image_bytes_of(view, project)
+    has_too_many = not sizes.get(key) and sum(map(bool, sizes.values())) >= MAX_IMAGES
     return ImageAllowance(
-        project, limits_in(view, project), claim(view, project, exclusive=True), usage, replaced_bytes
+        project, limits_in(view, project), claim(view, project, exclusive=True), usage, sizes.get(key, 0), has_too_many
     )
 
 
