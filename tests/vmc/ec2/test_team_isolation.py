@@ -282,3 +282,13 @@ def test_a_project_at_its_image_limit_can_only_replace_images(cloud, monkeypatch
     cloud.do(lambda client: allowance.read_allowance(client, f"{IMAGES}default/old@{project}")).check(512)
     with pytest.raises(ImageRefused, match="at most 1 images"):
         cloud.do(lambda client: allowance.read_allowance(client, f"{IMAGES}default/new@{project}")).check(512)
+
+
+def test_a_deletion_removes_more_start_dependencies_than_fit_its_transaction(cloud, monkeypatch):
+    for module in ("actions", "memberships"):
+        monkeypatch.setattr(f"plasmacloud.vmc.service.vms.{module}.MAX_FOLLOWERS", 1)
+    database = launch(cloud, f"db@{cloud.add_project()}", running=False)
+    followers = [launch(cloud, f"{name}@{database.project}", running=False, after=["db"]) for name in "abc"]
+    cloud.do(lambda client: vms.delete(client, database.name, force=True))
+    inventory = cloud.do(vms.read_inventory)
+    assert [inventory.vms[it.name].spec.after for it in followers] == [()] * 3

@@ -28,7 +28,7 @@ from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots import operations
 from plasmacloud.vmc.service.vms.actions import may_run
-from plasmacloud.vmc.service.vms.memberships import release_references
+from plasmacloud.vmc.service.vms.memberships import release_references, release_remaining_followers
 from plasmacloud.vmc.service.vms.writes import join_transactions
 
 _POWER_OFF_S: Final = 30.0
@@ -71,6 +71,7 @@ async def retire(call: Call, instance: Instance, record: Record) -> None:
     )
     if not (await call.client.txn(txn)).succeeded:
         raise vms.Busy(f"{instance.id} was changed by another request", hint="try again")
+    await release_remaining_followers(call.client, holder)
 
 
 @contextlib.asynccontextmanager

@@ -8,7 +8,7 @@ from plasmacloud.client import Txn
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
 from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host
-from plasmacloud.vmc.service.vms.memberships import release_references
+from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
 from plasmacloud.vmc.service.vms.reads import read_inventory
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_spec, write_spec
 
@@ -104,14 +104,20 @@ def may_run(owner: Owner) -> bool:
 
 async def delete(client: "Client", name: str, *, force: bool = False, also: Also = None) -> VmSpec:
     """Delete a VM, its disk and the references to it. A running VM requires ``force``. Raises `VmError`."""
+    release = Txn()
 
     async def deleted(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
+        nonlocal release
         if owner is not None and may_run(owner) and not force:
             raise VmRuns(
                 f"{name} is {owner.phase.value}, and its disk would be deleted with it",
                 hint=f"stop {name} first, or force the deletion",
             )
         spec = msgspec.structs.replace(spec, running=False, force=True, deleted=True)
-        return spec, join_transactions(await release_references(client, name), also(spec) if also else Txn())
+        release = await release_references(client, name)
+        return spec, join_transactions(release, also(spec) if also else Txn())
 
-    return await write_spec(client, name, deleted)
+    written = await write_spec(client, name, deleted)
+    if len(release.success) >= MAX_FOLLOWERS:
+        await release_remaining_followers(client, written)
+    return written

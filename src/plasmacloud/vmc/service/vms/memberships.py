@@ -1,12 +1,13 @@
 """Puts a clone into the security groups of its original, and removes the references to a VM that is deleted."""
 
+import contextlib
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.client import ClientError, Txn, mod_revision, put
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as network_records
@@ -27,17 +28,32 @@ from plasmacloud.vmc.service.vms.reads import decode_or_none
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_MAX_FOLLOWERS: Final = 100
-"""The number of start dependencies that a deletion removes. A transaction has at most 128 operations."""
+_MAX_BATCHES: Final = 100
+MAX_FOLLOWERS: Final = 100
+"""The number of start dependencies that one transaction removes. A transaction has at most 128 operations."""
 
 
 async def release_references(client: "Client", name: str) -> Txn:
     """Return the transaction that removes a VM from the topology and from the start dependencies of other VMs."""
     state = await read_state(client, network_records.TOPOLOGY, network_records.TRIAL, records.VMS)
-    txn = release_vm(state, name)
+    return _release_followers(state, name, release_vm(state, name))
+
+
+async def release_remaining_followers(client: "Client", deleted: VmSpec) -> None:
+    """Remove the start dependencies on a deleted VM that did not fit the transaction of its deletion."""
+    with contextlib.suppress(ClientError):  # The deletion has succeeded, and a dependency on a missing VM is ignored.
+        for _ in range(_MAX_BATCHES):
+            state = await read_state(client, records.VMS)
+            txn = _release_followers(state, deleted.name, Txn())
+            if not txn.success or state.vms.get(deleted.name, deleted).uuid != deleted.uuid:
+                return
+            await client.txn(txn)
+
+
+def _release_followers(state: NetworkState, name: str, txn: Txn) -> Txn:
     specs = (decode_or_none(kv, VmSpec) for key, kv in state.view.items() if key.startswith(records.VMS))
     followers = [spec for spec in specs if spec is not None and name in spec.after and spec.name != name]
-    for follower in followers[:_MAX_FOLLOWERS]:
+    for follower in followers[:MAX_FOLLOWERS]:
         key = records.VMS + follower.name
         record = records.encode_record(replace(follower, after=tuple(it for it in follower.after if it != name)))
         txn = txn.when(mod_revision(key) == state.written_at(key)).then(put(key, record))
