@@ -81,18 +81,33 @@ class Rules(GroupReference, frozen=True, kw_only=True):
     ip_permissions: tuple[Permission, ...] = ()
 
 
-class Revoke(Rules, frozen=True, kw_only=True):
+class Revoke(Parameters, frozen=True, kw_only=True):
     """The parameters of the actions that revoke rules."""
 
+    group_id: str
+    ip_permissions: tuple[Permission, ...] = ()
     security_group_rule_id: tuple[str, ...] = ()
+
+
+class RevokeIngress(Revoke, frozen=True, kw_only=True):
+    """The parameters of RevokeSecurityGroupIngress, which also accepts the group's name."""
+
+    group_id: str = ""
+    group_name: str = ""
 
 
 class Authorize(Tagged, frozen=True, kw_only=True):
     """The parameters of the actions that add rules."""
 
+    group_id: str
+    ip_permissions: list[Permission]
+
+
+class AuthorizeIngress(Authorize, frozen=True, kw_only=True):
+    """The parameters of AuthorizeSecurityGroupIngress, which also accepts the group's name."""
+
     group_id: str = ""
     group_name: str = ""
-    ip_permissions: list[Permission]
 
 
 class DescribeSecurityGroupRules(Listing, frozen=True, kw_only=True):
@@ -101,14 +116,14 @@ class DescribeSecurityGroupRules(Listing, frozen=True, kw_only=True):
     security_group_rule_id: tuple[str, ...] = ()
 
 
-def find_group(call: Call, reference: GroupReference | Authorize) -> str:
+def find_group(call: Call, reference: GroupReference | Authorize | Revoke) -> str:
     """Return the full name of a security group. Raises `Ec2Error`."""
     if reference.group_id:
         return find("security-group", call.view.groups, reference.group_id)
-    if not reference.group_name:
+    if not (group_name := getattr(reference, "group_name", "")):
         raise Ec2Error("MissingParameter", "the parameter GroupId or GroupName is required")
     by_name = {call.view.group_name(name): name for name in call.view.groups.values()}
-    return find("security-group", by_name, reference.group_name)
+    return find("security-group", by_name, group_name)
 
 
 def traffic_of(permission: Permission) -> str:
@@ -243,7 +258,7 @@ async def authorize(direction: Direction, call: Call, asked: Authorize) -> Docum
 
 
 def _existing(
-    call: Call, direction: Direction, asked: Rules, rule_ids: Sequence[str] = ()
+    call: Call, direction: Direction, asked: Rules | Revoke, rule_ids: Sequence[str] = ()
 ) -> tuple[str, dict[str, str]]:
     """Authorise a request about existing rules. Return the group, and the requested descriptions by rule ID."""
     group = find_group(call, asked)
@@ -272,6 +287,14 @@ async def revoke(direction: Direction, call: Call, asked: Revoke) -> Document:
 
     await call.edit_network(removed, call.storing(dict.fromkeys(ids)))
     return {"return": True}
+
+
+async def authorize_ingress(call: Call, asked: AuthorizeIngress) -> Document:
+    return await authorize("from", call, asked)
+
+
+async def revoke_ingress(call: Call, asked: RevokeIngress) -> Document:
+    return await revoke("from", call, asked)
 
 
 async def update_descriptions(direction: Direction, call: Call, asked: Rules) -> Document:
