@@ -88,6 +88,10 @@ STAGES = {
         "random power cuts, disk errors, hangs and full disks under Linux guests",
         lambda turn: _storm(turn, scenario="vm-disk-storm"),
     ),
+    "cluster": Stage(
+        "random operations with faults during them on an installed cluster",
+        lambda turn: _storm(turn, f"--nodes={3 + turn.seed % 2}", scenario="cluster-storm"),
+    ),
     "opentofu": Stage(
         "the OpenTofu example, with a host failure between two empty plans", lambda turn: _client("opentofu", turn)
     ),

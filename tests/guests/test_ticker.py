@@ -7,20 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.guests import ticker
+from plasmacloud.guests import scribe, ticker
 from plasmacloud.guests.ticker import Tick, TickLog, find_flaws, read_log
 
 
-def test_the_image_is_what_its_source_assembles_to(tmp_path):
+@pytest.mark.parametrize(
+    ("name", "image"), [("ticker", ticker.IMAGE), ("scribe", scribe.BOOT_SECTOR)], ids=["ticker", "scribe"]
+)
+def test_the_image_is_what_its_source_assembles_to(tmp_path, name, image):
     if not shutil.which("as") or not shutil.which("ld"):
         pytest.skip("no assembler here (binutils)")
     if "elf_i386" not in subprocess.run(["ld", "-V"], capture_output=True, text=True, check=True).stdout:
         pytest.skip("the assembler here makes no code for a PC")
-    source = Path(ticker.__file__).with_name("ticker.s")
-    subprocess.run(["as", "--32", "-o", tmp_path / "ticker.o", source], check=True)
+    source = Path(ticker.__file__).with_name(f"{name}.s")
+    subprocess.run(["as", "--32", "-o", tmp_path / "guest.o", source], check=True)
     link = ["ld", "-m", "elf_i386", "-Ttext", "0x7C00", "--oformat", "binary"]
-    subprocess.run([*link, "-o", tmp_path / "ticker.bin", tmp_path / "ticker.o"], check=True)
-    assert (tmp_path / "ticker.bin").read_bytes() == ticker.IMAGE
+    subprocess.run([*link, "-o", tmp_path / "guest.bin", tmp_path / "guest.o"], check=True)
+    assert (tmp_path / "guest.bin").read_bytes() == image
 
 
 def test_the_image_is_a_boot_sector():

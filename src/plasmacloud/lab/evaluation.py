@@ -28,7 +28,9 @@ def judge_record(record: Record, directory: Path) -> ScenarioResult:
         checks = suite.judge(case, directory)
         times = suite.distributions(case, directory)
         judged = _judgement(case, suite.must_hold, checks, suite.verdict(checks), times, suite.counts(case, directory))
-        return msgspec.structs.replace(judged, degraded=suite.degraded(case, directory))
+        return msgspec.structs.replace(
+            judged, degraded=suite.degraded(case, directory), **suite.totals(case, directory)
+        )
     scenario = find_scenario(case.plan.scenario)
     checks = scenario.judge(case)
     verdict = combine(check.verdict for check in checks)

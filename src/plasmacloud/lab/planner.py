@@ -31,7 +31,7 @@ _OTHER_MACHINE = "run the lab on a machine that allows this, such as Linux 5.9 o
 
 def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], Coverage]:
     """Return the plans in order, and what they leave out. Raises `ConfigError` if the request cannot be run."""
-    if request.nodes < 3 or request.nodes % 2 == 0:
+    if (request.nodes < 3 or request.nodes % 2 == 0) and request.scenarios != ("cluster-storm",):
         raise ConfigError(f"cannot test a cluster of {request.nodes} nodes", hint="use 3, 5 or 7 nodes")
     _check_thresholds(request.thresholds)
     own = {suite.target for suite in SUITES.values()}
@@ -69,7 +69,7 @@ def _suites(request: RunRequest) -> list[Suite]:
     if request.scenarios:
         return [SUITES[name] for name in dict.fromkeys(request.scenarios) if name in SUITES]
     if request.targets:
-        return [suite for suite in SUITES.values() if suite.target in request.targets]
+        return [suite for suite in SUITES.values() if suite.target in request.targets and not suite.when_asked]
     return [SUITES[name] for name in request.preset.suites]
 
 

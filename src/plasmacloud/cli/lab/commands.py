@@ -66,6 +66,7 @@ def lab() -> None:
         "plasma lab run val13x --only partition_leader             # faults that VAL13 does not cover",
         "plasma lab run power-loss --target canary                 # a broken store: must FAIL",
         "plasma lab run storm --minutes 5 --seed 7                 # random faults from a seed",
+        "plasma lab run cluster-storm --minutes 10                 # random operations and faults on a cloud",
         "plasma lab run --target target.toml                       # your own service: see plasma lab init",
         "plasma lab run --target target.toml --budget 5m           # run what fits in five minutes",
         "plasma lab run leader-kill --threshold leader-kill.rto_max_ms=500",
@@ -128,7 +129,12 @@ def lab() -> None:
     type=click.Choice(["namespaces", "proxies"]),
     help="val13x and services: how to partition the network. [default: namespaces, if available]",
 )
-@click.option("--only", multiple=True, metavar="NAME", help="val13x: run only this scenario; repeatable.")
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="NAME",
+    help="val13x: run only this scenario; cluster-storm: draw only this operation or fault. Repeatable.",
+)
 @click.option(
     "--store",
     type=click.Choice(["chainfire", "etcd"]),
@@ -141,7 +147,8 @@ def lab() -> None:
     type=click.Path(exists=True, path_type=Path),
     metavar="PATH",
     help="rolling-upgrade: the release to upgrade from, as a `plasma` executable or a source directory. "
-    "[default: release 0.1.0 from this repository's history]",
+    "[default: release 0.1.0 from this repository's history] "
+    "cluster-storm: the installation to test instead of this one.",
 )
 @click.option(
     "--baseline",
@@ -197,7 +204,7 @@ def run(
         raise click.UsageError("--quick and --preset are mutually exclusive")
     if _given(ctx, "nodes") and any(name.endswith(".toml") for name in targets):
         raise click.UsageError("--nodes applies only to built-in targets; set the node count in the target file")
-    if minutes is not None and not {"storm", "soak", "vm-disk-storm", "vm-store-lost"} & {*scenarios}:
+    if minutes is not None and not {"storm", "soak", "cluster-storm", "vm-disk-storm", "vm-store-lost"} & {*scenarios}:
         raise click.UsageError("--minutes applies only to storm and soak: plasma lab run storm --minutes 5")
     chosen = "quick" if quick else preset
     request = RunRequest(

@@ -22,6 +22,12 @@ _target = click.option(
     shell_complete=completion.targets,
     help="Run against this target instead of the one named in the schedule.",
 )
+_released = click.option(
+    "--released",
+    type=click.Path(exists=True, path_type=Path),
+    metavar="PATH",
+    help="cluster-storm: the installation to test, as a `plasma` executable or a source directory.",
+)
 _out = click.option(
     "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
 )
@@ -35,16 +41,19 @@ _out = click.option(
 )
 @_source
 @_target
+@_released
 @_out
 @click.pass_context
-def replay(ctx: click.Context, source: Path, target: str | None, out: Path | None) -> None:
+def replay(
+    ctx: click.Context, source: Path, target: str | None, out: Path | None, released: Path | None = None
+) -> None:
     """Replay the fault schedule in FILE, or the schedule of the storm recorded in EVIDENCE.
 
     The exit status is the same as for `plasma lab run`.
     """
     from plasmacloud.lab.replay.plan import replay_plan
 
-    plan = replay_plan(source, target)
+    plan = replay_plan(source, target, released)
     run_and_exit(ctx, [plan], evidence_directory(out), plan.seed)
 
 
@@ -56,6 +65,7 @@ def replay(ctx: click.Context, source: Path, target: str | None, out: Path | Non
 )
 @_source
 @_target
+@_released
 @click.option(
     "--attempts",
     type=click.IntRange(1, 1000),
@@ -65,7 +75,9 @@ def replay(ctx: click.Context, source: Path, target: str | None, out: Path | Non
 )
 @_out
 @click.pass_context
-def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, out: Path | None) -> None:
+def shrink(
+    ctx: click.Context, source: Path, target: str | None, attempts: int, out: Path | None, released: Path | None = None
+) -> None:
     """Minimize the failing fault schedule in FILE, or that of the storm recorded in EVIDENCE.
 
     Faults are removed for as long as the same failure still occurs. The shortest failing schedule so far is saved in
@@ -74,18 +86,19 @@ def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, 
     """
     from plasmacloud.lab.evaluation import judge_directory
     from plasmacloud.lab.live_display import QuietDisplay
+    from plasmacloud.lab.replay.formats import named_checks, planned_schedule
     from plasmacloud.lab.replay.plan import find_storm, replay_plan
     from plasmacloud.lab.replay.runs import Interrupted, ScheduleRunner, failed_checks
     from plasmacloud.lab.replay.shrink import shrink as make_shorter
-    from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
     from plasmacloud.lab.scenarios.storm.schedule import encode
 
-    plan = replay_plan(source, target)
+    plan = replay_plan(source, target, released)
     wanted = failed_checks(judge_directory(find_storm(source))) if source.is_dir() and target is None else frozenset()
     if source.is_dir() and target is None and not wanted:
         raise ConfigError(f"the storm in {source} did not fail", hint="only a failing schedule can be shrunk")
     root = evidence_directory(out)
-    runs = ScheduleRunner(plan, root, QuietDisplay(lab_console()), wanted)
+    schedule = planned_schedule(plan)
+    runs = ScheduleRunner(plan, root, QuietDisplay(lab_console()), named_checks(schedule) or wanted)
     shortest = root / SHORTEST
 
     def tell(tried: "CandidateResult") -> None:
@@ -94,7 +107,7 @@ def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, 
             shortest.write_text(encode(tried.schedule), encoding="utf-8")
 
     try:
-        result = make_shorter(schedule_of(plan), runs.run, attempts, tell)
+        result = make_shorter(schedule, runs.run, attempts, tell)
     except Interrupted:
         click.echo(f"stopped; shortest schedule: {shortest}" if shortest.exists() else "stopped; nothing failed yet")
         ctx.exit(ExitCode.INTERRUPTED)
@@ -102,5 +115,6 @@ def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, 
         click.echo(f"the schedule did not fail in {attempts} runs; try --attempts {attempts * 5}")
         ctx.exit(ExitCode.FAILED)
     click.echo(f"fails in  {', '.join(sorted(runs.wanted))}")
-    click.echo(f"schedule  {shortest}   again: plasma lab replay {shortest}")
+    installation = f" --released {plan.options['released']}" if "released" in plan.options else ""
+    click.echo(f"schedule  {shortest}   again: plasma lab replay {shortest}{installation}")
     click.echo(f"evidence  {runs.evidence}/")

@@ -72,6 +72,8 @@ class Suite(ABC):
     """
     outage_ends = "the VM ticked on another host"
     """For VM suites, the event that ends an outage, as worded in reports."""
+    when_asked = False
+    """Whether the suite runs only when it is named, and not with the other suites of its target."""
     goes_first = False
     """Whether to run and report this suite first, because its result matters most to users."""
     thresholds: ClassVar[Mapping[str, float]]
@@ -122,6 +124,10 @@ class Suite(ABC):
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         return count_from(case)
+
+    def totals(self, case: Case, directory: Path) -> dict[str, int]:
+        """Return the result's ``trials`` and ``faults``, for a suite whose trials are not single failovers."""
+        return {}
 
     def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:
         """Return what kept working while a component was unavailable, for suites that measure this."""

@@ -9,6 +9,7 @@ import msgspec
 from plasmacloud.lab.engine.fingerprint import difference
 from plasmacloud.lab.engine.suite import Suite
 from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
+from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
@@ -78,6 +79,7 @@ _ALL: tuple[Suite, ...] = (
     *NETWORK_SUITES,
     NetworkMigration(),
     *CLUSTER_SUITES,
+    ClusterStorm(),
     IamFailover(),
     IamAskingService(),
     Val13(),

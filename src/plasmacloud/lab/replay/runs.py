@@ -7,9 +7,9 @@ from typing import Final
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.live_display import PlainDisplay
+from plasmacloud.lab.replay.formats import plan_with
 from plasmacloud.lab.runner import prepare_directory, run_plans
-from plasmacloud.lab.scenarios.storm.planned_schedule import with_schedule
-from plasmacloud.lab.scenarios.storm.schedule import Schedule
+from plasmacloud.lab.scenarios.storm.schedule import AnySchedule
 from plasmacloud.verify.checks import Verdict
 
 _RUNS: Final = "run-"
@@ -38,12 +38,12 @@ class ScheduleRunner:
         self._root = root
         self._display = display
 
-    def run(self, schedule: Schedule) -> bool:
+    def run(self, schedule: AnySchedule) -> bool:
         """Run the schedule once and return whether it failed. Raises `Interrupted` if the user stopped it."""
         self.count += 1
         directory = self._root / f"{_RUNS}{self.count:03d}"
         prepare_directory(directory)
-        report = run_plans([with_schedule(self._plan, schedule)], directory, self._plan.seed, self._display).report
+        report = run_plans([plan_with(self._plan, schedule)], directory, self._plan.seed, self._display).report
         if report.interrupted or not report.results:
             shutil.rmtree(directory)
             raise Interrupted

@@ -5,33 +5,35 @@ several times before it counts as passing, and results report how often it faile
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import msgspec
 
-from plasmacloud.lab.scenarios.storm.schedule import PlannedFault, Schedule
+from plasmacloud.lab.scenarios.storm.schedule import AnySchedule, Schedule
 from plasmacloud.verify.delta_debugging import fewest
 
-RunOnce = Callable[[Schedule], bool]
+RunOnce = Callable[[AnySchedule], bool]
 """A callback that runs a schedule and returns whether it reproduced the failure."""
 
 
 class CandidateResult(msgspec.Struct, frozen=True):
     """The result of running one candidate schedule."""
 
-    schedule: Schedule
+    schedule: AnySchedule
     runs: int
     failures: int
 
     def __str__(self) -> str:
         faults, rounds = len(self.schedule.faults), len(self.schedule.rounds)
+        noun = "fault" if isinstance(self.schedule, Schedule) else "step"
         return (
-            f"{faults} fault{'s' * (faults != 1)} in {rounds} round{'s' * (rounds != 1)}: "
+            f"{faults} {noun}{'s' * (faults != 1)} in {rounds} round{'s' * (rounds != 1)}: "
             f"failed in {self.failures} of {self.runs} run{'s' * (self.runs != 1)}"
         )
 
 
 def shrink(
-    schedule: Schedule, run: RunOnce, attempts: int, tell: Callable[[CandidateResult], None]
+    schedule: AnySchedule, run: RunOnce, attempts: int, tell: Callable[[CandidateResult], None]
 ) -> CandidateResult | None:
     """Return the shortest failing schedule found and its failure count, or None if the full schedule never failed.
 
@@ -40,7 +42,7 @@ def shrink(
     """
     assert attempts > 0
 
-    def try_out(candidate: Schedule) -> bool:
+    def try_out(candidate: AnySchedule) -> bool:
         if not candidate.faults:
             return False  # a run without a fault proves nothing
         failed, runs = False, 0
@@ -53,7 +55,7 @@ def shrink(
     if not try_out(schedule):
         return None
 
-    def fails(rounds: Sequence[tuple[PlannedFault, ...]]) -> bool:
+    def fails(rounds: Sequence[tuple[Any, ...]]) -> bool:
         return try_out(schedule.with_faults(_all(rounds)))
 
     rounds = fewest(schedule.rounds, fails)
@@ -64,5 +66,5 @@ def shrink(
     return result
 
 
-def _all(rounds: Iterable[Iterable[PlannedFault]]) -> list[PlannedFault]:
+def _all(rounds: Iterable[Iterable[Any]]) -> list[Any]:
     return [fault for faults in rounds for fault in faults]

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
 from itertools import groupby
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
@@ -61,6 +61,21 @@ class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     seed: int = 0
 
 
+class AnySchedule(Protocol):
+    """What saving and shrinking need from the schedule of any kind of storm."""
+
+    @property
+    def header(self) -> msgspec.Struct: ...
+
+    @property
+    def faults(self) -> Sequence[Any]: ...
+
+    @property
+    def rounds(self) -> Sequence[tuple[Any, ...]]: ...
+
+    def with_faults(self, faults: Iterable[Any]) -> Self: ...
+
+
 class Schedule(msgspec.Struct, frozen=True):
     """A header and all faults, sorted by round and time."""
 
@@ -89,7 +104,7 @@ def roles(nodes: int) -> list[str]:
     return [LEADER, *(f"{_FOLLOWER}{number}" for number in range(1, nodes))]
 
 
-def encode(schedule: Schedule) -> str:
+def encode(schedule: AnySchedule) -> str:
     """Return the schedule as JSON Lines."""
     lines = (schedule.header, *schedule.faults)
     return "".join(json.dumps(msgspec.to_builtins(line)) + "\n" for line in lines)
@@ -97,24 +112,34 @@ def encode(schedule: Schedule) -> str:
 
 def open_schedule(file: Path) -> Schedule:
     """Read a schedule file. Raises `ConfigError` if it is unreadable or invalid, with the line number."""
+    return decode(read_text(file), str(file))
+
+
+def read_text(file: Path) -> str:
+    """Return the text of a schedule file. Raises `ConfigError`."""
     try:
-        return decode(decode_text(file.read_bytes()), str(file))
+        return decode_text(file.read_bytes())
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error
 
 
-def decode(text: str, file: str) -> Schedule:
-    """Parse a schedule, skipping blank lines and # comments. Raises `ConfigError` if it is invalid."""
+def content_lines(text: str, file: str) -> list[tuple[int, str]]:
+    """Return the numbered lines that are neither blank nor # comments. Raises `ConfigError` if there are none."""
     lines = [(number, line) for number, line in enumerate(text.split("\n"), start=1) if _says_something(line)]
     if not lines:
         raise ConfigError(f"{file}: the schedule is empty", hint=_EXAMPLE)
-    (first, said), *rest = lines
-    header = _line(file, first, said, Header)
+    return lines
+
+
+def decode(text: str, file: str) -> Schedule:
+    """Parse a schedule, skipping blank lines and # comments. Raises `ConfigError` if it is invalid."""
+    (first, said), *rest = content_lines(text, file)
+    header = decode_line(file, first, said, Header)
     if not 1 <= header.nodes <= 9:
         raise _mistake(file, first, f"nodes: {header.nodes} is not between 1 and 9")
     faults: list[PlannedFault] = []
     for number, line in rest:
-        fault = _line(file, number, line, PlannedFault)
+        fault = decode_line(file, number, line, PlannedFault)
         for problem in problems(fault, header.nodes, faults):
             raise _mistake(file, number, problem)
         faults.append(fault)
@@ -155,7 +180,8 @@ def _says_something(line: str) -> bool:
     return bool(line.strip()) and not line.lstrip().startswith("#")
 
 
-def _line(file: str, number: int, line: str, kind: type[T]) -> T:
+def decode_line(file: str, number: int, line: str, kind: type[T]) -> T:
+    """Parse one line. Raises `ConfigError` with its number."""
     try:
         return msgspec.json.decode(line, type=kind)
     except msgspec.DecodeError as error:

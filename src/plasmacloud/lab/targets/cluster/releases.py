@@ -38,6 +38,22 @@ def previous_environment(folder: Path) -> Path:
     return _environment(folder, folder / "src")
 
 
+def check_installation(path: Path) -> None:
+    """Raise `ConfigError` unless the path is a source directory, or the `plasma` of a virtual environment."""
+    if _source_in(path) is None and not (path.is_file() and path.resolve().with_name("python").exists()):
+        raise ConfigError(f"{path} is neither a plasmacloud source directory nor the `plasma` of a virtual environment")
+
+
+def released_python(path: Path, folder: Path) -> Path:
+    """Return the interpreter of an installation. For a source directory, create an environment in ``folder``."""
+    source = _source_in(path)
+    return path.resolve().with_name("python") if source is None else _environment(folder, source) / "bin" / "python"
+
+
+def _source_in(path: Path) -> Path | None:
+    return next((each for each in (path, path / "src") if (each / "plasmacloud" / "__main__.py").is_file()), None)
+
+
 def _environment(folder: Path, source: Path) -> Path:
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/python*/site-packages")

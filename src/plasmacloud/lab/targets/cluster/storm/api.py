@@ -1,0 +1,113 @@
+"""The storm's client for the HTTP APIs of a deployment. It uses each machine's own certificate, as root does there."""
+
+import base64
+import ssl
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+import msgspec
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.tls import ClientTls
+from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
+
+_READ_S: Final = 30.0
+
+
+class Unavailable(PlasmaError):
+    """No machine has answered a read."""
+
+
+class Response(NamedTuple):
+    """An HTTP response. The status is 0 if none has arrived."""
+
+    status: int
+    body: bytes
+
+    @property
+    def json(self) -> Any:
+        return msgspec.json.decode(self.body)
+
+    @property
+    def is_complete(self) -> bool:
+        return self.status in (200, 201, 204)
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the server promises that the request has changed nothing."""
+        return 400 <= self.status < 500 and b'"outcome":"unknown"' not in self.body
+
+    def __str__(self) -> str:
+        if self.is_complete:
+            return str(self.status)
+        try:
+            return f"{self.status} {self.json.get('detail') or self.json['status']['reason']}"
+        except (msgspec.DecodeError, KeyError, TypeError):
+            return f"{self.status} {self.body[:200].decode(errors='replace')}"
+
+
+class Api:
+    """Sends each change over a new connection, so that a failure to connect proves that it was not executed."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self._deployment = deployment
+        self._changes = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+        self._reads = aiohttp.ClientSession(connector=aiohttp.TCPConnector(keepalive_timeout=4))
+        self._tls: dict[str, ClientTls] = {}
+
+    async def close(self) -> None:
+        await self._changes.close()
+        await self._reads.close()
+
+    def tls(self, machine: str) -> ssl.SSLContext:
+        """Return the context for a forwarded port, whose address is not in the machine's certificate."""
+        if machine not in self._tls:
+            files = self._deployment.servers[machine].plan.tls
+            self._tls[machine] = ClientTls(files, protocols=("http/1.1",), check_server_name=False)
+        return self._tls[machine].context
+
+    def url(self, machine: str, role: str) -> str:
+        return f"https://127.0.0.1:{self._deployment.ports[machine][role]}"
+
+    async def send(
+        self, method: str, path: str, body: object = None, *, role: str = "api", timeout_s: float = _READ_S
+    ) -> Response:
+        """Send a request to the first machine with the role that accepts a connection."""
+        content: Mapping[str, Any] = {"data": body} if isinstance(body, bytes) else {"json": body}
+        timeout = aiohttp.ClientTimeout(total=timeout_s)
+        session = self._reads if method == "GET" or role == "store" else self._changes
+        for machine in self._deployment.with_role(role):
+            url = self.url(machine, role) + path
+            try:
+                async with session.request(method, url, ssl=self.tls(machine), timeout=timeout, **content) as it:
+                    return Response(it.status, await it.read())
+            except (aiohttp.ClientConnectorError, ConfigError):
+                continue
+            except (aiohttp.ClientError, OSError) as error:
+                return Response(0, f"{machine} did not answer: {type(error).__name__}".encode())
+        return Response(0, f"no {role} server accepts connections".encode())
+
+    async def get(self, path: str, *, role: str = "api") -> Any:
+        """Return a JSON document. Raises `Unavailable`."""
+        response = await self.send("GET", path, role=role)
+        if not response.is_complete:
+            raise Unavailable(f"GET {path}: {response}")
+        return response.json
+
+    async def keys(self, prefix: str) -> dict[str, bytes]:
+        """Return the store's values below a prefix that ends with a slash, by the rest of their keys."""
+        limits = {"key": prefix, "range_end": prefix[:-1] + "0"}
+        request = {name: base64.b64encode(key.encode()).decode() for name, key in limits.items()}
+        response = await self.send("POST", "/v3/kv/range", request, role="store")
+        if not response.is_complete:
+            raise Unavailable(f"cannot read the store: {response}")
+        return {
+            base64.b64decode(pair["key"]).decode().removeprefix(prefix): base64.b64decode(pair.get("value", ""))
+            for pair in response.json.get("kvs", ())
+        }
+
+    async def records(self, kind: str) -> dict[str, Any]:
+        """Return the VM records of one kind by name. Raises `Unavailable`."""
+        values = await self.keys(f"/plasmacloud/vmc/v1/{kind}/")
+        return {name: msgspec.json.decode(value) for name, value in values.items()}

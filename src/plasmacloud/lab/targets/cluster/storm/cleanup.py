@@ -1,0 +1,72 @@
+"""The end of a round: deleting everything must free all files, records, addresses and processes."""
+
+from plasmacloud.lab.targets.cluster.storm.api import Unavailable
+from plasmacloud.lab.targets.cluster.storm.inventory import (
+    IMAGE_PREFIX,
+    read_facts,
+)
+from plasmacloud.lab.targets.cluster.storm.operations.identities import delete_project
+from plasmacloud.lab.targets.cluster.storm.operations.networks import delete_resources
+from plasmacloud.lab.targets.cluster.storm.operations.requests import change, send
+from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
+
+
+async def delete_everything(storm: Storm) -> None:
+    """Delete what the cluster lists, and record what remains. Raises `RoundFailed` unless the cluster is reusable."""
+
+    async def undeleted() -> str:
+        vms = await storm.api.get("/v1/vms")
+        for vm in vms:
+            if vm["status"]["state"] != "deleting":
+                await send(storm, f"DELETE /v1/vms/{vm['name']}?force=true")
+                storm.facts.apply(storm.facts.removal(f"vm/{vm['name']}"))
+        return "; ".join(f"{vm['name']} is {vm['status']['state']} ({vm['status']['reason']})" for vm in vms)
+
+    async def refused() -> str:
+        storm.facts.apply(dict.fromkeys(storm.facts) | await read_facts(storm.api))
+        try:
+            for image in await storm.api.get("/v1/images"):
+                if image["name"].startswith((IMAGE_PREFIX, "restore")):
+                    await change(storm, f"DELETE /v1/images/{image['name']}", None, {f"image/{image['name']}": None})
+            await delete_resources(storm)
+            await delete_project(storm)
+        except NotApplicable as error:
+            return str(error)
+        return ", ".join(await read_facts(storm.api))
+
+    await storm.require("leftovers/undeletable-vm", undeleted)
+    storm.disks.clear()
+    for rule, problem in storm.facts.reconcile(await storm.read(lambda: read_facts(storm.api))):
+        if rule.startswith("leftovers/"):
+            storm.journal.check(rule, problem)
+    await storm.require("leftovers/undeletable", refused)
+    remains: dict[str, list[str]] = {}
+
+    async def remaining() -> str:
+        remains.update(await _remains(storm))
+        return "".join(name for names in remains.values() for name in names)
+
+    if (problem := await storm.persisting(remaining)) and not remains:
+        raise Unavailable(problem)
+    for kind, names in remains.items():
+        storm.journal.check(f"leftovers/{kind}", f"after deleting everything: {', '.join(names[:6])}" if names else "")
+        storm.deployment.reported.update(names)
+
+
+async def _remains(storm: Storm) -> dict[str, list[str]]:
+    deployment, marks = storm.deployment, [uuid[:8] for uuid in storm.uuids]
+    records = {**await storm.api.keys("/plasmacloud/vmc/"), **await storm.api.keys("/plasmacloud/vnet/")}
+
+    def files(*patterns: str) -> list[str]:
+        paths = (path for pattern in patterns for path in deployment.directory.glob(f"h?/{pattern}"))
+        return [str(path.relative_to(deployment.directory)) for path in paths if not path.name.startswith(".")]
+
+    remains = {
+        "records": [key for key, value in records.items() if any(mark in f"{key} {value!r}" for mark in marks)],
+        "pool-files": files("pool/disks/*", "pool/snapshots/*", f"pool/images/{IMAGE_PREFIX}*"),
+        "host-files": files("host/vms/*"),
+        "guests": [
+            f"QEMU {pid} on {name}" for name in deployment.names for pid in deployment.processes(name, "guest=")
+        ],
+    }
+    return {kind: sorted(set(names) - deployment.reported) for kind, names in remains.items()}

@@ -1,0 +1,128 @@
+"""The machines of a cluster storm: an installed cluster with TLS, and what a person in the server room can do to it."""
+
+import asyncio
+import shutil
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.process import free_ports
+from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
+from plasmacloud.sandbox.cloud.plan import (
+    API_PORT,
+    IDENTITY_PORT,
+    LONG_TIMERS,
+    STORE_PORT,
+    CloudPlan,
+    MachinePlan,
+    roles,
+)
+from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
+from plasmacloud.sandbox.network.machines import Machines
+from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
+
+_PORTS: Final = {"store": STORE_PORT, "api": API_PORT, "identity": IDENTITY_PORT, "objects": 9000, "metrics": 7400}
+_COMMON: Final = ("store", "pool", "host", "objects", "metrics")
+_ROLES: Final = {
+    "h1": (*_COMMON, "api", "identity"),
+    "h2": (*_COMMON, "api"),
+    "h3": (*_COMMON, "identity", "backup"),
+    "h4": ("pool", "host"),
+}
+_TIMEOUT_S: Final = 300.0
+
+
+class Deployment:
+    """Three or four machines in namespaces, whose `plasma` runs on the interpreter ``python``."""
+
+    def __init__(self, directory: Path, count: int, python: str, unused_roles: Collection[str]) -> None:
+        self.directory = directory.absolute()
+        self.names = tuple(_ROLES)[:count]
+        self._roles = {name: [role for role in _ROLES[name] if role not in unused_roles] for name in self.names}
+        self.backups = self.directory / "backups"
+        self.backups.mkdir(parents=True)
+        self.ports = {name: dict(zip(_PORTS, free_ports(len(_PORTS)), strict=True)) for name in self.names}
+        """The loopback port that leads to each role of each machine."""
+        self.in_use = {name: asyncio.Lock() for name in self.names}
+        """A fault or a repair holds the lock of its machine."""
+        self.reported: set[str] = set()
+        """The leftovers of earlier rounds, which later rounds do not report again."""
+        self.wiring = asyncio.Lock()
+        """Serializes changes of power and links."""
+        forwarded = {name: {port: _PORTS[role] for role, port in own.items()} for name, own in self.ports.items()}
+        self.machines = Machines(self.names, self.directory, forwarded)
+        self.power_cuts = PowerCuts(self.directory)
+        # Settings in the environment also apply after `plasma cluster join` has written a new configuration.
+        environment = LONG_TIMERS | {
+            "PLASMA_HOST_RUN_CPUS": "8",
+            "PLASMA_HOST_RUN_MEMORY": "2GiB",
+            "PLASMA_HOST_RUN_STOP_TIMEOUT": "10s",
+            "PLASMA_VM_SERVE_BACKUP_TO": str(self.backups),
+            "PLASMA_BACKUP_SERVE_STORE_ONLY": "true",
+        }
+        plans = []
+        for name in self.names:
+            tables = roles(*self._roles[name])
+            if "backup" in tables:
+                tables["backup"] = {"to": self.backups}
+            plans.append(
+                MachinePlan(name, self.machines.address(name), self.directory / name, tables, {}, environment, python)
+            )
+        self.cloud = LocalCloud(CloudPlan(tuple(plans)), self.directory, self.machines, timeout_s=_TIMEOUT_S)
+        self.servers = self.cloud.servers
+
+    async def start(self) -> None:
+        """Form the cluster. Raises `CloudError`."""
+        self.machines.open()
+        self.power_cuts.enable(socket_path=self.directory / "disks.socket")
+        for name, server in self.servers.items():
+            for role in ("store", "pool", "objects", "metrics"):
+                server.wrappers[role] = self.power_cuts.inside(name, server.plan.directory / role)
+        await self.cloud.start()
+
+    def close(self, logs: Path) -> None:
+        """Stop all machines, save their logs and remove their data."""
+        self.machines.close()
+        self.cloud.close()
+        self.power_cuts.close()
+        logs.mkdir(parents=True, exist_ok=True)
+        self.cloud.copy_role_logs(logs)
+        for log in self.directory.glob("*-server.log"):
+            shutil.copy(log, logs)
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def with_role(self, role: str) -> list[str]:
+        """Return the machines that have a role, beginning with those that no fault affects."""
+        return sorted(
+            (name for name in self.names if role in self._roles[name]), key=lambda it: self.in_use[it].locked()
+        )
+
+    def problems(self) -> list[str]:
+        return [problem for server in self.servers.values() for problem in server.problems()]
+
+    def pool(self, name: str) -> Path:
+        return self.directory / name / "pool"
+
+    def processes(self, name: str, words: str) -> list[int]:
+        """Return the PIDs of a machine's processes whose command line contains ``words``."""
+        pids = processes_of(pid_namespace(self.machines.pid(name)))
+        return [pid for pid in pids if words in " ".join(command_line(pid))]
+
+    async def power_off(self, names: Sequence[str]) -> str:
+        """Cut the power of machines at the same instant, drop their unsynced writes, and return the proof."""
+        async with self.wiring:
+            proofs = await self.cloud.power_off(*names)
+        return "; ".join(
+            [
+                f"{proof.left} of {proof.processes} processes are left on {proof.host}, and "
+                + describe(await self.power_cuts.drop_unsynced(proof.host))
+                for proof in proofs
+            ]
+        )
+
+    async def power_on(self, name: str, *command: str | Path) -> None:
+        """Boot a machine into `plasma server`, or into a ``cluster init`` or ``cluster join`` command."""
+        async with self.wiring:
+            await self.machines.power_on(name)
+        own = ("--name", name, "--data-dir", self.directory / name, "--roles", ",".join(self._roles[name]))
+        self.servers[name].start(*command, *(own if command else ()))

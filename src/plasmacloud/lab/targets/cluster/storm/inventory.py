@@ -1,0 +1,75 @@
+"""Reads what the cluster says about its objects and replicas. All functions raise `Unavailable`."""
+
+from typing import Any, Final, NamedTuple
+
+from plasmacloud.lab.targets.cluster.storm.api import Api
+from plasmacloud.lab.targets.cluster.storm.model.disks import ROOT
+from plasmacloud.lab.targets.cluster.storm.model.facts import Value
+
+RUNNING, PAUSED, STOPPED = "running", "paused", "stopped"
+IMAGE: Final = "scribe"
+IMAGE_PREFIX: Final = "storm-"
+"""Marks the images that operations create, as opposed to built-in and temporary ones."""
+
+
+class Replicas(NamedTuple):
+    """The replicas of a disk. ``machines`` have those that are called in sync, beginning with the primary."""
+
+    disk: str
+    epoch: int
+    machines: tuple[str, ...]
+    sizes: dict[str, int]
+    is_resyncing: bool
+
+    def file(self, volume: str) -> str:
+        """Return the path of a volume within a pool's directory."""
+        return f"disks/{self.disk}.raw" if volume == ROOT else f"disks/{self.disk}@{volume}.raw"
+
+
+def machine_of(server: str) -> str:
+    """Return the machine of a storage server."""
+    return server.partition("-")[0]
+
+
+async def read_replicas(api: Api) -> dict[str, Replicas]:
+    """Return the replicas of every disk that has been created, by the UUID of its VM."""
+    replicas = {}
+    for disk, record in (await api.records("copies")).items():
+        if not record["deleted"]:
+            servers = [record["server"], *([record["replica"], *record["others"]] if record["in_sync"] else [])]
+            sizes = {ROOT: record["size_bytes"], **record["volumes"]}
+            joining = record["newcomer" if record["in_sync"] else "replica"]
+            machines = tuple(map(machine_of, servers))
+            replicas[record["uuid"]] = Replicas(disk, record["epoch"], machines, sizes, bool(joining))
+    return replicas
+
+
+def wanted_state(vm: Any) -> str:
+    """Return the state that was requested for a VM of the API's list."""
+    if not vm["spec"] or not vm["spec"]["running"]:
+        return STOPPED
+    return PAUSED if vm["status"]["reason"] == "paused by the user" else RUNNING
+
+
+async def read_facts(api: Api) -> dict[str, Value]:
+    """Return the cluster's objects and settings in the form of `Facts`."""
+    facts: dict[str, Value] = {}
+    for vm in await api.get("/v1/vms"):
+        key, spec = f"vm/{vm['name']}", vm["spec"]
+        facts[key] = wanted_state(vm)
+        facts |= {f"{key}/{name}": spec[name] for name in ("replicas", "memory_mib", "network", "cdrom") if spec[name]}
+        facts |= {f"{key}/nic/{name}": True for name in spec["nics"]}
+        for disk in await api.get(f"/v1/vms/{vm['name']}/disks"):
+            facts[f"{key}/disk/{disk['name']}"] = disk["size_bytes"]
+            if disk["state"] in ("detached", "detaching"):
+                facts[f"{key}/disk/{disk['name']}/detached"] = True
+        facts |= {f"{key}/snapshot/{it['name']}": True for it in await api.get(f"/v1/vms/{vm['name']}/snapshots")}
+    facts |= {f"image/{it['name']}": True for it in await api.get("/v1/images") if it["name"].startswith(IMAGE_PREFIX)}
+    topology = await api.get("/v1/topology")
+    facts |= {f"{kind}/{name}": True for kind, resources in topology.items() for name in resources}
+    for name, group in topology.get("group", {}).items():
+        facts |= {f"vm/{member}/group/{name}": True for member in group.get("members", ())}
+    for quota in await api.get("/v1/quotas"):
+        if quota["limits"].get("vms"):
+            facts[f"project/{quota['project']}/quota"] = quota["limits"]["vms"]
+    return facts

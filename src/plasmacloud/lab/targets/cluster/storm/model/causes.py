@@ -1,0 +1,58 @@
+"""What has happened since the last audit that can justify a guest's restart or a full copy of a disk."""
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from enum import Flag, auto
+from typing import Final
+
+LEASE_S: Final = 8
+"""The cluster's setting for the longest interruption that must move nothing. The model demands half of it."""
+
+
+class Harm(Flag):
+    """What a fault does to a machine."""
+
+    NONE = 0
+    KILLS_GUESTS = auto()
+    SILENCES_HOST = auto()
+    SILENCES_STORAGE = auto()
+    DAMAGES_STORAGE = auto()
+    DROPS_CACHE = auto()
+    SILENCES = SILENCES_HOST | SILENCES_STORAGE
+    POWER_CUT = KILLS_GUESTS | SILENCES | DROPS_CACHE
+
+
+@dataclass
+class Causes:
+    """The faults and requests of one interval. VMs are identified by their UUIDs."""
+
+    faults: list[tuple[Harm, Collection[str], float]] = field(default_factory=list)
+    """The harm, the machines and the measured duration in seconds of each fault."""
+    started: set[str] = field(default_factory=set)
+    moved: set[str] = field(default_factory=set)
+    starved: bool = False
+    """Whether the computer may have been too slow for the cluster's timers, which is an interruption of its own."""
+
+    def justify_restart(self, vm: str, hosts: Collection[str], stated_cause: str) -> bool:
+        """Return whether a VM that was on these hosts had to restart. ``stated_cause`` is the cluster's reason."""
+        if vm in self.started or self._seconds(Harm.KILLS_GUESTS, hosts):
+            return True
+        if stated_cause == "disk lost power":
+            return bool(self._seconds(Harm.DROPS_CACHE | Harm.DAMAGES_STORAGE))
+        if self.starved and stated_cause in ("host lost", "cut off from its disk"):
+            return True
+        # Faults on two machines can cost the store its quorum, and thereby every host its lease.
+        return self._seconds(Harm.SILENCES_HOST, hosts if len(self.faults) < 2 else None) > LEASE_S / 2
+
+    def justify_copy(self, vm: str) -> bool:
+        """Return whether a VM's disk had to be copied in full."""
+        if vm in self.moved or self.starved or self._seconds(Harm.DAMAGES_STORAGE):
+            return True
+        return self._seconds(Harm.SILENCES_STORAGE) > LEASE_S / 2
+
+    def _seconds(self, harm: Harm, hosts: Collection[str] | None = None) -> float:
+        return sum(
+            seconds
+            for kind, machines, seconds in self.faults
+            if kind & harm and (hosts is None or {*hosts} & {*machines})
+        )

@@ -1,0 +1,45 @@
+"""The objects and settings that the cluster must have, as a flat mapping such as ``vm/web/replicas: 3``."""
+
+from collections.abc import Iterator, Mapping
+
+Value = str | int | bool
+Effects = Mapping[str, Value | None]
+"""The facts that a request changes. None removes a fact."""
+
+
+class Facts(dict[str, Value]):
+    """The result of all acknowledged requests."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._deleted: set[str] = set()
+
+    def apply(self, effects: Effects) -> None:
+        for key, value in effects.items():
+            if value is not None:
+                self[key] = value
+            elif self.pop(key, None) is not None:
+                self._deleted.add(key)
+
+    def names(self, kind: str) -> list[str]:
+        """Return the names directly below a key, such as those of all VMs for ``vm``."""
+        return sorted(name for parent, _, name in (key.rpartition("/") for key in self) if parent == kind)
+
+    def below(self, key: str) -> dict[str, Value]:
+        """Return a fact and those below it, by the rest of their keys. The fact itself is the first."""
+        return {each.removeprefix(key): self[each] for each in sorted(self) if f"{each}/".startswith(f"{key}/")}
+
+    def removal(self, key: str) -> Effects:
+        """Return the effects of deleting an object."""
+        return dict.fromkeys(key + rest for rest in ("", *self.below(key)))
+
+    def reconcile(self, observed: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
+        """Yield the rule and the description of each difference, and adopt it so that it is reported once."""
+        for key in sorted(self.keys() | observed.keys()):
+            expected, actual = self.get(key), observed.get(key)
+            kind = "-".join(key.split("/")[::2])
+            if expected is None and key in self._deleted:
+                yield f"leftovers/{kind}", f"{key} was deleted, by itself or with its owner, and is still there"
+            elif expected != actual:
+                yield f"truth/{kind}", f"{key} is {actual}, but the acknowledged requests have made it {expected}"
+            self.apply({key: actual})

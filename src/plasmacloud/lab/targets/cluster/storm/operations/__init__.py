@@ -1,0 +1,26 @@
+"""The operations of a cluster storm. Importing this package registers them all in `OPERATIONS`."""
+
+from plasmacloud.lab.targets.cluster.storm.operations import (
+    backups,
+    copies,
+    devices,
+    identities,
+    machines,
+    networks,
+    recovery,
+    vms,
+)
+from plasmacloud.lab.targets.cluster.storm.operations.registry import EXEMPT_ROUTES, OPERATIONS
+
+__all__ = [
+    "EXEMPT_ROUTES",
+    "OPERATIONS",
+    "backups",
+    "copies",
+    "devices",
+    "identities",
+    "machines",
+    "networks",
+    "recovery",
+    "vms",
+]

@@ -1,0 +1,86 @@
+"""Operations on snapshots, clones and images."""
+
+import asyncio
+
+from msgspec.structs import replace
+
+from plasmacloud.lab.targets.cluster.storm.inventory import (
+    IMAGE_PREFIX,
+    PAUSED,
+    RUNNING,
+    STOPPED,
+)
+from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Span, between
+from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
+from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, change
+from plasmacloud.lab.targets.cluster.storm.operations.vms import (
+    adopt_vm,
+    copy_effects,
+    delete_vm,
+    ensure_stopped,
+    is_on_ovn,
+    launch_vm,
+)
+from plasmacloud.lab.targets.cluster.storm.schedule import Step
+from plasmacloud.lab.targets.cluster.storm.state import Storm
+
+
+def _snapshot_name(step: Step) -> str:
+    return step.pick("first", "first", "second", digit=1)
+
+
+@operation("POST /v1/vms/{name}/snapshots", "DELETE /v1/vms/{name}/snapshots/{snapshot}")
+async def snapshot(storm: Storm, step: Step) -> None:
+    """Take a snapshot, after deleting any earlier one of that name."""
+    name, disk = _snapshot_name(step), storm.disks[step.vm]
+    key, path = f"vm/{step.vm}/snapshot/{name}", f"/v1/vms/{step.vm}/snapshots"
+    if key in storm.facts:
+        await change(storm, f"DELETE {path}/{name}", None, {key: None})
+        disk.snapshots.pop(name, None)
+    before = storm.capture(step.vm)
+    await change(storm, f"POST {path}", {"name": name}, {key: True})
+    capture, listed = between(before, storm.capture(step.vm)), (await storm.get(f"{path}/{name}"))["disks"]
+    # A volume that was only just added may not exist yet.
+    disk.snapshots[name] = {volume: it for volume, it in capture.items() if volume in listed or it != {Span()}}
+
+
+@operation("POST /v1/vms/{name}/snapshots/{snapshot}/rollback")
+async def rollback(storm: Storm, step: Step) -> None:
+    name, disk = _snapshot_name(step), storm.disks[step.vm]
+    if name not in disk.snapshots:
+        await snapshot(storm, step)
+        await asyncio.sleep(2)  # The guest writes something that the rollback must undo.
+    if storm.facts[f"vm/{step.vm}"] == PAUSED or step.pick(False, False, True):
+        await ensure_stopped(storm, step)
+    storm.capture(step.vm)
+    storm.causes.started.add(disk.uuid)
+    storm.causes.moved.add(disk.uuid)
+    response = await change(storm, f"POST /v1/vms/{step.vm}/snapshots/{name}/rollback?force=true&{WAIT}")
+    disk.roll_back(disk.snapshots[name], acknowledged=response.status in (200, 202))
+
+
+@operation("POST /v1/vms/{name}/clone")
+async def clone(storm: Storm, step: Step) -> None:
+    await delete_vm(storm, step.other_vm)
+    disk, state = storm.disks[step.vm], STOPPED if is_on_ovn(storm, step.vm) else step.pick(RUNNING, RUNNING, STOPPED)
+    name = _snapshot_name(step)
+    if name not in disk.snapshots or disk.volumes.keys() != {ROOT} or DATA in disk.snapshots[name]:
+        name = ""  # The model does not predict the settings of a data disk that was replaced since the snapshot.
+    body = {"name": step.other_vm, "snapshot": name, "running": state == RUNNING}
+    effects = copy_effects(storm.facts.below(f"vm/{step.vm}"), step.other_vm, state)
+    before = storm.capture(step.vm)
+    await change(storm, f"POST /v1/vms/{step.vm}/clone?{WAIT}", body, effects)
+    await adopt_vm(storm, step.other_vm, disk.snapshots[name] if name else between(before, storm.capture(step.vm)))
+
+
+@operation("POST /v1/vms/{name}/image", "DELETE /v1/images/{name}")
+async def make_image(storm: Storm, step: Step) -> None:
+    """Make an image of the VM under a name that may have been used before, and launch a VM from it."""
+    image = IMAGE_PREFIX + step.vm
+    await delete_vm(storm, step.other_vm)
+    if f"image/{image}" in storm.facts:
+        await change(storm, f"DELETE /v1/images/{image}", None, {f"image/{image}": None})
+    before = storm.capture(step.vm)
+    await change(storm, f"POST /v1/vms/{step.vm}/image", {"name": image}, {f"image/{image}": True})
+    root, size = between(before, storm.capture(step.vm))[ROOT], int(storm.facts[f"vm/{step.vm}/disk/{ROOT}"])
+    await launch_vm(storm, replace(step, vm=step.other_vm), image, root, size)

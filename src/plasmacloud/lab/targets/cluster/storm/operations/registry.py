@@ -1,0 +1,38 @@
+"""The table of operations, and the changing routes of the VM API that deliberately have none."""
+
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from plasmacloud.lab.targets.cluster.storm.schedule import Step
+from plasmacloud.lab.targets.cluster.storm.state import Storm
+
+Perform = Callable[[Storm, Step], Awaitable[None]]
+
+
+class Operation(NamedTuple):
+    """Something that an operator does, and the routes that it covers. A ``slow`` one is drawn at most once a round."""
+
+    perform: Perform
+    routes: tuple[str, ...]
+    slow: bool
+
+
+OPERATIONS: Final[dict[str, Operation]] = {}
+_NEEDS_OVN: Final = "It acts on OVN's own processes, which the storm's machines do not run."
+EXEMPT_ROUTES: Final = {
+    "POST /v1/vm-checks": "It only validates specifications, and changes nothing.",
+    "POST /v1/topology/rebuild": _NEEDS_OVN,
+    "DELETE /v1/topology/hosts/{name}": _NEEDS_OVN,
+    "POST /v1/topology/confirm": "Only a change that blocks SSH to a VM on OVN awaits confirmation.",
+    "POST /v1/topology/revert": "Only a change that blocks SSH to a VM on OVN can be reverted.",
+}
+
+
+def operation(*routes: str, slow: bool = False) -> Callable[[Perform], Perform]:
+    """Register a function as the operation of its name. The step's VM exists when the function is called."""
+
+    def register(perform: Perform) -> Perform:
+        OPERATIONS[perform.__name__.replace("_", "-")] = Operation(perform, routes, slow)
+        return perform
+
+    return register

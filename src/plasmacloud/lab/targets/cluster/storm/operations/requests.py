@@ -1,0 +1,74 @@
+"""Sends an operator's requests, and keeps the model in step with their outcomes."""
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.lab.targets.cluster.storm.api import Response, Unavailable
+from plasmacloud.lab.targets.cluster.storm.healing import heal
+from plasmacloud.lab.targets.cluster.storm.inventory import read_facts
+from plasmacloud.lab.targets.cluster.storm.model.facts import Effects
+from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
+
+WAIT: Final = "wait=20s"
+_TIMEOUT_S: Final = 300.0
+"""This is longer than the servers' own limits, so that no request is still being executed after it."""
+
+
+async def send(storm: Storm, request: str, body: object = None, *, role: str = "api") -> Response:
+    """Send a request such as ``POST /v1/vms``, and add it to the transcript."""
+    method, path = request.split()
+    response = await storm.api.send(method, path, body, role=role, timeout_s=_TIMEOUT_S)
+    shown = (
+        "" if body is None or isinstance(body, bytes) or "password" in str(body) else msgspec.json.encode(body).decode()
+    )
+    storm.journal.write(f"    {f'{request} {shown}'.strip()} -> {response}")
+    if response.status == 500:
+        storm.journal.check("truth/internal-error", f"{request} was answered with {response}")
+    return response
+
+
+async def change(storm: Storm, request: str, body: object = None, effects: Effects | None = None) -> Response:
+    """Send a request and apply its effects to the model. Raises `NotApplicable` if it was not executed.
+
+    If the outcome is unknown, the cluster first heals. The first effect that would change anything then shows whether
+    the request was executed, and the next audit holds the cluster to all or none of them.
+    """
+    response = await send(storm, request, body)
+    if response.is_refusal:
+        raise NotApplicable(f"refused with {response}")
+    changes = {key: value for key, value in (effects or {}).items() if storm.facts.get(key) != value}
+    if not response.is_complete:
+        await heal(storm)
+        if changes and response.status != 202:
+            key, observed = next(iter(changes)), await storm.read(lambda: read_facts(storm.api))
+            if observed.get(key) == storm.facts.get(key):
+                raise NotApplicable(f"not executed after {response}")
+    storm.facts.apply(changes)
+    return response
+
+
+async def insist(storm: Storm, request: str, body: object = None, *, role: str = "api") -> Response:
+    """Repeat an idempotent request until it is accepted or refused."""
+
+    async def attempt() -> Response:
+        response = await send(storm, request, body, role=role)
+        if not (200 <= response.status < 300 or response.is_refusal):
+            raise Unavailable(f"{request}: {response}")
+        return response
+
+    return await storm.read(attempt)
+
+
+async def follow_manual(storm: Storm, *words: str | Path, on: str | None = None) -> str:
+    """Repeat a command of a documented procedure until it succeeds, and return its output. Raises `RoundFailed`."""
+    output = ""
+
+    async def problem() -> str:
+        nonlocal output
+        status, output = await storm.plasma(*words, on=on)
+        return f"`plasma {words[0]} {words[1]}` fails: {' '.join(output.split())[-300:]}" if status else ""
+
+    await storm.require("healing/procedure", problem)
+    return output

@@ -1,0 +1,64 @@
+"""The restraint property: observes restarts and full copies, and asks the model whether they had a cause."""
+
+import re
+import shlex
+from typing import Final
+
+from plasmacloud.base.units import parse_size
+from plasmacloud.guests.scribe import COLD_BYTES
+from plasmacloud.lab.targets.cluster.storm.inventory import RUNNING, machine_of, read_replicas
+from plasmacloud.lab.targets.cluster.storm.model.causes import Causes
+from plasmacloud.lab.targets.cluster.storm.state import Storm
+
+_RESYNC: Final = re.compile(r"finished a replica resync (.*)\n")
+
+
+class Restraint:
+    """Judges the interval between two audits, for the VMs that were whole at its beginning."""
+
+    def __init__(self, storm: Storm) -> None:
+        self._storm = storm
+        self._boots: dict[str, int] = {}
+        self._generations: dict[str, int] = {}
+        self._hosts: dict[str, str] = {}
+        self._disks: dict[str, str] = {}
+        self._resyncs: set[str] = set()
+
+    async def judge(self) -> None:
+        """Judge the interval that ends now, and begin the next."""
+        storm = self._storm
+        vms, resyncs = await storm.get("/v1/vms"), self._read_resyncs()
+        for vm in vms:
+            if vm["uuid"] in self._boots:
+                await self._judge_restarts(vm["name"], vm["uuid"])
+        for line in sorted(resyncs - self._resyncs):
+            self._judge_resync(dict(word.split("=", 1) for word in shlex.split(line)))
+        self._resyncs = resyncs
+        running = {vm["uuid"]: vm["status"] for vm in vms if vm["status"]["state"] == RUNNING}
+        self._boots = {uuid: len(storm.consoles.guest(uuid).boots) for uuid in running}
+        self._generations = {uuid: status["generation"] for uuid, status in running.items()}
+        self._hosts = {uuid: status["host"] for uuid, status in running.items()}
+        self._disks = {it.disk: uuid for uuid, it in (await storm.read(lambda: read_replicas(storm.api))).items()}
+        storm.causes = Causes(starved=storm.plan.untimed)
+
+    async def _judge_restarts(self, name: str, uuid: str) -> None:
+        storm, guest = self._storm, self._storm.consoles.guest(uuid)
+        storm.journal.count("restraint")
+        if len(guest.boots) == self._boots[uuid]:
+            return
+        records = await storm.read(lambda: storm.api.records(f"moves/{name}"))
+        moves = [move for move in records.values() if move["generation"] > self._generations[uuid]]
+        hosts = {self._hosts[uuid], *(move["to_host"] for move in moves)}
+        cause = next((move["cause"] for move in moves if move["cause"] != "migrated"), "no cause")
+        if not storm.causes.justify_restart(uuid, hosts, cause):
+            storm.journal.check("restraint/restart", f"{name} was restarted needlessly; the cluster states: {cause}")
+
+    def _judge_resync(self, fields: dict[str, str]) -> None:
+        if (uuid := self._disks.get(fields["disk"])) and uuid not in self._storm.following:
+            is_needless = parse_size(fields["sent"]) >= COLD_BYTES and not self._storm.causes.justify_copy(uuid)
+            problem = f"the disk {fields['disk']} was needlessly copied in full to {machine_of(fields['server'])}"
+            self._storm.journal.check("restraint/full-copy", problem if is_needless else "")
+
+    def _read_resyncs(self) -> set[str]:
+        logs = (server.role_log("pool") for server in self._storm.deployment.servers.values())
+        return {line for log in logs for line in _RESYNC.findall(log.read_text(errors="replace"))}

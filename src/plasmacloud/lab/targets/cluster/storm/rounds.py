@@ -1,0 +1,192 @@
+"""Executes one round of a schedule: its steps, a last audit of everything that it has made, and the cleanup."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.lab.targets.cluster.storm.api import Unavailable
+from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
+from plasmacloud.lab.targets.cluster.storm.cleanup import delete_everything
+from plasmacloud.lab.targets.cluster.storm.faults import FAULTS, OLD_DIRECTORY, save_directories
+from plasmacloud.lab.targets.cluster.storm.healing import heal
+from plasmacloud.lab.targets.cluster.storm.inventory import (
+    RUNNING,
+)
+from plasmacloud.lab.targets.cluster.storm.journal import Execution
+from plasmacloud.lab.targets.cluster.storm.monitors import follow_consoles, watch_progress
+from plasmacloud.lab.targets.cluster.storm.operations import OPERATIONS
+from plasmacloud.lab.targets.cluster.storm.operations.backups import restore_backup
+from plasmacloud.lab.targets.cluster.storm.operations.identities import create_project
+from plasmacloud.lab.targets.cluster.storm.operations.vms import (
+    ensure_running,
+    launch_vm,
+)
+from plasmacloud.lab.targets.cluster.storm.restraint import Restraint
+from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, Step
+from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
+from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
+from plasmacloud.verify.events import AnyEvent, FaultInjected, FaultProof
+
+
+class Round:
+    """Operations run one after the other, and faults beside them. ``record`` records an event of the lab."""
+
+    def __init__(self, storm: Storm, load: ServiceLoad | None, record: Callable[..., AnyEvent]) -> None:
+        self._storm, self._load, self._record = storm, load, record
+        self._restraint = Restraint(storm)
+        self._armed: list[Step] = []
+        """The faults that begin with the next operation."""
+        self._active: list[str] = []
+        self._overlapping: set[str] = set()
+        """The faults that have been in effect during the current operation."""
+
+    async def run(self, steps: Sequence[Step]) -> bool:
+        """Run the round, and return whether the next one can use the same cluster."""
+        storm = self._storm
+        background = [asyncio.create_task(work(storm)) for work in (follow_consoles, watch_progress)]
+        if self._load is not None:
+            background.append(asyncio.create_task(self._load.write(storm)))
+        try:
+            await self._survives(self._run_steps(steps))
+            await storm.faults_end()
+            for task in background:
+                if task.done():
+                    task.result()
+            # A restored store does not know the newer files, and the cluster rightly keeps what it does not know.
+            if storm.store_was_restored or storm.deployment.problems():
+                return False
+            storm.journal.write("deleting everything")
+            return await self._survives(delete_everything(storm)) and await self._survives(heal(storm))
+        finally:
+            await cancel_all(*background, *storm.faults)
+
+    async def _survives(self, work: Awaitable[None]) -> bool:
+        try:
+            await work
+        except RoundFailed:
+            await self._describe_cluster()
+        except Unavailable as error:
+            self._storm.journal.check("healing/unavailable", str(error))
+        else:
+            return True
+        return False
+
+    async def _describe_cluster(self) -> None:
+        with contextlib.suppress(Unavailable):
+            self._storm.journal.save_records(await self._storm.api.keys("/plasmacloud/vmc/"))
+
+    async def _run_steps(self, steps: Sequence[Step]) -> None:
+        storm = self._storm
+        await create_project(storm)
+        for step in steps:
+            if step.do != AUDIT and not step.vm.startswith("copy"):
+                await self._provide_vm(step)
+        await self._audit()
+        if any(step.do == OLD_DIRECTORY for step in steps):
+            await save_directories(storm)
+        for step in steps:
+            storm.journal.steps += 1
+            if step.do == AUDIT:
+                await self._audit()
+            elif step.do in FAULTS:
+                self._armed.append(step)
+            else:
+                await self._operate(step)
+        await self._audit()
+        await self._open_unread_copies()
+        if self._load is not None:
+            await self._load.audit(storm)
+
+    async def _provide_vm(self, step: Step) -> None:
+        if step.vm not in self._storm.disks:
+            with contextlib.suppress(NotApplicable):
+                await launch_vm(self._storm, step)
+
+    async def _operate(self, step: Step) -> None:
+        storm, completed = self._storm, False
+        storm.journal.write(f"step {storm.journal.steps}: {step.do} {step.vm}")
+        await self._provide_vm(step)
+        await self._release_faults()
+        if step.vm not in storm.disks:
+            return
+        self._overlapping = set(self._active)
+        try:
+            await OPERATIONS[step.do].perform(storm, step)
+            completed = True
+        except NotApplicable as error:
+            storm.journal.write(f"    not completed: {error}")
+        finally:
+            storm.journal.observations.executions.append(
+                Execution(step.do, completed, tuple(sorted(self._overlapping)))
+            )
+
+    async def _release_faults(self) -> None:
+        storm = self._storm
+        while self._armed:
+            step, landed = self._armed.pop(0), asyncio.Event()
+            if FAULTS[step.do].destroys:
+                await heal(storm)
+            storm.faults.append(task := asyncio.create_task(self._inject(step, await storm.machine(step), landed)))
+            task.add_done_callback(partial(_set, landed))
+            if FAULTS[step.do].destroys or not step.at_s:
+                await landed.wait()
+
+    async def _inject(self, step: Step, machine: str, landed: asyncio.Event) -> None:
+        storm, fault = self._storm, FAULTS[step.do]
+        machines = storm.deployment.names if fault.everywhere else (machine,)
+        await asyncio.sleep(step.at_s)
+        async with contextlib.AsyncExitStack() as locks:
+            for name in machines:
+                await locks.enter_async_context(storm.deployment.in_use[name])
+            began_s = time.monotonic()
+            self._record(FaultInjected, fault=step.do, nodes=(machine,))
+            try:
+                async with fault.inject(storm, step, machine) as proof:
+                    self._record(FaultProof, fault=step.do, landed=True, evidence=proof)
+                    storm.journal.write(f"  fault {step.do} on {machine} for {step.for_s:g} s: {proof}")
+                    self._active.append(step.do)
+                    self._overlapping.add(step.do)
+                    landed.set()
+                    await asyncio.sleep(step.for_s)
+                self._active.remove(step.do)
+                storm.journal.write(f"  fault {step.do} on {machine} has ended")
+            except (NotApplicable, Unavailable) as error:
+                self._record(FaultProof, fault=step.do, landed=False, evidence=str(error))
+                storm.journal.write(f"  fault {step.do} on {machine} was not injected: {error}")
+            storm.causes.faults.append((fault.harm, machines, time.monotonic() - began_s))
+
+    async def _audit(self) -> None:
+        await self._release_faults()
+        await heal(self._storm)
+        self._storm.journal.write("audit")
+        await self._restraint.judge()
+        await audit_contents(self._storm)
+
+    async def _open_unread_copies(self) -> None:
+        """Start the stopped VMs and restore the backups, because only that shows what they contain."""
+        storm = self._storm
+
+        async def refusal(work: Callable[[], Awaitable[None]], what: str) -> str:
+            try:
+                await work()
+            except NotApplicable as error:
+                return f"{what}: {error}"
+            return ""
+
+        if idle := [vm for vm in storm.disks if storm.facts[f"vm/{vm}"] != RUNNING]:
+            for vm in idle:
+                start = partial(ensure_running, storm, vm)
+                await storm.require("healing/start", partial(refusal, start, f"{vm} cannot be started"))
+            await self._audit()
+        for backup in [backup for backup in storm.backups if not backup.was_restored]:
+            restore = partial(restore_backup, storm, backup, backup.vm)
+            what = f"the verified backup {backup.name} of {backup.vm} cannot be restored"
+            await storm.require("data/backup-unrestorable", partial(refusal, restore, what), storm.deadline_s / 4)
+            await self._audit()
+
+
+def _set(event: asyncio.Event, _task: object) -> None:
+    event.set()

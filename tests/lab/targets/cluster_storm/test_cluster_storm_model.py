@@ -1,0 +1,114 @@
+"""The model of the cluster storm accepts correct histories and names each kind of violation."""
+
+import pytest
+
+from plasmacloud.guests.scribe import Report
+from plasmacloud.lab.targets.cluster.storm.model.causes import Causes, Harm
+from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Disk, History, Volume, between, mismatch
+from plasmacloud.lab.targets.cluster.storm.model.facts import Facts
+
+FIRST, SECOND, THIRD = 11, 33, 55
+
+
+class Guest:
+    """A disk whose first boot has written ten records to each volume."""
+
+    def __init__(self):
+        self.history, self.disk = History(), Disk("uuid", {ROOT: Volume(), DATA: Volume()})
+        assert self.reports(FIRST, 10) == self.reports(FIRST, 10, drive=1) == []
+
+    def reports(self, boot, length, *, booted_at=(0, 0), drive=0, reads=None):
+        report = Report(boot, length, drive, boot if reads is None else reads, *booted_at)
+        self.history.add(report)
+        return [rule for rule, _ in self.disk.follow([report], self.history)]
+
+
+@pytest.mark.parametrize(("length", "rules"), [(9, ["data/wrong-at-boot"]), (10, []), (11, [])])
+def test_a_boot_must_find_the_acknowledged_writes_and_may_find_the_one_in_flight(length, rules):
+    guest = Guest()
+    assert guest.reports(SECOND, 20, booted_at=(length, FIRST)) == rules
+    assert guest.disk.volumes[ROOT].lost == len(rules)
+
+
+def test_a_log_of_the_right_length_from_another_disk_is_wrong():
+    assert Guest().reports(SECOND, 20, booted_at=(10, THIRD)) == ["data/wrong-at-boot"]
+
+
+def test_a_replaced_guest_may_report_late_but_only_what_its_successor_found():
+    guest = Guest()
+    guest.reports(SECOND, 20, booted_at=(11, FIRST))
+    assert guest.reports(FIRST, 11) == []
+    assert guest.reports(FIRST, 12) == ["data/two-writers"]
+
+
+def test_a_guest_must_read_its_own_write():
+    assert Guest().reports(FIRST, 11, reads=0) == ["data/stale-read"]
+
+
+def test_a_new_volume_must_be_blank():
+    guest = Guest()
+    guest.disk.volumes[DATA] = Volume()
+    assert guest.reports(SECOND, 10, booted_at=(10, FIRST), drive=1) == ["leftovers/inherited-data"]
+
+
+def test_an_acknowledged_rollback_stays_promised_until_a_guest_boots_from_it():
+    guest = Guest()
+    snapshot = guest.disk.capture()
+    guest.reports(FIRST, 20)
+    guest.disk.roll_back(snapshot, acknowledged=True)
+    assert guest.reports(SECOND, 25, booted_at=(20, FIRST)) == []
+    assert guest.disk.volumes[ROOT].promised
+    assert guest.reports(THIRD, 12, booted_at=(10, FIRST)) == []
+    assert not guest.disk.volumes[ROOT].promised
+
+
+def test_a_rollback_of_only_one_volume_is_a_mixture():
+    guest = Guest()
+    snapshot = guest.disk.capture()
+    guest.reports(FIRST, 20)
+    guest.reports(FIRST, 20, drive=1)
+    guest.disk.roll_back(snapshot, acknowledged=False)
+    assert guest.reports(SECOND, 10, booted_at=(10, FIRST)) == []
+    assert guest.reports(SECOND, 20, booted_at=(20, FIRST), drive=1) == ["data/mixed-moments"]
+
+
+def test_a_copy_may_be_from_any_moment_of_its_request_even_across_a_restart():
+    guest = Guest()
+    before = guest.disk.capture()
+    guest.reports(FIRST, 15)
+    guest.reports(SECOND, 20, booted_at=(15, FIRST))
+    spans, log = between(before, guest.disk.capture())[ROOT], (FIRST,) * 15 + (SECOND,) * 15
+    assert [length for length in range(30) if not mismatch(log[:length], spans)] == list(range(10, 23))
+    assert mismatch(log[:7], spans) == "has 7 records and lacks 3 acknowledged writes"
+
+
+def test_facts_tell_a_missing_effect_from_an_inheritance_and_report_each_once():
+    facts = Facts()
+    facts.apply({"vm/web": "running", "vm/web/group/ssh": True, "vm/web2": "running"})
+    facts.apply(facts.removal("vm/web"))
+    facts.apply({"vm/web": "stopped"})
+    observed = {"vm/web": "running", "vm/web/group/ssh": True, "vm/web2": "running"}
+    assert [rule for rule, _ in facts.reconcile(observed)] == ["truth/vm", "leftovers/vm-group"]
+    assert not list(facts.reconcile(observed))
+
+
+@pytest.mark.parametrize(
+    ("causes", "restart", "copy"),
+    [
+        (Causes(), False, False),
+        (Causes([(Harm.SILENCES, ["h1"], 2)]), False, False),
+        (Causes([(Harm.SILENCES, ["h1"], 14)]), True, True),
+        (Causes([(Harm.POWER_CUT, ["h2"], 14)]), False, True),
+        (Causes([(Harm.KILLS_GUESTS, ["h1"], 1)]), True, False),
+        (Causes([(Harm.DAMAGES_STORAGE, ["h1"], 1)]), False, True),
+        (Causes(started={"uuid"}, moved={"another"}), True, False),
+        (Causes(starved=True), True, True),
+    ],
+)
+def test_only_a_sufficient_cause_justifies_a_restart_or_a_full_copy(causes, restart, copy):
+    assert causes.justify_restart("uuid", ["h1"], "host lost") is restart
+    assert causes.justify_copy("uuid") is copy
+
+
+def test_starvation_does_not_excuse_a_crash():
+    assert not Causes(starved=True).justify_restart("uuid", ["h1"], "ended by itself")
