@@ -1,5 +1,6 @@
 """Compares a healed cluster with the model: its objects, and every byte of its volumes, replicas and snapshots."""
 
+import asyncio
 from functools import partial
 
 from plasmacloud.guests.scribe import Log, read_log
@@ -23,11 +24,13 @@ async def audit_contents(storm: Storm) -> None:
         storm.journal.check(rule, problem)
     if storm.facts.names("vm") != sorted(storm.disks):
         raise RoundFailed
+    readers = []
     for vm, disk in storm.disks.items():
-        for volume in disk.volumes:
-            await storm.require("data/unreadable", partial(_audit_volume, storm, vm, volume))
-        for snapshot in disk.snapshots.keys() & storm.facts.names(f"vm/{vm}/snapshot"):
-            await storm.require("data/snapshot-unreadable", partial(_audit_snapshot, storm, vm, snapshot))
+        snapshots = disk.snapshots.keys() & storm.facts.names(f"vm/{vm}/snapshot")
+        readers += [partial(_audit_volume, storm, vm, volume) for volume in disk.volumes]
+        readers += [partial(_audit_snapshot, storm, vm, snapshot) for snapshot in snapshots]
+    for problem in filter(None, await asyncio.gather(*map(storm.persisting, readers))):
+        storm.journal.check("data/unreadable", problem)
     if any(
         it.round == storm.journal.round and it.rule.startswith("data/") for it in storm.journal.observations.findings
     ):

@@ -34,10 +34,16 @@ class Consoles:
         self.writes = 0
         self._directory = directory
         self._guests: defaultdict[str, Guest] = defaultdict(Guest)
+        self._deleted_boots: set[int] = set()
         self._stamps: dict[Path, tuple[int, int]] = {}
 
     def guest(self, uuid: str) -> Guest:
         return self._guests[uuid[:_UUID_DIGITS]]
+
+    def forget(self, uuid: str) -> None:
+        """Ignore the guests of a deleted VM from now on, because a VM from its backup can get the same ID."""
+        self.read()
+        self._deleted_boots |= self._guests.pop(uuid[:_UUID_DIGITS], Guest()).boots
 
     def read(self) -> None:
         """Take in the new reports. Older files come first, so that boots on different hosts keep their order."""
@@ -51,6 +57,8 @@ class Consoles:
         for _, file, content in sorted(changed):
             guest = self.guest(file.stem.rpartition("-")[2])
             for report in filter(self.history.add, read_reports(content)):
+                if report.boot in self._deleted_boots:
+                    continue
                 guest.unjudged.append(report)
                 guest.boots.add(report.boot)
                 guest.hosts[file.parents[2].name] = time.monotonic()

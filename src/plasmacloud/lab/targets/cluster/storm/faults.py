@@ -251,7 +251,7 @@ FAULTS: Final[dict[str, Fault]] = {
     "kill-supervisor": Fault(_kill_supervisor, Harm.NONE, (2, 6)),
     **{f"kill-{name}": Fault(partial(_kill, words), harm, (1, 4, 10)) for name, (words, harm, _) in _PROCESSES.items()},
     **{
-        f"freeze-{name}": Fault(partial(_freeze, words), harm, (2.5, 6, 28))
+        f"freeze-{name}": Fault(partial(_freeze, words), harm, (2.5, 30) if name == "guest" else (2.5, 6, 14))
         for name, (words, _, harm) in _PROCESSES.items()
     },
     **{name: Fault(partial(_break_disk, action), Harm.DAMAGES_STORAGE) for name, action in _DISK_FAULTS.items()},

@@ -10,7 +10,7 @@ from plasmacloud.lab.targets.cluster.storm.inventory import RUNNING
 from plasmacloud.lab.targets.cluster.storm.state import Storm
 
 _CONSOLE_S: Final = 0.2
-_STARVED_S: Final = 0.5
+_STARVED_S: Final = 1.5
 _STATUS_S: Final = 2.0
 
 

@@ -1,19 +1,26 @@
 """The manual's procedures for a lost replica, drive, machine or store."""
 
+import os
 import shutil
+from functools import partial
 
+from plasmacloud.guests.scribe import LOG_BYTES
 from plasmacloud.lab.targets.cluster.storm.healing import heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     read_facts,
+    read_replicas,
 )
 from plasmacloud.lab.targets.cluster.storm.model.causes import Harm
-from plasmacloud.lab.targets.cluster.storm.model.disks import DATA
+from plasmacloud.lab.targets.cluster.storm.model.disks import ROOT, Disk
 from plasmacloud.lab.targets.cluster.storm.model.facts import Facts
 from plasmacloud.lab.targets.cluster.storm.operations.machines import dead
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
-from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, follow_manual, insist, send
+from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, change, follow_manual, insist, send
+from plasmacloud.lab.targets.cluster.storm.operations.vms import (
+    ensure_running,
+)
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
-from plasmacloud.lab.targets.cluster.storm.state import Storm
+from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 
 BACK_UP_STORE, RESTORE_STORE = "back-up-store", "restore-store"
 
@@ -23,6 +30,28 @@ async def promote_needlessly(storm: Storm, step: Step) -> None:
     """Ask to continue from an outdated replica while a current one is online, which must lose nothing."""
     await heal(storm)
     await send(storm, f"POST /v1/vms/{step.vm}/promote-replica", {"accept_data_loss": True})
+
+
+@operation("POST /v1/pools/{name}/scrub")
+async def scrub(storm: Storm, step: Step) -> None:
+    await change(storm, "POST /v1/pools/default/scrub")
+
+
+@operation(slow=True)
+async def repair_bit_rot(storm: Storm, step: Step) -> None:
+    """Flip a bit in one replica between two scrubs. The next audit shows whether the right copy has won."""
+    await ensure_running(storm, step.vm)
+    await heal(storm)
+    command = ("pool", "scrub", "--wait", f"{storm.deadline_s:g}s")
+    status, _ = await storm.plasma(*command)
+    replicas = (await storm.read(lambda: read_replicas(storm.api)))[storm.disks[step.vm].uuid]
+    if status or len(replicas.machines) < 2:
+        raise NotApplicable("the first scrub has not confirmed two good copies")
+    with (storm.deployment.pool(step.pick(*replicas.machines)) / replicas.file(ROOT)).open("r+b", buffering=0) as file:
+        offset = LOG_BYTES + step.variant % 1000 * 1000
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ 1]), offset)
+    storm.journal.write(f"    flipped a bit at offset {offset} of {file.name}")
+    await follow_manual(storm, *command)
 
 
 @operation(slow=True)
@@ -64,7 +93,7 @@ async def back_up_store(storm: Storm, step: Step) -> None:
     storm.store_is_backed_up = True
 
 
-@operation(slow=True)
+@operation("POST /v1/orphaned-disks/adopt", slow=True)
 async def restore_store(storm: Storm, step: Step) -> None:
     """Put the store back to its backup. The settings may go back in time with it, but the data of no VM may."""
     if not storm.store_is_backed_up:
@@ -106,14 +135,32 @@ async def _accept_restored_settings(storm: Storm) -> None:
     storm.disks, storm.backups = {}, []
     for vm in await storm.get("/v1/vms"):
         path = f"/v1/vms/{vm['name']}"
-        if (disk := disks.get(vm["uuid"])) is None:
+        if (disk := disks.pop(vm["uuid"], None)) is None:
             await insist(storm, f"DELETE {path}?force=true&{WAIT}")
             continue
         storm.disks[vm["name"]], disk.snapshots = disk, {}
-        if DATA not in vm["spec"]["disks"]:
-            disk.volumes.pop(DATA, None)
         for snapshot in await storm.get(f"{path}/snapshots"):
             await insist(storm, f"DELETE {path}/snapshots/{snapshot['name']}")
     await heal(storm)
+    await _adopt_orphans(storm, list(disks.values()))
     storm.facts = Facts()
     storm.facts.apply(await storm.read(lambda: read_facts(storm.api)))
+
+
+async def _adopt_orphans(storm: Storm, disks: list[Disk]) -> None:
+    """Adopt the VMs that were created after the backup. Release 0.3.0 cannot do that."""
+    if not (await insist(storm, "GET /v1/orphaned-disks")).is_complete:
+        return
+
+    async def adopt(disk: Disk) -> str:
+        for orphan in await storm.api.get("/v1/orphaned-disks"):
+            if orphan["disk"].endswith(disk.uuid[:8]):
+                body = {"disk": orphan["disk"], "name": f"adopted{len(storm.disks)}"}
+                if (response := await send(storm, "POST /v1/orphaned-disks/adopt", body)).is_complete:
+                    storm.disks[response.json["vm"]], disk.snapshots = disk, {}
+                    return ""
+        return f"the disk of the VM {disk.uuid} cannot be adopted"
+
+    for disk in disks:
+        await storm.require("healing/adoption", partial(adopt, disk))
+    await heal(storm)

@@ -47,7 +47,8 @@ async def adopt_vm(storm: Storm, vm: str, content: Capture) -> None:
     uuid = (await storm.get(f"/v1/vms/{vm}"))["uuid"]
     volumes = {name: Volume(set(content.get(name, {Span()}))) for name in storm.facts.names(f"vm/{vm}/disk")}
     storm.disks[vm] = Disk(uuid, volumes)
-    storm.uuids.add(uuid)
+    for uuids in (storm.uuids, storm.causes.started, storm.causes.moved):
+        uuids.add(uuid)
     await _let_guest_write(storm, vm)
 
 
@@ -62,7 +63,7 @@ async def delete_vm(storm: Storm, vm: str) -> None:
     if vm in storm.disks:
         storm.capture(vm)
         await change(storm, f"DELETE /v1/vms/{vm}?force=true&{WAIT}", None, storm.facts.removal(f"vm/{vm}"))
-        del storm.disks[vm]
+        storm.consoles.forget(storm.disks.pop(vm).uuid)
 
 
 def is_on_ovn(storm: Storm, vm: str) -> bool:
