@@ -14,8 +14,8 @@ _NO_OVN: Final = "Networks: no host runs"
 """The status rightly says this while a network needs OVN, which these machines do not have."""
 _REMEDY_AFTER_S: Final = 20.0
 """How long the cluster must keep naming a command before the storm runs it."""
-_BOOT_DEADLINES: Final = 3
-"""Booting a machine takes far more CPU time than any repair, so it gets several deadlines."""
+BOOT_S: Final = 400.0
+"""Booting a machine takes far more CPU time than any repair, so it has a deadline of its own."""
 
 
 async def machines_return(storm: Storm) -> None:
@@ -25,7 +25,7 @@ async def machines_return(storm: Storm) -> None:
         return "; ".join(storm.deployment.problems())
 
     await storm.faults_end()
-    await storm.require("healing/role-down", problem, _BOOT_DEADLINES * storm.deadline_s)
+    await storm.require("healing/role-down", problem, BOOT_S)
 
 
 async def heal(storm: Storm) -> None:

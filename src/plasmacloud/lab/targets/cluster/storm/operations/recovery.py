@@ -5,7 +5,7 @@ import shutil
 from functools import partial
 
 from plasmacloud.guests.scribe import LOG_BYTES
-from plasmacloud.lab.targets.cluster.storm.healing import heal, machines_return
+from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     read_facts,
     read_replicas,
@@ -116,7 +116,7 @@ async def restore_store(storm: Storm, step: Step) -> None:
         return "" if "nothing is protected" in output else f"`plasma cluster init` does not finish: {output[-300:]}"
 
     await deployment.power_on(first, "cluster", "init", "--from-backup", deployment.directory / "store-backups")
-    await storm.require("healing/procedure", starting, 3 * storm.deadline_s)
+    await storm.require("healing/procedure", starting, BOOT_S)
     for machine in deployment.names:
         if machine != first:
             await _join(storm, machine, first)
