@@ -1,6 +1,7 @@
 """Compares a healed cluster with the model: its objects, and every byte of its volumes, replicas and snapshots."""
 
 import asyncio
+from collections.abc import Collection
 from functools import partial
 
 from plasmacloud.guests.scribe import Log, read_log
@@ -17,15 +18,19 @@ from plasmacloud.lab.targets.cluster.storm.model.disks import (
 from plasmacloud.lab.targets.cluster.storm.state import RoundFailed, Storm
 
 
-async def audit_contents(storm: Storm) -> None:
-    """Record every difference as a finding. Raises `RoundFailed` if the model cannot continue from there."""
+async def audit_contents(storm: Storm, vms: Collection[str] = ()) -> None:
+    """Record every difference as a finding, reading the disks of ``vms`` or of all VMs.
+
+    Raises `RoundFailed` if the model cannot continue from there.
+    """
     storm.journal.count("truth")
     for rule, problem in storm.facts.reconcile(await storm.read(lambda: read_facts(storm.api))):
         storm.journal.check(rule, problem)
     if storm.facts.names("vm") != sorted(storm.disks):
         raise RoundFailed
     readers = []
-    for vm, disk in storm.disks.items():
+    for vm in vms or storm.disks:
+        disk = storm.disks[vm]
         snapshots = disk.snapshots.keys() & storm.facts.names(f"vm/{vm}/snapshot")
         readers += [partial(_audit_volume, storm, vm, volume) for volume in disk.volumes]
         readers += [partial(_audit_snapshot, storm, vm, snapshot) for snapshot in snapshots]

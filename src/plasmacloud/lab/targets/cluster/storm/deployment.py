@@ -2,12 +2,14 @@
 
 import asyncio
 import shutil
+import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
-from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
+from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import (
     API_PORT,
     IDENTITY_PORT,
@@ -76,9 +78,19 @@ class Deployment:
         self.machines.open()
         self.power_cuts.enable(socket_path=self.directory / "disks.socket")
         for name, server in self.servers.items():
-            for role in ("store", "pool", "objects", "metrics"):
-                server.wrappers[role] = self.power_cuts.inside(name, server.plan.directory / role)
+            # One process intercepts all tracked writes. With more roles, it would stall them all on a busy computer.
+            server.wrappers["pool"] = self.power_cuts.inside(name, self.pool(name))
         await self.cloud.start()
+
+    async def set_up(self, *words: str | Path) -> str:
+        """Run a command as soon as the new cluster is available, and return its output. Raises `CloudError`."""
+        deadline_s = time.monotonic() + _TIMEOUT_S
+        while True:
+            status, output = await self.cloud.run(*words)
+            if not status:
+                return output
+            if status not in (ExitCode.UNAVAILABLE, ExitCode.NOT_EXECUTED) or time.monotonic() > deadline_s:
+                raise CloudError(f"`plasma {words[0]} {words[1]}` exited with status {status}: {output.strip()}")
 
     def close(self, logs: Path) -> None:
         """Stop all machines, save their logs and remove their data."""

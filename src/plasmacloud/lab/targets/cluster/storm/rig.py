@@ -77,10 +77,10 @@ class StormRig:
         (image := deployment.directory / "scribe.raw").write_bytes(disk_content())
         try:
             await deployment.start()
-            await deployment.cloud.plasma("cluster", "failover", "set", "--lease", f"{LEASE_S}s")
+            await deployment.set_up("cluster", "failover", "set", "--lease", f"{LEASE_S}s")
             if load is not None:
                 await load.prepare()
-            await deployment.cloud.plasma("image", "import", image, "--as", IMAGE)
+            await deployment.set_up("image", "import", image, "--as", IMAGE)
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
         return self._cluster

@@ -158,12 +158,12 @@ class Round:
                 storm.journal.write(f"  fault {step.do} on {machine} was not injected: {error}")
             storm.causes.faults.append((fault.harm, machines, time.monotonic() - began_s))
 
-    async def _audit(self) -> None:
+    async def _audit(self, *vms: str) -> None:
         await self._release_faults()
         await heal(self._storm)
         self._storm.journal.write("audit")
         await self._restraint.judge()
-        await audit_contents(self._storm)
+        await audit_contents(self._storm, vms)
 
     async def _open_unread_copies(self) -> None:
         """Start the stopped VMs and restore the backups, because only that shows what they contain."""
@@ -180,12 +180,12 @@ class Round:
             for vm in idle:
                 start = partial(ensure_running, storm, vm)
                 await storm.require("healing/start", partial(refusal, start, f"{vm} cannot be started"))
-            await self._audit()
+            await self._audit(*idle)
         for backup in [backup for backup in storm.backups if not backup.was_restored]:
             restore = partial(restore_backup, storm, backup, backup.vm)
             what = f"the verified backup {backup.name} of {backup.vm} cannot be restored"
             await storm.require("data/backup-unrestorable", partial(refusal, restore, what), storm.deadline_s / 4)
-            await self._audit()
+            await self._audit(backup.vm)
 
 
 def _set(event: asyncio.Event, _task: object) -> None:

@@ -33,9 +33,9 @@ class ServiceLoad:
 
     async def prepare(self) -> None:
         """Create the access key and the bucket. Raises `CloudError`."""
-        output = await self._deployment.cloud.plasma("s3", "user", "add", _NAME, "-o", "json")
+        output = await self._deployment.set_up("s3", "user", "add", _NAME, "-o", "json")
         self._keys = msgspec.json.decode(output[output.index("{") : output.rindex("}") + 1])
-        await self._deployment.cloud.plasma("s3", "bucket", "create", _NAME, "--owner", _NAME)
+        await self._deployment.set_up("s3", "bucket", "create", _NAME, "--owner", _NAME)
 
     async def write(self, storm: Storm) -> None:
         """Write until cancelled. A write that fails may or may not have happened, and is not judged."""
