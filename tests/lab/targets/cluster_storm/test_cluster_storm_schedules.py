@@ -34,7 +34,7 @@ def test_every_changing_route_of_the_vm_api_is_an_operation_or_exempt():
     routes = operations_of(created.call_args.args[0])
     changing = {f"{method} {path}" for method, path, _ in routes if method not in ("GET", "HEAD", "OPTIONS")}
     covered = {route for operation in OPERATIONS.values() for route in operation.routes}
-    assert changing <= covered | EXEMPT_ROUTES.keys(), "add an operation in lab/targets/cluster/storm/operations"
+    assert changing == covered | EXEMPT_ROUTES.keys(), "add an operation in lab/targets/cluster/storm/operations"
     assert not covered & EXEMPT_ROUTES.keys()
     assert all(EXEMPT_ROUTES.values())
 

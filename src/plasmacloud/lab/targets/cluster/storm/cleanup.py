@@ -50,7 +50,7 @@ async def delete_everything(storm: Storm) -> None:
         raise Unavailable(problem)
     for kind, names in remains.items():
         storm.journal.check(f"leftovers/{kind}", f"after deleting everything: {', '.join(names[:6])}" if names else "")
-        storm.deployment.reported.update(names)
+        storm.deployment.known_leftovers.update(names)
 
 
 async def _remains(storm: Storm) -> dict[str, list[str]]:
@@ -69,4 +69,4 @@ async def _remains(storm: Storm) -> dict[str, list[str]]:
             f"QEMU {pid} on {name}" for name in deployment.names for pid in deployment.processes(name, "guest=")
         ],
     }
-    return {kind: sorted(set(names) - deployment.reported) for kind, names in remains.items()}
+    return {kind: sorted(set(names) - deployment.known_leftovers) for kind, names in remains.items()}

@@ -47,8 +47,8 @@ class Deployment:
         """The loopback port that leads to each role of each machine."""
         self.in_use = {name: asyncio.Lock() for name in self.names}
         """A fault or a repair holds the lock of its machine."""
-        self.reported: set[str] = set()
-        """The leftovers of earlier rounds, which later rounds do not report again."""
+        self.known_leftovers: set[str] = set()
+        """What an earlier round has reported or a fault has planted, and is therefore no finding."""
         self.wiring = asyncio.Lock()
         """Serializes changes of power and links."""
         forwarded = {name: {port: _PORTS[role] for role, port in own.items()} for name, own in self.ports.items()}

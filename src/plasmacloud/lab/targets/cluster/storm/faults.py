@@ -225,7 +225,13 @@ async def _while_down(
         if any(each.machines == (machine,) for each in replicas.values()):
             raise NotApplicable("the machine has the only current replica of a disk")
         disk = storm.disks.get(step.vm)
-        proof = damage(deployment.pool(machine), step, replicas.get(disk.uuid) if disk else None)
+        pool = deployment.pool(machine)
+        files = set(pool.glob("*/*"))
+        proof = damage(pool, step, replicas.get(disk.uuid) if disk else None)
+        # The cluster rightly keeps files that reappear after it has deleted them and their records.
+        deployment.known_leftovers |= {
+            str(it.relative_to(deployment.directory)) for it in set(pool.glob("*/*")) - files
+        }
         yield f"{proof} while the storage servers of {', '.join(down)} were down"
     finally:
         for name in down:

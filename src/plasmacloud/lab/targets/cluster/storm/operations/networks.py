@@ -41,7 +41,7 @@ async def join_or_leave_network(storm: Storm, step: Step) -> None:
     if f"network/{network}" not in storm.facts:
         settings = {"subnet": "10.10.0.0/24", "backend": "socket"}
         await change(storm, f"PUT /v1/networks/{network}", settings, {f"network/{network}": True})
-    wanted = network if storm.facts[key] == "none" else "none"
+    wanted = "lan" if storm.facts[key] == "none" else "none"
     await change(storm, f"PATCH /v1/vms/{step.vm}", {"network": wanted}, {key: wanted})
 
 
@@ -51,7 +51,7 @@ async def join_security_group(storm: Storm, step: Step) -> None:
     await ensure_stopped(storm, step)
     settings = {"subnet": "10.30.0.0/24", "backend": "ovn"}
     await change(storm, f"PUT /v1/networks/{network}", settings, {f"network/{network}": True})
-    await change(storm, f"PATCH /v1/vms/{step.vm}", {"network": network}, {f"vm/{step.vm}/network": network})
+    await change(storm, f"PATCH /v1/vms/{step.vm}", {"network": OVN_NETWORK}, {f"vm/{step.vm}/network": OVN_NETWORK})
     members = {step.vm, *(key.split("/")[1] for key in storm.facts if key.endswith(f"/group/{group}"))}
     effects = {f"vm/{step.vm}/group/{group}": True, f"group/{group}": True}
     body = {"members": sorted(members), "allow": ["tcp/22"]}

@@ -68,7 +68,7 @@ async def delete_vm(storm: Storm, vm: str) -> None:
 
 def is_on_ovn(storm: Storm, vm: str) -> bool:
     """Return whether a VM is on the network for security groups. It cannot run there, because no host runs OVN."""
-    return str(storm.facts[f"vm/{vm}/network"]).startswith(OVN_NETWORK)
+    return storm.facts[f"vm/{vm}/network"] == OVN_NETWORK
 
 
 async def leave_ovn(storm: Storm, vm: str) -> None:
