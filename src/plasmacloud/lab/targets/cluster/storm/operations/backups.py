@@ -11,7 +11,6 @@ from plasmacloud.lab.targets.cluster.storm.model.disks import Capture, between
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
 from plasmacloud.lab.targets.cluster.storm.operations.requests import change, insist
 from plasmacloud.lab.targets.cluster.storm.operations.vms import (
-    MIB,
     adopt_vm,
     copy_effects,
     delete_vm,
@@ -73,14 +72,16 @@ async def restore_in_place(storm: Storm, step: Step) -> None:
 
 @operation()
 async def repair_backup(storm: Storm, step: Step) -> None:
-    """Damage the VM's backups, let a verification find that, and take a new backup, which must be good."""
+    """Damage one of the VM's backups, let a verification find that, and take a new backup, which must be good."""
     await back_up(storm, step)
     backup, place = await _choose(storm, step), storm.deployment.backups
     await storm.faults_end()
     storm.backups = [each for each in storm.backups if each.vm != step.vm]
-    for chunk in (place / "vms" / step.vm).glob("chunks/*/*"):
-        if chunk.stat().st_size > MIB // 2:  # Such a chunk has the data that never changes, which backups share.
-            chunk.write_bytes(bytes(chunk.stat().st_size))
+    folder = place / "vms" / step.vm
+    chunks = [folder / "chunks" / name for name in (folder / "refs" / backup.name).read_text().split()]
+    chunk = max(chunks, key=lambda each: each.stat().st_size)
+    chunk.write_bytes(bytes(chunk.stat().st_size))
+    storm.journal.write(f"    overwrote {chunk.relative_to(place)}")
     status, _ = await storm.plasma("backup", "verify", place, backup.name, "--of", f"vms/{step.vm}")
     storm.journal.check("truth/backup-verify", "" if status else f"a damaged backup of {step.vm} passed verification")
     await back_up(storm, step)
