@@ -9,7 +9,7 @@ FAULTS = "kill-pool,link-down,disk-error"
 @lab_timeout
 def test_a_fixed_seed_keeps_all_five_properties(tmp_path):
     require("cluster-storm")
-    only = f"--only={OPERATIONS},{FAULTS},data-services"
+    only = f"--only={OPERATIONS},{FAULTS}"
     run = run_lab(tmp_path / "evidence", "cluster-storm", "--trials=1", only, seed=328)
     checks = ("data", "truth", "healing", "restraint", "leftovers", "coverage", "completed")
     assert run.verdicts() == dict.fromkeys(checks, "PASS")

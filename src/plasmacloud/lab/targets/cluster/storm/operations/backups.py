@@ -3,6 +3,9 @@
 import asyncio
 import time
 
+import msgspec
+import zstandard
+
 from plasmacloud.lab.targets.cluster.storm.healing import machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     RUNNING,
@@ -78,8 +81,8 @@ async def repair_backup(storm: Storm, step: Step) -> None:
     await storm.faults_end()
     storm.backups = [each for each in storm.backups if each.vm != step.vm]
     folder = place / "vms" / step.vm
-    chunks = [folder / "chunks" / name for name in (folder / "refs" / backup.name).read_text().split()]
-    chunk = max(chunks, key=lambda each: each.stat().st_size)
+    names = msgspec.json.decode(zstandard.decompress((folder / "refs" / backup.name).read_bytes()), type=list[str])
+    chunk = max((folder / "chunks" / name for name in names), key=lambda each: each.stat().st_size)
     chunk.write_bytes(bytes(chunk.stat().st_size))
     storm.journal.write(f"    overwrote {chunk.relative_to(place)}")
     status, _ = await storm.plasma("backup", "verify", place, backup.name, "--of", f"vms/{step.vm}")
