@@ -246,6 +246,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The `cloud_init.digest` of the VM's `CloudInit` record, or empty if it has none."""
     instance_id: str = ""
     """The instance ID for cloud-init, which repeats its first-boot steps for a new one. Empty means ``uuid``."""
+    vendor_data: bool = False
+    """Whether cloud-init also gets the hook of `vendor_data`. VMs that earlier releases created do not."""
     cpu_model: str = ""
     """The CPU model that it gets at its next start. Empty or ``host`` passes the host's CPU through."""
     devices: Devices = Devices()

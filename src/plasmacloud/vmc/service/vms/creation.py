@@ -183,6 +183,7 @@ async def create(
     name, card = check_name(spec.name), parse_nic(spec.segment)
     key, owner = records.VMS + name, records.OWNERS + name
     spec = msgspec.structs.replace(spec, cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "")
+    spec = msgspec.structs.replace(spec, vendor_data=cloud_init is not None)
     for refusal in image_refusals(None, spec, None):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
     async with in_turn(client):
