@@ -12,7 +12,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup.chunks.blobs import FolderBlobs
 from plasmacloud.operations.backup.chunks.manifest import Manifest
+from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.coverage import Coverage, describe_gaps
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
@@ -22,10 +24,12 @@ from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, BY_US
 from plasmacloud.operations.backup.reports import with_listings
 from plasmacloud.operations.backup.restore import by_preference
 from plasmacloud.operations.backup.schedule import due_in_s
+from plasmacloud.operations.backup.services import images
 from plasmacloud.operations.backup.services.vms import check_complete, save_volume
 from plasmacloud.vmc.model import inventory
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.images.connection import ImageEndpoint
+from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused
 
 BLOCK, BLOCKS, KEY, DAY_NS = 512, 4, bytes(32), 86400 * 10**9
 
@@ -210,3 +214,19 @@ def test_status_names_the_copies_that_have_never_started():
         inventory.Inventory(hosts={}, pools={}, vms=vms), (), (), Coverage(frozenset({"vms/excluded"})), 0
     )
     assert gaps == "not backed up until started: vms/clone, vms/restored"
+
+
+def test_an_image_with_a_read_error_is_taken_from_another_server(tmp_path, monkeypatch):
+    async def download(places, name):
+        yield b"data"
+        if places[0].address == "bad":
+            raise ImageRefused("Input/output error")
+
+    async def save(*servers):
+        writer = ChunkWriter(FolderBlobs(tmp_path), "images", None)
+        file = await images.save_image([*map(ImageEndpoint, servers)], ImageInfo(name="a", format="raw"), writer)
+        await writer.abort()
+        return file and file.size_bytes
+
+    monkeypatch.setattr(images, "download_image", download)
+    assert [asyncio.run(save("bad", "good")), asyncio.run(save("bad"))] == [4, None]

@@ -1,10 +1,12 @@
 """Backups of a pool's images. All are read each time, but only data that the last backup lacks is stored."""
 
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.client import cut
@@ -15,7 +17,12 @@ from plasmacloud.operations.backup.coverage import RESTORE_PREFIX
 from plasmacloud.operations.backup.services.outcome import Outcome
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
-from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImportImage
+from plasmacloud.vmc.storage.images.connection import ImageEndpoint
+from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, ImportImage
+
+_UNREADABLE: Final = "no online storage server can read this image"
+
+log = get_logger("backup")
 
 
 class ImageSource:
@@ -37,15 +44,13 @@ class ImageSource:
             writer.base.files if writer.base else ()
         )
         absent = (expected & await self._cataloged(client)) - images.keys() - unusable
-        files, unreadable = {}, dict.fromkeys(sorted(absent), "no online storage server can read this image")
+        files, unreadable = {}, dict.fromkeys(sorted(absent), _UNREADABLE)
         for name, image in sorted(images.items()):
             having = [place for place in places if image in there[place.address]]
-            size_bytes, extents = 0, []
-            async for piece in cut(download_image(having, name), CHUNK_BYTES):
-                extents += await writer.add(size_bytes, piece)
-                size_bytes += len(piece)
-                await writer.end_chunk()
-            files[name] = StoredFile(size_bytes, extents, headers={"format": image.format})
+            if (file := await save_image(having, image, writer)) is not None:
+                files[name] = file
+            else:
+                unreadable[name] = _UNREADABLE
         return await writer.finish(Manifest(source=self.below, unreadable=unreadable), files)
 
     async def _cataloged(self, client: Client) -> set[str]:
@@ -56,6 +61,24 @@ class ImageSource:
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         """Do nothing: an image is only its bytes."""
+
+
+async def save_image(places: list[ImageEndpoint], image: ImageInfo, writer: ChunkWriter) -> StoredFile | None:
+    """Store an image from the first server that can read all of it. Return None if there is no such server."""
+    for place in places:
+        size_bytes, extents = 0, []
+        try:
+            async for piece in cut(download_image([place], image.name), CHUNK_BYTES):
+                extents += await writer.add(size_bytes, piece)
+                size_bytes += len(piece)
+                await writer.end_chunk()
+        except ImageRefused as error:
+            log.warning(
+                "cannot read an image for its backup", image=image.name, server=place.address, reason=str(error)
+            )
+        else:
+            return StoredFile(size_bytes, extents, headers={"format": image.format})
+    return None
 
 
 async def restore_images(
