@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import random
 import time
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta
@@ -44,9 +45,9 @@ def call(objects):
 
 @pytest.fixture
 def back_up(call, tmp_path):
-    def back_up(bucket, kind=BucketSource):
+    def back_up(bucket, kind=BucketSource, keep=9):
         place, source = FolderDestination(tmp_path / "buckets" / bucket), kind(bucket, None)
-        return call(lambda client: take_backup(client, place, source, machine="n1", key=None, trial=True, keep=9))
+        return call(lambda client: take_backup(client, place, source, machine="n1", key=None, trial=True, keep=keep))
 
     return back_up
 
@@ -61,7 +62,7 @@ def restore(objects, tmp_path):
 
 def describe(s3, bucket):
     listing = s3.list_object_versions(Bucket=bucket)
-    for version in listing["Versions"]:
+    for version in listing.setdefault("Versions", []):
         names = {"Bucket": bucket, "Key": version["Key"], "VersionId": version["VersionId"]}
         answer = s3.get_object(**names, ChecksumMode="ENABLED")
         version |= answer | {"Body": answer["Body"].read(), "ResponseMetadata": None}
@@ -111,6 +112,57 @@ def test_all_versions_and_later_changes_come_back_despite_the_settings(s3, bucke
     assert ":::whole/*" in s3.get_bucket_policy(Bucket="whole")["Policy"]
     usage = [call(lambda client, name=name: Catalog(client, "").usage(name)) for name in (bucket, "whole")]
     assert usage[0] == usage[1]
+
+
+def change_randomly(s3, bucket, chance):
+    """Write or delete an object, or change or delete one of the bucket's versions."""
+    listing, key, text = s3.list_object_versions(Bucket=bucket), chance.choice("ab"), chance.randbytes(4).hex()
+    step = chance.choice(["put", "put", "put", "delete", "purge", "tag", "acl", "protect"])
+    versions = listing.get("Versions", []) + (listing.get("DeleteMarkers", []) if step == "purge" else [])
+    if step == "put" or not versions:
+        options = chance.choice([{}, {"ServerSideEncryption": "AES256"}, {"ChecksumAlgorithm": "SHA256"}])
+        s3.put_object(Bucket=bucket, Key=key, Body=chance.choice(["", "same", text]), Metadata={"m": text}, **options)
+        return
+    chosen, has_locks = chance.choice(versions), bucket.endswith("locked")
+    version = {"Bucket": bucket, "Key": chosen["Key"], "VersionId": chosen["VersionId"]}
+    if step == "delete":
+        s3.delete_object(Bucket=bucket, Key=key)
+    elif step == "purge":
+        if has_locks and "ETag" in chosen:
+            s3.put_object_legal_hold(**version, LegalHold={"Status": "OFF"})
+        s3.delete_object(**version, **({"BypassGovernanceRetention": True} if has_locks else {}))
+    elif step == "tag":
+        s3.put_object_tagging(**version, Tagging={"TagSet": [{"Key": "t", "Value": text}]})
+    elif step == "acl":
+        s3.put_object_acl(**version, ACL=chance.choice(["private", "public-read"]))
+    elif has_locks:
+        s3.put_object_legal_hold(**version, LegalHold={"Status": chance.choice(["ON", "OFF"])})
+        retention = {"Mode": "GOVERNANCE", "RetainUntilDate": datetime.now(UTC) + timedelta(chance.randint(1, 99))}
+        s3.put_object_retention(**version, Retention=retention, BypassGovernanceRetention=True)
+    else:
+        status = "Suspended" if s3.get_bucket_versioning(Bucket=bucket).get("Status") == "Enabled" else "Enabled"
+        s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": status})
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("BUCKET_HISTORIES", "2"))))
+def test_every_good_backup_of_a_random_history_restores_exactly(objects, s3, back_up, restore, tmp_path, seed):
+    chance, bucket, expected = random.Random(seed), f"history-{seed}{'-locked' * (seed % 2)}", {}
+    place = FolderDestination(tmp_path / "buckets" / bucket)
+    s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=bool(seed % 2))
+    for turn in range(4):
+        for _ in range(chance.randint(3, 10)):
+            change_randomly(s3, bucket, chance)
+        backup = back_up(bucket, keep=chance.randint(1, 3))
+        assert backup.proven, "a new backup heals all known damage"
+        expected[backup.name] = describe(s3, bucket)
+        if chance.random() < 0.4:
+            file = chance.choice(sorted([*tmp_path.glob("**/chunks/*/*"), *tmp_path.glob("**/*.backup")]))
+            file.write_bytes(b"rot") if chance.random() < 0.5 else file.unlink()
+            objects.run("backup", "verify", tmp_path, code=7)
+        for number, good in enumerate(each for each in asyncio.run(place.backups()) if each.proven):
+            restore(bucket, good.name, "--as", copy := f"{bucket}-{turn}-{number}")
+            assert describe(s3, copy) == expected[good.name]
+            assert restore(bucket, good.name, "--as", copy)["restored"] == 0
 
 
 def test_newer_writes_stay_current_and_deleted_objects_return(s3, bucket, call, back_up, restore):
