@@ -53,7 +53,7 @@ class Pool:
 
     def __init__(self, directory: Path, count: int, *flags: str) -> None:
         client, peer, *ports = (f"{HOST}:{port}" for port in free_ports(2 + count, HOST))
-        self._endpoint = client
+        self.endpoint = client
         plasma = [sys.executable, "-m", "plasmacloud"]
         store = ["chainfire", "serve", "--name", "n1", "--data-dir", str(directory / "store")]
         store += ["--initial-cluster", f"n1={peer}", "--listen-client", client, "--listen-peer", peer]
@@ -106,7 +106,7 @@ class Pool:
     def _until(self, attempt: Callable[[Client], Coroutine[None, None, bool]]) -> None:
         async def repeat() -> None:
             deadline = time.monotonic() + _WITHIN_S
-            async with Client([self._endpoint]) as client:
+            async with Client([self.endpoint]) as client:
                 while time.monotonic() < deadline:
                     with contextlib.suppress(ClientError):
                         if await attempt(client):

@@ -2,15 +2,16 @@
 
 import asyncio
 
+from msgspec.structs import replace
 from pool_rig import guest, replicated
 
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.services.vms import VmSource
-from plasmacloud.vmc.model.records import IMAGE_SERVERS, OWNERS, Owner, Phase, encode_record
+from plasmacloud.vmc.model.records import IMAGE_SERVERS, OWNERS, VMS, Owner, Phase, encode_record
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.operations import read_spec
-from support.wait import wait_until_async
+from support.wait import wait_until, wait_until_async
 
 SIZE, SECTOR = 1 << 30, 1 << 20
 
@@ -53,6 +54,10 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             await vms.stop(pool.client, "web")
             await pool.owner("web", 2, "", Phase.STOPPED)
             assert sectors("web-*data") == [b"Tuesday"] * 2
+            # An earlier restore is stuck, because its data was lost together with a primary.
+            stuck = replace((await read_spec(pool.client, "web"))[0], rollback=f"1:{'0' * 16}")
+            await pool.client.put(VMS + "web", encode_record(stuck))
+            await asyncio.to_thread(wait_until, lambda: "no longer exists" in pool.log())
             pool.cli.ok(*in_place)
             await until_replicated("web-*data", b"Monday")
 

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
-from plasmacloud.vmc.model.snapshots import Snapshot, snapshot_image
+from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
 from plasmacloud.vmc.storage.snapshots.space import rollback_bytes
 from plasmacloud.vmc.storage.snapshots.steps import Commit, Fetch, Remove, find_uses, next_step
 
@@ -27,7 +27,9 @@ def settle(snapshot, files, *, specs=(WEB,), disks=(COPIES,), alive="abc"):
         before = snapshot, dict(files)
         for server in alive:
             if snapshot is not None:
-                match next_step(snapshot, find_uses([snapshot], specs, disks)[ID], server, files.get(server), alive):
+                match next_step(
+                    snapshot, find_uses([snapshot], specs, disks)[snapshot.id], server, files.get(server), alive
+                ):
                     case Commit(changed):
                         snapshot = changed
                     case Fetch() if any(files.get(name) == VOLUMES for name in set(snapshot.holders) & set(alive)):
@@ -51,6 +53,13 @@ def test_an_old_replica_keeps_a_snapshot_until_the_new_one_has_it():
 
 def test_a_replica_that_falls_out_of_sync_keeps_its_snapshot():
     assert settle(READY, "ab", disks=[replace(COPIES, replica="", in_sync=False)]) == (READY, "ab")
+
+
+def test_only_the_primary_needs_the_snapshot_of_a_restore_in_place():
+    uploaded = replace(DELETED, id=imported_snapshot_id("a"), servers=("a",), holders=("a",))
+    specs = [replace(WEB, rollback=f"1:{uploaded.id}")]
+    assert settle(uploaded, "a", specs=specs)[1] == "a"
+    assert settle(uploaded, "a", specs=specs, disks=[replace(COPIES, server="b", replica="a")])[1] == "ab"
 
 
 def test_lost_files_are_fetched_again():

@@ -1,10 +1,9 @@
-"""Sends the allocated extents of a backup's volumes to the storage servers that need them.
+"""Sends the allocated extents of a backup's volumes to the disk's primary, which replicates them.
 
 The data arrives as a snapshot. The pool creates disks from it, or rolls them back to it, as it does with any other
 snapshot: that work survives crashes and failovers, and the pool deletes the snapshot when nothing needs it any more.
 """
 
-import asyncio
 import contextlib
 import functools
 import time
@@ -65,8 +64,8 @@ class VolumeUpload:
             return
         deleted = {volume.name for volume in spec.volumes if volume.deleted}
         sizes = {volume: size for volume, size in self.sizes.items() if volume not in deleted}
-        targets = await self._future_replicas(_created_from(spec, imported_snapshot_id(""), sizes), servers)
-        async with self._uploaded(targets, spec, {volume: volume for volume in sizes}) as snapshot:
+        primary = await self._future_primary(_created_from(spec, imported_snapshot_id(""), sizes), servers)
+        async with self._uploaded(primary, spec, {volume: volume for volume in sizes}) as snapshot:
             record = put(snapshot.key, msgspec.json.encode(replace(snapshot, deleted=True)))
             yield _created_from(spec, snapshot.id, sizes), Txn().then(record)
 
@@ -77,37 +76,37 @@ class VolumeUpload:
         servers = (await image_servers(self.client, spec.pool, self.tls))[spec.pool]
         if not (primary := [each for each in servers if each.server == copies.server and each.imports_snapshots]):
             raise ImageRefused(f"the storage server {copies.server} is offline or runs an earlier release")
-        async with self._uploaded(primary, spec, volumes) as snapshot:
+        async with self._uploaded(primary[0], spec, volumes) as snapshot:
             await self.client.put(snapshot.key, msgspec.json.encode(snapshot))
         try:
             yield snapshot
         finally:
             await delete_snapshot(self.client, spec.name, snapshot.name)
 
-    async def _future_replicas(self, spec: VmSpec, servers: Sequence[ImageEndpoint]) -> list[ImageEndpoint]:
-        """Return a new disk's primary. A disk is replicated only once its VM starts, so a stopped VM needs them all."""
+    async def _future_primary(self, spec: VmSpec, servers: Sequence[ImageEndpoint]) -> ImageEndpoint:
+        """Return the server that will create the new disk, and send it to the other replicas."""
         current = (await vm_service.read_allocator(self.client, spec.project)).placement
         vms = {**current.inventory.vms, spec.name: Vm(name=spec.name, spec=spec)}
         placement = Placement(replace(current.inventory, vms=vms), current.places)
         ranked = [server for name in placement.order(spec.name) for server in servers if server.server == name]
-        return (ranked or list(servers))[: 1 if spec.running else placement.wanted(spec.name)]
+        return (ranked or servers)[0]
 
     @contextlib.asynccontextmanager
     async def _uploaded(
-        self, targets: Sequence[ImageEndpoint], spec: VmSpec, volumes: Mapping[str, str]
+        self, target: ImageEndpoint, spec: VmSpec, volumes: Mapping[str, str]
     ) -> AsyncIterator[Snapshot]:
-        """Yield the record of an uploaded snapshot. The servers delete its files unless the block stores it."""
-        holders, files = tuple(target.server for target in targets), self.reader.manifest.files
+        """Yield the record of an uploaded snapshot. The server deletes its files unless the block stores it."""
+        holders, files = (target.server,), self.reader.manifest.files
         request = ImportSnapshot(
             id=imported_snapshot_id(holders[0]),
             sizes={volume: self.sizes[saved] for volume, saved in volumes.items()},
             data_bytes=sum(extent[1] for saved in volumes.values() for extent in files[saved].extents),
         )
-        async with contextlib.AsyncExitStack() as stack:
-            connections, sent_bytes = [await stack.enter_async_context(Connection(each)) for each in targets], 0
+        async with Connection(target) as connection:
+            sent_bytes = 0
 
             async def send(message: msgspec.Struct, data: bytes = b"") -> None:
-                await asyncio.gather(*(each.say(msgspec.json.encode(message) + b"\n" + data) for each in connections))
+                await connection.say(msgspec.json.encode(message) + b"\n" + data)
 
             await send(request)
             for volume, saved in volumes.items():

@@ -11,7 +11,14 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Copies, VmSpec
-from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending, parse_snapshot_image, rollback_snapshot
+from plasmacloud.vmc.model.snapshots import (
+    Snapshot,
+    is_rollback_pending,
+    parse_snapshot_image,
+    rollback_snapshot,
+    snapshot_image,
+    was_imported_to,
+)
 
 
 class Uses(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,6 +91,8 @@ def next_step(
     if snapshot.deleted and not (snapshot.sizes and (uses.rollback or uses.cloners)):
         return Remove() if volumes is not None else _forget(snapshot, copies, server, alive)
     replicas = () if copies is None or copies.deleted else (*copies.complete, *filter(None, [copies.joining]))
+    if was_imported_to(snapshot_image(snapshot.id, ""), snapshot.taker):
+        replicas = replicas[:1]  # The secondaries get a backup's data through the primary's writes.
     wanted = server in uses.cloners or (server in replicas and (uses.rollback or not snapshot.deleted))
     if volumes is not None and volumes >= snapshot.sizes.keys():
         has_replica = server in replicas or (copies is not None and server in copies.holders)
