@@ -7,18 +7,21 @@ import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from queue import Queue
+from unittest import mock
 
 import pytest
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.client import Client
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import Client, ClientError
 from plasmacloud.common.http_api.http_client import parse_url
-from plasmacloud.operations.notifications import rules
+from plasmacloud.control import silence
+from plasmacloud.operations.notifications import notifier, rules
 from plasmacloud.operations.notifications.notifier import TOLD, run_notifier
 from plasmacloud.operations.notifications.sinks import Webhook
 from support.cli import Cli
 from support.store import Store
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until
 
 
 class Hook(ThreadingHTTPServer):
@@ -117,3 +120,43 @@ def test_a_lasting_problem_is_delivered_once_despite_a_webhook_failure(
             return set(texts)
 
     assert any("hosts are missing" in text for text in asyncio.run(life()))
+
+
+def test_a_restored_cluster_sends_no_notification_until_it_is_resumed(store, hook, monkeypatch):
+    monkeypatch.setattr(rules, "LASTS_S", 0)
+    monkeypatch.setattr(silence, "_POLL_S", 0.01)
+    monkeypatch.setattr(silence, "is_silent", checks := mock.AsyncMock(wraps=silence.is_silent))
+
+    async def main():
+        async with Client(store.endpoints, timeout=DEADLINE_S) as client:
+            await client.delete(TOLD)
+            await silence.silence(client)
+            task = asyncio.create_task(run_notifier(client, None, [Webhook(parse_url(hook.url))], "n1"))
+            try:
+                await asyncio.to_thread(wait_until, lambda: checks.await_count > 20)
+                assert hook.heard.empty()
+            finally:
+                await silence.resume(client)
+            assert await asyncio.to_thread(hook.heard.get, timeout=DEADLINE_S)
+            await cancel_all(task)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_only_a_cluster_that_is_not_silent_reports_starting_without_a_quorum(monkeypatch, restored):
+    async def is_silent(client, *, serializable=False):
+        if not serializable:
+            raise ClientError("there is no quorum")
+        return restored
+
+    async def main():
+        task = asyncio.create_task(notifier._watch_store(None, [outbox]))
+        await asyncio.sleep(0)
+        await cancel_all(task)
+
+    outbox = mock.Mock()
+    monkeypatch.setattr(notifier, "is_silent", is_silent)
+    monkeypatch.setattr(rules.StoreOutage, "look", lambda *_, answers: [] if answers else [mock.Mock(kind="", text="")])
+    asyncio.run(main())
+    assert outbox.put.called != restored

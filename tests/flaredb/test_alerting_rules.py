@@ -1,11 +1,15 @@
 """Rule files, templates and the life of an alert."""
 
+import asyncio
+from unittest import mock
+
 import pytest
 
 from plasmacloud.flaredb.errors import BadData, MetricsError
 from plasmacloud.flaredb.labels import make_key, read_key
 from plasmacloud.flaredb.rules.alerts import RuleAlerts
 from plasmacloud.flaredb.rules.rule_file import read_rules
+from plasmacloud.flaredb.rules.runner import RuleRunner
 from plasmacloud.flaredb.rules.template_functions import Sample
 from plasmacloud.flaredb.rules.templates import Template
 
@@ -133,3 +137,12 @@ def test_a_failed_evaluation_keeps_the_alerts():
         with pytest.raises(MetricsError, match=said):
             alerts.advance(dict.fromkeys(series, 1.0), 1000, limit, up)
     assert [each.firing for each in alerts.active.values()] == [True]
+
+
+def test_a_restored_cluster_delivers_no_alert_until_it_is_resumed(monkeypatch):
+    answers, delivered = [False, True, True], []
+    monkeypatch.setattr("plasmacloud.control.silence._POLL_S", 0)
+    monkeypatch.setattr("plasmacloud.control.silence.is_silent", mock.AsyncMock(side_effect=lambda _: answers.pop()))
+    queue = mock.Mock(run=mock.AsyncMock(side_effect=lambda: delivered.append(len(answers))))
+    asyncio.run(RuleRunner(None, None, None, "", [])._deliver(queue))
+    assert delivered == [0]

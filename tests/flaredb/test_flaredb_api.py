@@ -4,6 +4,7 @@ import gzip
 import json
 import math
 import queue
+import re
 import secrets
 import threading
 import time
@@ -14,6 +15,7 @@ import duckdb
 import pytest
 from flare_cluster import PROTO, FlareCluster
 
+from plasmacloud.control.silence import SILENT
 from served_cluster import http
 from support.wait import DEADLINE_S, wait_until
 
@@ -320,6 +322,20 @@ def test_native_histograms_are_written_queried_exported_and_forwarded(flare, tmp
     wait_until(lambda: histograms(forwarded) == histograms(first), "they are forwarded")
     assert "count 12, sum 27" in flare.run("flaredb", "query", "sum(wait)", "--at", "9", "--tenant", first).output
     flare.run("flaredb", "tenant", "delete", first, "--yes")
+
+
+def test_a_restored_cluster_forwards_nothing_until_it_is_resumed(flare):
+    source, target = new_tenant(flare), new_tenant(flare)
+    flare.write([({"__name__": "heat"}, 1000, 40)], tenant=source)
+    flare.run("kv", "put", SILENT, "")
+    try:
+        flare.run("flaredb", "tenant", "forward", source, f"{flare.url()}/api/v1/write", "--as", target)
+        wait_until(lambda: re.search("forwarding lag [1-9]", flare.run("flaredb", "status", code=None).output))
+        assert not flare.get("query", query="heat", time=2, tenant=target)["result"]
+    finally:
+        flare.run("backup", "resume", "--yes")
+    wait_until(lambda: flare.get("query", query="heat", time=2, tenant=target)["result"], "it is forwarded")
+    flare.run("flaredb", "tenant", "delete", source, "--yes")
 
 
 def test_rules_record_and_alert(flare, tmp_path):

@@ -1,8 +1,13 @@
 """A disaster recovery of objects that had a separate metadata store, to a chosen point in time."""
 
 import asyncio
+import json
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import msgspec
+import pytest
 from msgspec.structs import replace
 from s3_cluster import ROOT, S3Cluster, keys, read
 
@@ -20,7 +25,23 @@ from plasmacloud.operations.backup.selection import Selection
 from support.wait import wait_until
 
 
-def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path):
+@pytest.fixture
+def webhook():
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self):
+            message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            server.keys.append(message["Records"][0]["s3"]["object"]["key"])
+            self.send_response_only(204)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        server.keys = []
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook):
     place = FolderDestination(tmp_path / "nas")
 
     def call(work):
@@ -62,14 +83,23 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path):
 
         cluster.start("n1")
         (root := cluster.client()).create_bucket(Bucket="offsite")
+        root.create_bucket(Bucket="watched")
+        cluster.run("s3", "webhook", "add", "hook", f"http://127.0.0.1:{webhook.server_port}/")
+        events = {
+            "QueueConfigurations": [{"QueueArn": "arn:minio:sqs::hook:webhook", "Events": ["s3:ObjectCreated:*"]}]
+        }
+        root.put_bucket_notification_configuration(Bucket="watched", NotificationConfiguration=events)
+        root.put_object(Bucket="watched", Key="new")
         assert "'ledger': the chunk" in cluster.run("backup", "restore-all", place, code=9).stdout
         assert read(s3, "books", "ledger") == b"Monday"
         assert list(call(read_lost)) == ["buckets/damaged"]
         cluster.run("backup", "restore-all", place, "--accept-loss", code=9)
         assert call(read_lost) == {}
-        assert keys(root, "offsite") == []
+        time.sleep(2.5)  # Without the silence, replication and webhooks would have had their turns by now.
+        assert keys(root, "offsite") == webhook.keys == []
         cluster.run("backup", "resume", "--yes")
         wait_until(lambda: keys(root, "offsite") == ["ledger"], "replication has resumed")
+        wait_until(lambda: "new" in webhook.keys, "webhooks have resumed")
 
 
 def test_a_point_in_time_includes_the_backups_of_its_own_run():

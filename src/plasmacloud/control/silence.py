@@ -26,10 +26,13 @@ _ABANDONED_NS: Final = 3600 * 10**9
 _POLL_S: Final = 2.0
 
 
-async def is_silent(client: Client) -> bool:
-    """Return whether the cluster was restored and has not been resumed. Raises `ClientError`."""
+async def is_silent(client: Client, *, serializable: bool = False) -> bool:
+    """Return whether the cluster was restored and has not been resumed. Raises `ClientError`.
+
+    A ``serializable`` answer needs no quorum, but may be stale.
+    """
     try:
-        answer = await client.get(_PREFIX, prefix=True)
+        answer = await client.get(_PREFIX, prefix=True, serializable=serializable)
     except RequestRefused as error:
         if error.code != StatusCode.PERMISSION_DENIED:
             raise

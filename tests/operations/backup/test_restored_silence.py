@@ -1,6 +1,8 @@
 """A store that was restored from a backup is silent until it is resumed, and the original is not."""
 
 import asyncio
+import contextlib
+from types import SimpleNamespace
 
 from plasmacloud.client import Client
 from plasmacloud.control.silence import is_silent
@@ -35,3 +37,24 @@ def test_a_restored_store_leaves_the_backups_alone_until_it_is_resumed(tmp_path)
         plasma.ok("backup", "resume", "--yes")
         plasma.ok(*back_up)
     assert [each.cluster for each in folder.backups()] == [first.cluster] * 2
+
+
+def test_a_backup_of_an_earlier_release_with_authentication_restores_as_a_silent_store(tmp_path, monkeypatch):
+    monkeypatch.setattr("plasmacloud.operations.backup.sources.marked_for_backup", lambda _: contextlib.nullcontext(0))
+    root = ("--user", "root:secret")
+    with ChainFire(tmp_path) as original:
+        plasma = Cli("--endpoints", original.address)
+        plasma.ok("chainfire", "user", "add", "root", "--new-password-file", "-", input="secret\n")
+        plasma.ok("chainfire", "auth", "enable")
+        plasma.ok("backup", "run", tmp_path / "nas", "--no-trial", *root)
+    (backup,) = Folder(tmp_path / "nas").backups()
+    assert not backup.restores_silent
+
+    (tmp_path / "spare").mkdir()
+    monkeypatch.setattr("plasmacloud.operations.backup.restore.secrets", SimpleNamespace(token_hex=lambda _: "spare"))
+    spare = ChainFire(tmp_path / "spare", flags=("--cluster-token", "restored-spare"))
+    plasma, node = Cli("--endpoints", spare.address), spare.nodes[0]
+    member = ("--name", node.name, "--data-dir", node.data_dir, "--listen-peer", node.peer)
+    plasma.ok("backup", "restore", tmp_path / "nas", backup.name, *member)
+    with spare:
+        assert "plasma backup resume" in plasma.fails("backup", "run", tmp_path / "nas", *root)

@@ -81,15 +81,17 @@ def restore(
     from plasmacloud.operations.backup import restore as restoring
 
     _, chosen, _ = found = find_backup(None, place, "", name, files["key_file"], files["s3_credentials"])
-    done = asyncio.run(restoring.restore(*found, member=member, data_dir=data_dir.absolute(), listen_peer=listen_peer))
+    done = asyncio.run(
+        restoring.restore(*found, member=member, data_dir=data_dir.absolute(), listen_peer=listen_peer, silent=True)
+    )
     if settings.output != "table":
         emit({"backup": chosen.name, **done}, settings.output)
         return
     click.echo(f"{data_dir}: member {member} of a new store, with {done['total_keys']} records from {chosen.name}")
-    if chosen.cluster:
+    if done["silent"]:
         errors.say("its services will send nothing outside and take no backups until you run: plasma backup resume")
     else:
-        errors.say("this backup is from an earlier release, so its services will replicate and take backups at once")
+        errors.say("the store could not be silenced, so its services will replicate and take backups at once")
         errors.say(f"to prevent that, run this before you start any of them: plasma kv put {SILENT} yes")
     errors.say("start it with:")
     click.echo(f"  {done['start']} --listen-client HOST:PORT")

@@ -77,6 +77,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """When the run began that took this backup together with those of other sources, or 0."""
     series: str = ""
     """What took the backup. Retention counts each series separately. Releases up to 0.3.0 left this empty."""
+    restores_silent: bool = False
+    """Whether this snapshot of the store has the record of `silence.marked_for_backup`."""
     excluded: tuple[str, ...] = ()
     """The disks that its job leaves out."""
     warning: str = ""

@@ -100,6 +100,8 @@ class Recovery:
             else:
                 self._conclude(source, backup, backups)
                 return
+        if kind == "vms" and any(each.partial for each in (await self._find_backups(source, lost))[1]):
+            problem += "; `plasma backup restore-vm --allow-damaged` restores its intact data"
         raise PlasmaError(problem)
 
     def _conclude(self, source: str, used: Backup, backups: list[Backup]) -> None:

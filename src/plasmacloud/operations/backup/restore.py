@@ -1,5 +1,6 @@
 """Chooses the backup to restore, and creates the first member of a new cluster from a backup of the store."""
 
+import asyncio
 import secrets
 from collections.abc import Sequence
 from pathlib import Path
@@ -7,16 +8,22 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client.transfer.snapshot_file import receive_snapshot
+from plasmacloud.control.silence import silence
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.plasma_command import run_plasma_json
 from plasmacloud.operations.backup.reading import fetched
 from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.verification import temporary_store
 
 REVISION_BUMP: Final = 1_000_000_000
 """The revision bump of a restored store, because clients may have seen revisions newer than the backup."""
 _LONGEST_S: Final = 3600.0
 _COMPLETE_WITHIN_NS: Final = 2 * 86400 * 10**9
+
+log = get_logger("backup")
 
 
 class PointInTime(msgspec.Struct, frozen=True):
@@ -63,13 +70,38 @@ async def choose(place: BackupDestination, name: str | None, *, partial: bool = 
 
 
 async def restore(
-    place: BackupDestination, backup: Backup, key: bytes | None, *, member: str, data_dir: Path, listen_peer: str
+    place: BackupDestination,
+    backup: Backup,
+    key: bytes | None,
+    *,
+    member: str,
+    data_dir: Path,
+    listen_peer: str,
+    silent: bool = False,
 ) -> dict[str, Any]:
     """Create the member's data directory, and return the output of `plasma chainfire snapshot restore`.
 
-    Raises `PlasmaError`.
+    With ``silent``, a backup that would not restore as a silent store is made to. The result's field ``silent`` says
+    whether the new store is silent. Raises `PlasmaError`.
     """
     async with fetched(place, backup, key) as snapshot:
+        is_silent = backup.restores_silent or (silent and await _silence_snapshot(snapshot, backup))
         arguments = ["--name", member, "--data-dir", str(data_dir), "--listen-peer", listen_peer]
         arguments += ["--cluster-token", f"restored-{secrets.token_hex(4)}", "--bump-revision", str(REVISION_BUMP)]
-        return await run_plasma_json(["chainfire", "snapshot", "restore", str(snapshot), *arguments], _LONGEST_S)
+        output = await run_plasma_json(["chainfire", "snapshot", "restore", str(snapshot), *arguments], _LONGEST_S)
+    return output | {"silent": is_silent}
+
+
+async def _silence_snapshot(snapshot: Path, backup: Backup) -> bool:
+    """Replace a fetched snapshot with a silent one. A failure returns False, because it must not prevent a restore."""
+    silenced = snapshot.with_name("silenced")
+    try:
+        async with temporary_store(snapshot, backup.size_bytes, backup.revision, snapshot.parent) as client:
+            await silence(client)
+            with await asyncio.to_thread(lambda: silenced.open("xb+")) as file:
+                await receive_snapshot(client, client.endpoints[0], file)
+        await asyncio.to_thread(silenced.replace, snapshot)
+    except (PlasmaError, OSError) as error:
+        log.warning("cannot silence the restored store", reason=str(error))
+        return False
+    return True

@@ -63,14 +63,17 @@ class StoreSource:
         for endpoint in await _followers_first(client):
             try:
                 file.truncate(file.seek(0))
-                await _receive_marked(client, endpoint, file)
+                is_marked = await _receive_marked(client, endpoint, file)
             except (ClientError, StorageError) as error:
                 problem = error
                 continue
             file.flush()
             found = await run_plasma_json(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
             facts = {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
-            return facts | {"identity": f"{(await client.status(endpoint)).header.cluster_id:x}"}
+            return facts | {
+                "identity": f"{(await client.status(endpoint)).header.cluster_id:x}",
+                "restores_silent": is_marked,
+            }
         assert problem is not None, "a client has at least one endpoint"
         raise problem
 
@@ -78,7 +81,9 @@ class StoreSource:
         await try_restore(file, backup.size_bytes, backup.revision, file.parent)
 
 
-async def _receive_marked(client: Client, endpoint: str, file: BinaryIO) -> None:
+async def _receive_marked(client: Client, endpoint: str, file: BinaryIO) -> bool:
+    """Download a snapshot, and return whether it restores as a silent store."""
+
     async def has_caught_up() -> bool:
         return (await client.status(endpoint)).header.revision >= revision
 
@@ -86,6 +91,7 @@ async def _receive_marked(client: Client, endpoint: str, file: BinaryIO) -> None
         if not await wait_for(has_caught_up, _CATCH_UP_S):
             raise StorageError(f"the store member at {endpoint} lags too far behind to be backed up")
         await receive_snapshot(client, endpoint, file)
+    return bool(revision)
 
 
 async def _followers_first(client: Client) -> list[str]:

@@ -4,8 +4,10 @@ Backups contain secrets, so the member listens on loopback only and requires a c
 """
 
 import asyncio
+import contextlib
 import secrets
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +26,13 @@ _MEMBER: Final = "trial"
 
 async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: Path) -> None:
     """Test-restore a snapshot in ``scratch``, which needs three times its size. Raises `PlasmaError` or `OSError`."""
+    async with temporary_store(snapshot, size_bytes, revision, scratch):
+        pass
+
+
+@contextlib.asynccontextmanager
+async def temporary_store(snapshot: Path, size_bytes: int, revision: int, scratch: Path) -> AsyncIterator[Client]:
+    """Test-restore a snapshot like `try_restore`, and yield a client of that store, logged in as its root user."""
     timeout_s = _START_S + size_bytes / _BYTES_PER_S
     client_port, peer_port = free_ports(2)
     data, token = scratch / "data", f"trial-{secrets.token_hex(8)}"
@@ -33,7 +42,7 @@ async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: P
     certificates = scratch / "pki"
     pki.init_authority(certificates, days=2)
     pki.issue(certificates, _MEMBER, ["127.0.0.1"], days=1)
-    pki.issue(certificates, "client", days=1, client_only=True)
+    pki.issue(certificates, "root", days=1, client_only=True)
     endpoint = f"127.0.0.1:{client_port}"
     member = ManagedProcess(
         "the test-restore member",
@@ -46,9 +55,11 @@ async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: P
     )  # fmt: skip
     member.start()
     try:
-        tls = ClientTls(TlsFiles.of(certificates, "client"))
+        tls = ClientTls(TlsFiles.of(certificates, "root"))
         async with Client([endpoint], timeout=5.0, tls=tls) as client:
             await _compare(client, endpoint, member, revision, timeout_s)
+        async with Client([endpoint], timeout=timeout_s, tls=tls) as client:
+            yield client
     finally:
         await member.stop_async()
 

@@ -100,7 +100,7 @@ def _send(notices: Sequence[Notice], outboxes: Sequence[_Outbox]) -> None:
 
 async def _watch_store(client: Client, outboxes: Sequence[_Outbox]) -> None:
     """Report when linearizable reads, which need a quorum, stop and start working."""
-    outage, silent = StoreOutage(socket.gethostname()), False
+    outage, silent = StoreOutage(socket.gethostname()), None
     while True:
         asked_s = time.monotonic()
         try:
@@ -108,6 +108,9 @@ async def _watch_store(client: Client, outboxes: Sequence[_Outbox]) -> None:
             answers = True
         except ClientError:
             answers = False
+            if silent is None:  # The store has had no quorum since this process started.
+                with contextlib.suppress(ClientError):
+                    silent = await is_silent(client, serializable=True)
         if not silent:
             _send(outage.look(asked_s, time.monotonic(), answers=answers), outboxes)
         await asyncio.sleep(_EVERY_S)
