@@ -126,7 +126,7 @@ async def restore(pool: Pool, vm: SparseVm, backups: Path, mode: str) -> str:
         if command.returncode:
             raise BenchError("the restore failed")
         if mode == "stopped":
-            await set_owner(1, Phase.RUNNING, "bench")
+            await set_owner(1, Phase.STOPPED, "")
         await until(replicas_in_sync)
     replica_gib = (sent_bytes() - before_bytes) / _REPLICAS / 2**30
     server_mib = max(peak_mib(server.pid) for server in pool.servers.values())
