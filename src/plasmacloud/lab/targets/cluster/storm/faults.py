@@ -28,7 +28,7 @@ from plasmacloud.sandbox.process_tree import send
 
 OLD_DIRECTORY: Final = "old-directory"
 _FLAP_S: Final = 1.5
-_POOL: Final = " pool serve"
+_POOL, _STORE = " pool serve", " chainfire serve"
 
 
 class Fault(NamedTuple):
@@ -82,6 +82,17 @@ async def _kill(commands: Sequence[str], storm: Storm, step: Step, machine: str)
         return "".join(server.problems())
 
     await storm.persisting(problem, 10)
+
+
+@asynccontextmanager
+async def _kill_everywhere(command: str, storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
+    """Kill one role on all machines, as a bug that they share would."""
+    async with contextlib.AsyncExitStack() as kills:
+        names = [name for name in storm.deployment.names if storm.deployment.processes(name, command)]
+        proofs = [f"{await kills.enter_async_context(_kill([command], storm, step, it))} on {it}" for it in names]
+        yield "; ".join(proofs)
+        for name in names:
+            storm.deployment.servers[name].allow_restarts()
 
 
 @asynccontextmanager
@@ -241,7 +252,7 @@ async def _while_down(
 _SERVICES: Final = tuple(f" {name} serve" for name in ("vm", "iam", "s3", "flaredb", "backup", "cluster"))
 _PROCESSES: Final = {
     # name: the command lines, the harm of a kill, and the harm of a freeze
-    "store": ((" chainfire serve",), Harm.SILENCES_STORAGE, Harm.SILENCES),
+    "store": ((_STORE,), Harm.SILENCES_STORAGE, Harm.SILENCES),
     "pool": ((_POOL,), Harm.SILENCES_STORAGE, Harm.SILENCES_STORAGE),
     "keeper": ((" host run",), Harm.KILLS_GUESTS, Harm.SILENCES_HOST),
     "agent": ((" host agent", " host agent", " host switch"), Harm.NONE, Harm.NONE),
@@ -254,6 +265,8 @@ FAULTS: Final[dict[str, Fault]] = {
     "power-cut": Fault(_power_cut, Harm.POWER_CUT, (5, 14)),
     "blackout": Fault(partial(_power_cut, everywhere=True), Harm.POWER_CUT, (5,), everywhere=True),
     "freeze-machine": Fault(_freeze_machine, Harm.SILENCES),
+    "kill-all-pools": Fault(partial(_kill_everywhere, _POOL), Harm.SILENCES_STORAGE, (1, 4), everywhere=True),
+    "kill-all-stores": Fault(partial(_kill_everywhere, _STORE), Harm.SILENCES, (1, 10), everywhere=True),
     "kill-supervisor": Fault(_kill_supervisor, Harm.NONE, (2, 6)),
     **{f"kill-{name}": Fault(partial(_kill, words), harm, (1, 4, 10)) for name, (words, harm, _) in _PROCESSES.items()},
     **{
@@ -267,6 +280,8 @@ FAULTS: Final[dict[str, Fault]] = {
     "link-flapping": Fault(_flap, Harm.SILENCES, (6, 14)),
     "link-lossy": Fault(_lose_packets, Harm.SILENCES, (6, 14)),
     "wrong-clock": Fault(_wrong_clock, Harm.NONE, (6, 14)),
-    OLD_DIRECTORY: Fault(partial(_while_down, _put_back), Harm.DAMAGES_STORAGE, (1,), True, True),
-    "damaged-file": Fault(partial(_while_down, _damage_file), Harm.DAMAGES_STORAGE, (1,), True, True),
+    OLD_DIRECTORY: Fault(partial(_while_down, _put_back), Harm.DAMAGES_STORAGE, (1,), everywhere=True, destroys=True),
+    "damaged-file": Fault(
+        partial(_while_down, _damage_file), Harm.DAMAGES_STORAGE, (1,), everywhere=True, destroys=True
+    ),
 }

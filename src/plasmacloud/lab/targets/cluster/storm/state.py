@@ -135,7 +135,10 @@ class Storm:
 
     async def plasma(self, *words: str | Path, on: str | None = None) -> CommandResult:
         """Run a command as root, by default on a machine that no fault affects yet."""
-        result = await self.deployment.cloud.run(*words, on=on or self.deployment.with_role("host")[0])
+        on = on or self.deployment.with_role("host")[0]
+        if not self.deployment.machines.running(on):
+            await self.faults_end()
+        result = await self.deployment.cloud.run(*words, on=on)
         output = f": {' '.join(result.output.split())[-400:]}" if result.status else ""
         self.journal.write(f"    plasma {' '.join(map(str, words))} -> exit {result.status}{output}")
         return result

@@ -67,7 +67,9 @@ async def restore_in_place(storm: Storm, step: Step) -> None:
     await ensure_stopped(storm, step)
     storm.capture(step.vm)
     storm.causes.moved.add(disk.uuid)
-    status, _ = await storm.plasma("backup", "restore-vm", storm.deployment.backups, step.vm, backup.name, "--in-place")
+    status, _ = await storm.plasma(
+        "backup", "restore-vm", storm.deployment.backups, step.vm, backup.name, "--in-place", "--yes"
+    )
     disk.roll_back(backup.capture, acknowledged=not status)
     backup.was_restored = not status
     await ensure_running(storm, step.vm)

@@ -29,7 +29,7 @@ async def launch_vm(
 ) -> None:
     """Create the step's VM from an image whose content is ``root``."""
     key = f"vm/{step.vm}"
-    settings: dict[str, Value] = {"replicas": step.pick(2, 2, 3, digit=1), "memory_mib": 32, "network": "none"}
+    settings: dict[str, Value] = {"replicas": step.pick(2, 3, digit=1), "memory_mib": 32, "network": "none"}
     sizes = {ROOT: root_bytes} | step.pick({DATA: 4 * MIB}, {DATA: 3 * MIB}, {}, digit=2)
     disks = {name: {"size_bytes": size} for name, size in sizes.items() if name != ROOT}
     body = {"image": image, "disk_bytes": sizes[ROOT], "disks": disks, **settings}
