@@ -141,7 +141,10 @@ def test_the_command_in_the_status_cancels_a_rollback_that_cannot_finish():
     starting = replace(OWNER, phase=Phase.FENCING)
     vm, _ = settle(stuck, stuck, spec, starting, task_problem="the snapshot is damaged", task_may_retry=False)
     assert "pool promote web --server s1" in vm.export.problem
-    assert settle(plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False)[1], stuck, spec, starting)[1] == Open(3)
+    with pytest.raises(VmError, match="up-to-date"):  # A rollback that makes progress is not cancelled.
+        plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False)
+    _, cancelled = plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False, rollback_fails=vm.export.rollback_fails)
+    assert settle(cancelled, stuck, spec, starting)[1] == Open(3)
 
 
 def test_a_newer_replica_that_is_truncated_is_kept_but_does_not_win():

@@ -177,6 +177,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     moving: bool = False  # the disk or its replica is about to change servers; the guest must pause until then
     writes_lost: bool = False  # the server lost power, so the previous generation must not continue
     data_missing: bool = False  # the primary has no usable replica; see ``problem``
+    rollback_fails: bool = False  # the rollback that keeps the VM from starting has failed; see ``problem``
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
     volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
     volume_problem: str = ""  # why a volume cannot be created or grown

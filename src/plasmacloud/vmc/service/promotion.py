@@ -41,9 +41,10 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     if stored is None:
         raise VmError(f"the disk of {vm!r} has not been created")
     copies, live = decode_record(stored.value, Copies), (await read_replica_status(client)).servers
-    is_unusable = exported is not None and decode_record(exported.value, Export).data_missing
+    export = None if exported is None else decode_record(exported.value, Export)
+    is_unusable, rollback_fails = (export.data_missing, export.rollback_fails) if export else (False, False)
     online = {name for name, each in live.items() if each.protocol >= PROTOCOL or name in copies.complete}
-    server, promoted = plan_promotion(copies, online, server, is_unusable=is_unusable)
+    server, promoted = plan_promotion(copies, online, server, is_unusable=is_unusable, rollback_fails=rollback_fails)
     commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, encode_record(promoted)))
     if not dry_run and not (await client.txn(commit)).succeeded:
         raise VmError(
@@ -52,12 +53,14 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     return server
 
 
-def plan_promotion(copies: Copies, online: Collection[str], server: str, *, is_unusable: bool) -> tuple[str, Copies]:
-    """Return the chosen server and the new record. ``is_unusable`` describes the primary. Raises `VmError`."""
+def plan_promotion(
+    copies: Copies, online: Collection[str], server: str, *, is_unusable: bool, rollback_fails: bool = False
+) -> tuple[str, Copies]:
+    """Return the chosen server and the new record. The flags are what the primary reports. Raises `VmError`."""
     current = [name for name in copies.complete if name in online and not (is_unusable and name == copies.server)]
     if copies.awaited and current and server in ("", *current):
         return current[0], replace(copies, awaited=())
-    if copies.restoring and server in current and not copies.diverged:
+    if rollback_fails and copies.restoring and server in current and not copies.diverged:
         # Cancel a rollback that cannot finish. A higher number makes its request obsolete, even in a restored store.
         cancelled = next_rollback(max(copies.restoring, copies.restored, key=rollback_number), "")
         return copies.server, replace(in_epoch_above(copies, copies.epoch), restored=cancelled, restoring="")

@@ -188,10 +188,11 @@ def _remove(vm: Vm, owner: Owner, disk: DiskState) -> Step | None:
     return _write(vm, Export(uuid=owner.uuid, generation=owner.generation, name="", disk_removed=True))
 
 
-def report_problem(vm: Vm, text: str, *, data_missing: bool = False) -> Write | None:
+def report_problem(vm: Vm, text: str, *, data_missing: bool = False, rollback_fails: bool = False) -> Write | None:
     """Return the step that tells the VM's user why its disk is not exported, or None if that is already published."""
     assert vm.owner is not None
-    return _write(vm, msgspec.structs.replace(_status_only(vm.owner, text), data_missing=data_missing))
+    status = _status_only(vm.owner, text)
+    return _write(vm, msgspec.structs.replace(status, data_missing=data_missing, rollback_fails=rollback_fails))
 
 
 def _status_only(owner: Owner, text: str) -> Export:

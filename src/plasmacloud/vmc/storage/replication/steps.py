@@ -185,9 +185,9 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         return volume_step
     if step is not None and not has_run and is_unfinished(spec, copies, copy):
         status = copy.task or copy.task_problem or "replicating the volumes"
-        if copies.restoring and copy.task_problem:
+        if rollback_fails := bool(copies.restoring and copy.task_problem):
             status += f"; to cancel the rollback, which may be partly done: {_promote(vm, server)}"
-        return steps.report_problem(vm, status)
+        return steps.report_problem(vm, status, rollback_fails=rollback_fails)
     if step is not None:
         return step
     if move is not None and (server.guest_is_idle or not hands_over):
