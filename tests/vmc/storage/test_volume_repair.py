@@ -17,6 +17,7 @@ from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, chunks_of
 from plasmacloud.vmc.storage.engine.volume import Fault
 from plasmacloud.vmc.storage.integrity.checksum_file import mismatches
+from plasmacloud.vmc.storage.replication.resync import Progress, RateLimit, VolumeResync
 
 
 @pytest.fixture
@@ -90,6 +91,25 @@ def test_a_resync_repairs_its_source_instead_of_spreading_the_damage(replicas, s
     sectors.add(replicas.paths[0], CHUNK_BYTES)
     replicas.resync(1)
     assert (replicas.intact(), replicas.faults) == ([True] * 3, [])
+
+
+@pytest.mark.parametrize("third", ["agrees", "differs", "rebooted", "absent"])
+def test_after_a_crash_only_two_intact_secondaries_outvote_a_primary_without_checksums(replicas, third):
+    for files, volume in zip(replicas.files, replicas.volumes, strict=True):
+        volume.begin_checkpoint(1, pinned=False)()
+        assert not write(files.group, 0, DATA)
+    flip(replicas.paths[0], 0)
+    if third == "differs":
+        flip(replicas.paths[2], 1)
+    if third == "rebooted":
+        replicas.files[2].write_note(boot_id="earlier")
+    expected = DATA if third == "agrees" else replicas.paths[0].read_bytes()
+    links = [replicas.link(index) for index in range(1, 2 if third == "absent" else 3)]
+    for link in links:
+        link.identical = False
+    for link in links:
+        VolumeResync(replicas.group, replicas.primary, link, RateLimit(0), Progress()).run()
+    assert replicas.intact(expected) == [True, True, third != "absent"]
 
 
 def test_a_view_has_intact_data_even_where_the_guest_overwrites_the_damage(replicas, sectors, tmp_path):

@@ -103,6 +103,31 @@ def allocated_chunks(descriptor: int, chunks: range) -> Iterator[int]:
     return allocated_units(descriptor, chunks.start * CHUNK_BYTES, chunks.stop * CHUNK_BYTES, CHUNK_BYTES)
 
 
+class AllocationScan:
+    """Lists the allocated chunks of a whole file, region by region, with two system calls for each long extent.
+
+    It remembers the last extent, so it may also list chunks that have since become holes.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._extent = range(0)
+
+    def chunks(self, chunks: range) -> list[int]:
+        allocated: list[int] = []
+        start = chunks.start
+        while start < chunks.stop:
+            if start not in self._extent:
+                first = next(allocated_chunks(self._descriptor, range(start, chunks.stop)), None)
+                if first is None:
+                    break
+                hole = os.lseek(self._descriptor, first * CHUNK_BYTES, os.SEEK_HOLE)
+                start, self._extent = first, range(first, max(first + 1, -(-hole // CHUNK_BYTES)))
+            allocated += range(start, min(self._extent.stop, chunks.stop))
+            start = self._extent.stop
+        return allocated
+
+
 def read_at(descriptor: int, offset: int, length: int) -> bytes:
     """Read a range. Bytes past the end of the file are zeros."""
     data = os.pread(descriptor, length, offset)

@@ -22,6 +22,7 @@ from plasmacloud.vmc.storage.engine.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
     RUN_CHUNKS,
+    AllocationScan,
     Range,
     allocated_chunks,
     chunk_range,
@@ -89,7 +90,8 @@ class VolumeView:
 
     def _keep(self, chunks: range) -> None:
         call = self._volume.call
-        for offset, length in runs(self._live_chunks(chunks), self.size_bytes):
+        allocated = set(allocated_chunks(self._live.fileno(), chunks))
+        for offset, length in runs(self._live_chunks(chunks, allocated), self.size_bytes):
             reserve.require(self._live.fileno(), length)
             with self._lock:
                 self._check()
@@ -188,9 +190,8 @@ class VolumeView:
         checksums = self._volume.valid_checksums(region_chunks(region, self.size_bytes), self.size_bytes)
         return {chunk: checksum for chunk, checksum in checksums.items() if not self._preserved[chunk]}
 
-    def _live_chunks(self, chunks: range) -> list[int]:
+    def _live_chunks(self, chunks: range, allocated: set[int]) -> list[int]:
         """Return the chunks that hold data, or that should: damage may have turned a chunk into a hole."""
-        allocated = set(allocated_chunks(self._live.fileno(), chunks))
         if len(allocated) < len(chunks):
             checksums = self._volume.valid_checksums(chunks, self.size_bytes)
             allocated.update(chunk for chunk, checksum in checksums.items() if checksum)
@@ -198,9 +199,10 @@ class VolumeView:
 
     def _regions(self) -> Iterator[tuple[int, list[int]]]:
         """Yield each region that may hold data, with those of its chunks that may."""
+        scan = AllocationScan(self._live.fileno())
         for region in range(-(-self.size_bytes // REGION_BYTES)):
             chunks = region_chunks(region, self.size_bytes)
-            live = self._live_chunks(chunks)
+            live = self._live_chunks(chunks, set(scan.chunks(chunks)))
             with self._lock:
                 self._check()
                 kept = list(allocated_chunks(self._kept.fileno(), chunks))

@@ -12,6 +12,7 @@ from plasmacloud.vmc.storage.engine.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
     REGION_CHUNKS,
+    AllocationScan,
     allocated_chunks,
     allocated_units,
     chunk_range,
@@ -51,6 +52,7 @@ class StoredFile:
         self.size_bytes = status.st_size
         self._subject = subject
         self._descriptor = descriptor
+        self._scan = AllocationScan(descriptor)
         self._status = status
         self._checksums = checksums
         self._others = others
@@ -64,8 +66,10 @@ class StoredFile:
     def data_chunks(self, region: int) -> list[int]:
         """Return the chunks of a region that hold data, or that should."""
         chunks = region_chunks(region, self.size_bytes)
+        if len(allocated := self._scan.chunks(chunks)) == len(chunks):
+            return allocated
         nonzero = (chunk for chunk, checksum in self.checksums(chunks).items() if checksum)
-        return sorted({*allocated_chunks(self._descriptor, chunks), *nonzero})
+        return sorted({*allocated, *nonzero})
 
     def checksums(self, chunks: range) -> dict[int, bytes]:
         """Return the checksums that are known for these chunks."""

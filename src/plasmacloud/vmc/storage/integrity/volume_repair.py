@@ -74,6 +74,23 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
     volume.damage.record_state(chunk, remaining or (Problem.CONFLICT if len(contents) > 1 else None))
 
 
+def yield_to_majority(volume: Volume, links: Sequence[Link], chunk: int) -> None:
+    """Take the secondaries' copy of a chunk without a checksum, if at least two are in sync and all of them agree.
+
+    After a crash, damage on the primary looks like an interrupted write. Either may be undone, because secondaries
+    that have not rebooted hold every acknowledged write. One secondary is not enough, as it may be the damaged copy.
+    """
+    if len(links) < 2 or volume.valid_checksums(range(chunk, chunk + 1), volume.size_bytes):
+        return
+    remote = _read_secondaries(volume, links, chunk).values()
+    votes = [copy.data for copy in remote if copy.is_current and copy.problem is None]
+    if len(votes) < len(links) or len(set(votes)) > 1 or (agreed := votes[0]) is None:
+        return
+    if volume.call(queries.read_chunk, volume, chunk).data != agreed:
+        volume.rewrite(chunk, agreed)
+        volume.damage.record_repair(chunk, Problem.CONFLICT)
+
+
 def _rewrite_secondary(volume: Volume, link: Link, chunk: int, data: bytes) -> None:
     link.ask(wire.WRITE, *chunk_range(chunk, volume.size_bytes), data).result(_ANSWER_S)
     link.ask(wire.FLUSH).result(_ANSWER_S)

@@ -28,16 +28,27 @@ log = get_logger("pool")
 
 
 class Mirror:
-    """Keeps a secondary equal to ``group``, from its creation until `close`. ``changed`` follows each new state."""
+    """Keeps a secondary equal to ``group``, from its creation until `close`. ``changed`` follows each new state.
+
+    ``synced`` returns the number of the disk's in-sync secondaries.
+    """
 
     def __init__(
-        self, disk: str, group: VolumeGroup, to: Attach, tls: PoolTls, limit: RateLimit, changed: Callable[[], None]
+        self,
+        disk: str,
+        group: VolumeGroup,
+        to: Attach,
+        tls: PoolTls,
+        limit: RateLimit,
+        changed: Callable[[], None],
+        synced: Callable[[], int] = int,
     ) -> None:
         self.to = to
         self.progress = Progress()
         self.is_peers_fault = False
         """Whether it broke although the peer's server was reachable, for example because its disk is full."""
         self._disk, self._group, self._tls, self._limit, self._changed = disk, group, tls, limit, changed
+        self._synced = synced
         self._loop = asyncio.get_running_loop()
         self._links: dict[Volume, Link] = {}
         self._strict = to.in_sync
@@ -120,6 +131,8 @@ class Mirror:
             await self._connect(name, volume)
         self._linked = True
         self._changed()
+        if self.to.in_sync and self._equal is None:
+            await self._await_other_secondaries()
         self.progress = progress = Progress()
         resyncs = [
             await in_thread(VolumeResync, self._group, volume, self._links[volume], self._limit, progress)
@@ -146,6 +159,14 @@ class Mirror:
                 "finished a replica resync", **facts, compared=format_size(progress.done_bytes), sent=sent, s=took_s
             )
         self._equal = set(volumes.values())
+
+    async def _await_other_secondaries(self) -> None:
+        """Overwrite nothing before all in-sync secondaries are linked, because they can outvote the primary."""
+        deadline = time.monotonic() + 3 * _OPEN_S
+        while time.monotonic() < deadline:
+            if all(len(self._group.links(volume)) >= self._synced() for volume in self._links):
+                return
+            await asyncio.sleep(_RETRY_S)
 
     def _link_broke(self, volume: Volume, problem: str) -> None:
         if volume in self._links:  # Otherwise the volume was removed.

@@ -62,6 +62,7 @@ class Replica:
         self._is_syncing = False
         self._detector = HangDetector()
         self._term: int | None = None
+        self._synced = 0  # the number of in-sync secondaries in this primary's last commit
         self._fresh: dict[str, int] = {}
         self._failures: dict[str, tuple[int, float]] = {}  # by server: failures in a row, and when to try it again
         self._again_at = 0.0
@@ -92,6 +93,7 @@ class Replica:
 
     def committed(self, before: Copies | None, copies: Copies) -> None:
         """Record that this server has committed ``copies``, in which it is the primary."""
+        self._synced = len(copies.synced)
         if before is None or copies.term != before.term:
             self._term, self._fresh = copies.term, {}
         new = (name for name in secondaries(copies) if before is None or copies.link_epoch(name) > before.epoch)
@@ -239,7 +241,7 @@ class Replica:
             await self.use_again()
         pool = self._pool
         self.mirrors[step.replica] = Mirror(
-            self.files.name, self.files.group, step, pool.tls, pool.limit, self._changed
+            self.files.name, self.files.group, step, pool.tls, pool.limit, self._changed, lambda: self._synced
         )
 
     async def _detach(self, server: str) -> None:

@@ -238,7 +238,8 @@ class SnapshotManager:
 
     async def _rollback_bytes(self, snapshot_id: str) -> int:
         snapshot = await self._find(snapshot_id)
-        saved, needed = FileSource(self._paths(snapshot), self._verifier), 0
+        saved, needed = FileSource(self._paths(snapshot)), 0
+        deadline = time.monotonic() + _VERIFY_S
         to_copy: dict[str, list[Extent]] = {}
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
         async with using(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
@@ -246,9 +247,10 @@ class SnapshotManager:
             for volume in saved.sizes.keys() & live.sizes.keys():
                 changed = await live.extents(volume, changed=True) if volume in live.incremental else None
                 data = await asyncio.to_thread(whole_chunks, await saved.extents(volume), saved.sizes[volume])
-                needed += rollback_bytes(data, await live.extents(volume), changed, reflinks=reflinks)
+                allocated = [] if reflinks else await live.extents(volume)
+                needed += rollback_bytes(data, allocated, changed, reflinks=reflinks)
                 to_copy[volume] = data if changed is None else changed
-        await _verify(saved, to_copy)
+        await _verify(FileSource(self._paths(snapshot), self._verifier), to_copy, deadline)
         return needed
 
     def _has_reflinks(self, snapshot_id: str) -> bool:
@@ -282,9 +284,8 @@ class SnapshotManager:
         return disk in self._disks and any(path.exists() for path in self._disks[disk].volumes().values())
 
 
-async def _verify(saved: FileSource, extents: Mapping[str, list[Extent]]) -> None:
+async def _verify(saved: FileSource, extents: Mapping[str, list[Extent]], deadline: float) -> None:
     """Refuse a rollback to damaged data before the VM is stopped. The rollback itself verifies whatever is left."""
-    deadline = time.monotonic() + _VERIFY_S
     for volume, ranges in extents.items():
         for offset, length in ranges:
             if offset >= saved.sizes[volume] or time.monotonic() > deadline:
