@@ -93,6 +93,7 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
                 for path in copies_on(pool):
                     flip(path, 2 * CHUNK_BYTES, mask)
             assert await scrub(first) == (ExitCode.STORAGE, 0, {"disk", "snapshot", "image"})
+            assert "(one of web)" in (await asyncio.to_thread(first.cli, "pool", "scrub", "--status")).stdout
             assert "3 chunks DAMAGED" in await asyncio.to_thread(first.cli.ok, "pool", "list")
             await first.owner("web", 3)
             async with guest(first, generation=3) as (_, data):

@@ -48,7 +48,7 @@ class ScrubReport:
         if self.damage:
             click.echo()
             rows = [
-                [safe(str(each.subject)), safe(name), each.problem.value, each.chunks, each.offset]
+                [safe(each.description), safe(name), each.problem.value, each.chunks, each.offset]
                 for name, each in self.damage
             ]
             table(["DAMAGED", "FOUND BY", "PROBLEM", "CHUNKS", "FIRST OFFSET"], rows)

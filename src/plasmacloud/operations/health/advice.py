@@ -227,7 +227,7 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
         for damage in server.scrub.damage[:_SAID] if server.scrub else ():
             yield Advice(
                 subject=name,
-                says=f"has found damage that it cannot repair in the {damage.subject} ({damage.problem.value})",
+                says=f"has found damage that it cannot repair in the {damage.description}: {damage.problem.value}",
                 command=f"plasma pool scrub {quote(server.pool)} --status",
                 runbook="damaged-data",
             )

@@ -131,7 +131,7 @@ def _say(
     if failing := [server for server in snapshot.disks.servers.values() if server.problem]:
         return Level.WARN, f"The disk of the storage server {failing[0].name} is failing", failing[0].problem, 0
     if damage := [each for server in snapshot.disks.servers.values() if server.scrub for each in server.scrub.damage]:
-        return Level.WARN, "A pool has damaged data", f"{damage[0].subject}: {damage[0].problem.value}", 0
+        return Level.WARN, "A pool has damaged data", f"{damage[0].description}: {damage[0].problem.value}", 0
     return Level.PASS, "Any one host may die", "", 0
 
 

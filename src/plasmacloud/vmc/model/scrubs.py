@@ -48,6 +48,11 @@ class DataDamage(msgspec.Struct, frozen=True, kw_only=True):
     problem: Problem
     offset: int
     chunks: int
+    label: str = ""  # for a snapshot: its name and its VM
+
+    @property
+    def description(self) -> str:
+        return f"{self.subject} ({self.label})" if self.label else str(self.subject)
 
 
 class ScrubRun(msgspec.Struct, kw_only=True):

@@ -72,6 +72,7 @@ class Scrubber:
         self._path = directory / "scrub.json"
         self._state = load_state(self._path)
         self._task: asyncio.Task[None] | None = None
+        self._labels: dict[ScrubSubject, str] = {}
         self._saved_at = 0.0
         self._progress: ScrubRun | None = None
         self._progress_at = 0.0
@@ -93,7 +94,10 @@ class Scrubber:
             running=self._progress,
             last=state.last,
             cancelled=state.cancelled,
-            damage=tuple(damage[subject] for subject in sorted(damage)[:_MAX_REPORTED]),
+            damage=tuple(
+                msgspec.structs.replace(damage[subject], label=self._labels.get(subject, ""))
+                for subject in sorted(damage)[:_MAX_REPORTED]
+            ),
         )
 
     async def run(self) -> None:
@@ -113,6 +117,7 @@ class Scrubber:
                     while True:
                         revision = mirror.revision
                         await self._decide(_decode_request(mirror.view.get(SCRUB_REQUESTS + self._server.pool)))
+                        await self._label_damage()
                         await mirror.changed(revision, _LOOK_S)
             await asyncio.sleep(_LOOK_S)
 
@@ -130,6 +135,15 @@ class Scrubber:
             state.start(time.time_ns())
         if state.running is not None and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._scrub(state.running))
+
+    async def _label_damage(self) -> None:
+        """Look up the names by which users know the damaged snapshots."""
+        subjects = {each.subject for each in self.status().damage if each.subject.kind == "snapshot"}
+        if subjects - self._labels.keys():
+            disks = (await read_replica_status(self._client)).copies
+            snapshots = decode_snapshots(await self._client.get(SNAPSHOTS, prefix=True))
+            labels = {each.id: f"{each.name} of {disks[each.disk].vm}" for each in snapshots if each.disk in disks}
+            self._labels = {subject: labels.get(subject.name, "") for subject in subjects}
 
     async def _interrupt(self) -> None:
         if self._task is not None:
@@ -150,6 +164,7 @@ class Scrubber:
                 except OSError as error:
                     _skip(run, subject, error.strerror or str(error) or "timeout")
                 state.pending, state.region = state.pending[1:], 0
+            await self._label_damage()
         except ClientError:
             return  # The scrub continues when the store is reachable again.
         except Exception as error:
