@@ -15,12 +15,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from plasmacloud.base.process import ProcessError
 from plasmacloud.guests.scribe import SECTOR_BYTES
-from plasmacloud.lab.faults.resources import ShiftedClock
 from plasmacloud.lab.targets.cluster.storm.inventory import Replicas, read_replicas
 from plasmacloud.lab.targets.cluster.storm.model.causes import Harm
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
+from plasmacloud.sandbox.clocks import wall_clock
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
 from plasmacloud.sandbox.network.impairment import Impairment
@@ -55,9 +56,13 @@ async def _power_cut(storm: Storm, step: Step, machine: str, *, everywhere: bool
 
 @asynccontextmanager
 async def _freeze_machine(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
-    frozen = await storm.deployment.machines.freeze(machine)
-    yield f"{len(frozen.states)} processes are stopped"
-    storm.deployment.machines.thaw(machine)
+    try:
+        frozen = await storm.deployment.machines.freeze(machine)
+        yield f"{len(frozen.states)} processes are stopped"
+    except ProcessError:
+        raise NotApplicable("a process is blocked in the kernel and does not stop") from None
+    finally:
+        storm.deployment.machines.thaw(machine)
 
 
 def _victims(storm: Storm, step: Step, machine: str, commands: Sequence[str]) -> tuple[str, list[int]]:
@@ -115,7 +120,7 @@ async def _freeze(commands: Sequence[str], storm: Storm, step: Step, machine: st
 async def _break_disk(action: SyncAction, storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
     supervisor = storm.deployment.power_cuts.supervisor
     if supervisor is None or not (await supervisor.request(machine, SyncAction.LOOK)).running:
-        raise NotApplicable("the system calls of this installation cannot be intercepted")
+        raise NotApplicable("the storage server is down, or its system calls cannot be intercepted")
     directory = storm.deployment.pool(machine).resolve()
     if error := (await supervisor.request(machine, action, directory=str(directory))).error:
         raise NotApplicable(error)
@@ -172,13 +177,26 @@ async def _lose_packets(storm: Storm, step: Step, machine: str) -> AsyncIterator
 
 @asynccontextmanager
 async def _wrong_clock(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
-    clock = ShiftedClock(step.pick(90, -90, 3600, 300 * 86_400))
-    process = storm.deployment.servers[machine].process
-    landed, proof = await clock.begin(process)
-    if not landed:
-        raise NotApplicable(proof)
-    yield proof
-    await clock.end(process)
+    seconds, originals = step.pick(90, -90, 3600, 300 * 86_400), {}
+    async with _freeze_machine(storm, step, machine):
+        for pid in storm.deployment.processes(machine, "-m plasmacloud"):
+            with contextlib.suppress(OSError, ValueError):
+                originals[pid] = wall_clock.shift(pid, seconds)
+    if not originals:
+        raise NotApplicable(wall_clock.clocks_problem() or "no process could be changed")
+    yield f"the clock of {len(originals)} processes is shifted by {seconds:+d} s"
+
+    async def restore() -> str:
+        with contextlib.suppress(NotApplicable, OSError):
+            async with _freeze_machine(storm, step, machine):
+                alive = storm.deployment.processes(machine, "-m plasmacloud")
+                for pid in list(originals):
+                    if pid not in alive or wall_clock.write(pid, originals[pid]):
+                        del originals[pid]
+        return f"cannot set the clock of {machine} back" if originals else ""
+
+    if problem := await storm.persisting(restore):
+        raise ProcessError(problem)
 
 
 async def save_directories(storm: Storm) -> None:
