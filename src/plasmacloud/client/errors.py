@@ -122,3 +122,15 @@ def still_unknown(unknown: OutcomeUnknown | None) -> Iterator[None]:
         if unknown is None:
             raise
         raise unknown from None
+
+
+@contextlib.contextmanager
+def after_commit() -> Iterator[None]:
+    """Wrap the steps that follow a stored change, so that their failure is not reported as "nothing was changed"."""
+    try:
+        yield
+    except (NotExecuted, RequestRefused) as error:
+        message = "the request was stored, but the store then failed, so its result is unknown"
+        raise OutcomeUnknown(
+            message, attempts=error.attempts, hint="read the current state before you retry"
+        ) from error

@@ -13,6 +13,7 @@ from litestar.types import Scope
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client
+from plasmacloud.client.errors import after_commit
 from plasmacloud.common.authorization.guard import needs, require
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
@@ -166,7 +167,8 @@ class BackupRoutes(Controller):
         remarks: list[str] = []
         job = VmRestore(client, pools.tls, remarks.append, pool=data.pool or None)
         spec = await job.run(place, chosen, key, name, new, start=data.start)
-        cleaned = await finish_restore(client, spec, pools.tls, _FIRST_START_S)
+        with after_commit():
+            cleaned = await finish_restore(client, spec, pools.tls, _FIRST_START_S)
         return RestoredVm(
             name=new, backup=backup, remarks=remarks, temporary_images=[] if cleaned else restore_images_of(spec)
         )

@@ -12,6 +12,7 @@ from litestar.types import Scope
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.client.errors import after_commit
 from plasmacloud.common.authorization.guard import needs, require
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
@@ -231,7 +232,8 @@ async def _then_wait(
     async def already_ordered() -> VmSpec:
         return ordered
 
-    return await orders.carry_out(ordered.name, already_ordered, wait, has_ended)
+    with after_commit():
+        return await orders.carry_out(ordered.name, already_ordered, wait, has_ended)
 
 
 def _has_rolled_back(vm: Vm | None, ordered: VmSpec) -> bool:

@@ -12,6 +12,7 @@ from litestar.params import QueryParameter
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration
 from plasmacloud.client import Client
+from plasmacloud.client.errors import after_commit
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
@@ -60,10 +61,10 @@ class VmActions:
         )
 
     async def carry_out(
-        self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
+        self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged, *, changes: bool = True
     ) -> Response[VmAnswer]:
         """Submit a request, and answer 200 if it is complete or 202 if not. Raises `Problem` or the request's error."""
-        answer = await self._answer(name, order, wait, has_ended)
+        answer = await self._answer(name, order, wait, has_ended, changes=changes)
         if answer is None:
             raise NoSuchVm(f"{name} was deleted during the request")
         return answer
@@ -76,12 +77,20 @@ class VmActions:
         return Response(None, status_code=204) if answer is None else Response(answer.content, status_code=202)
 
     async def _answer(
-        self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged
+        self, name: str, order: VmAction, wait: str, has_ended: HasEnded = has_converged, *, changes: bool = True
     ) -> Response[VmAnswer] | None:
         """Submit a request and build the response. Return None if the VM no longer exists."""
         within_s = wait_seconds(wait)
-        ordered = await (self._follow(name, order, within_s, has_ended) if within_s else order())
-        protections = await read_protections(self._client)
+        with contextlib.ExitStack() as stack:
+
+            async def submit() -> VmSpec:
+                spec = await order()
+                if changes:
+                    stack.enter_context(after_commit())
+                return spec
+
+            ordered = await (self._follow(name, submit, within_s, has_ended) if within_s else submit())
+            protections = await read_protections(self._client)
         vm = protections.inventory.vms.get(name)
         if vm is None:
             return None

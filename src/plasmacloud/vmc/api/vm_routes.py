@@ -76,7 +76,7 @@ class VmRoutes(Controller):
             return spec
 
         if wait:
-            return (await orders.carry_out(name, no_order, wait)).content
+            return (await orders.carry_out(name, no_order, wait, changes=False)).content
         return vm_answer(*await _find(client, name))
 
     @get(

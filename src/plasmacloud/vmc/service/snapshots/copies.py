@@ -11,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.client.errors import after_commit
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, Devices
 from plasmacloud.vmc.model.records import VMS, VmSpec, Volume
@@ -122,7 +123,8 @@ async def save_image(
         request = SaveImage(name=name, id=source.id, volume=volume_named(source.sizes, disk, vm), replace=replace)
         async with Connection(await find_holder(client, source, tls)) as server:
             (image,) = (await server.ask(request, lambda step: progress(step.done_bytes, step.total_bytes))).images
-    await until_known(client, spec.pool, name, image)
+    with after_commit():
+        await until_known(client, spec.pool, name, image)
     return spec.pool, image
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.client.errors import after_commit
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id
@@ -146,9 +147,10 @@ async def create_snapshot(
     began_s = time.monotonic()
     snapshot = await _take(client, spec, name, description, tls, progress, counted=True)
     deadline = time.monotonic() + (time.monotonic() - began_s) + _SECONDARIES_S
-    while (status := await status_of(client, spec, snapshot)).state != "ready" and time.monotonic() < deadline:
-        await asyncio.sleep(_LOOK_S)
-        snapshot = await find_snapshot(client, spec, name)
+    with after_commit():
+        while (status := await status_of(client, spec, snapshot)).state != "ready" and time.monotonic() < deadline:
+            await asyncio.sleep(_LOOK_S)
+            snapshot = await find_snapshot(client, spec, name)
     return status
 
 
@@ -164,7 +166,8 @@ async def snapshot_or_now(
     try:
         yield snapshot
     finally:
-        await _delete(client, snapshot.key)
+        with after_commit():
+            await _delete(client, snapshot.key)
 
 
 async def delete_snapshot(client: "Client", vm: str, name: str) -> None:

@@ -45,6 +45,8 @@ async def change(storm: Storm, request: str, body: object = None, effects: Effec
             key, observed = next(iter(changes)), await storm.read(lambda: read_facts(storm.api))
             if observed.get(key) == storm.facts.get(key):
                 raise NotApplicable(f"not executed after {response}")
+            problem = f"{request} was executed, although it was answered with {response}"
+            storm.journal.check("truth/not-executed", problem if b'"outcome":"not-executed"' in response.body else "")
     storm.facts.apply(changes)
     return response
 
