@@ -164,6 +164,16 @@ def test_manual_backups_do_not_displace_scheduled_ones(tmp_path):
     asyncio.run(main(Vm(tmp_path)))
 
 
+def test_a_backup_belongs_to_its_project_whatever_the_clocks_say(tmp_path):
+    vm, created_ns = Vm(tmp_path), 1 << 62
+    vm.below = "vms/a@shop"
+    with mock.patch("plasmacloud.operations.backup.creation.project_created_ns", return_value=created_ns) as read:
+        backup = asyncio.run(vm.back_up())
+    read.assert_awaited_once_with(None, "shop")
+    assert [backup.is_of_project(each) for each in (created_ns, 1)] == [True, False]
+    assert [replace(backup, project_created_ns=None).is_of_project(each) for each in (created_ns, 1)] == [False, True]
+
+
 def test_a_wrong_key_is_not_recorded_as_damage(tmp_path):
     vm = Vm(tmp_path)
     backup = asyncio.run(vm.back_up())

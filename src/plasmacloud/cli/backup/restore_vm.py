@@ -157,8 +157,8 @@ async def _check_project(client: "Client", backup: "Backup", vm: str) -> None:
     from plasmacloud.common.authorization.projects import project_of
     from plasmacloud.operations.backup.inventory import project_created_ns
 
-    if backup.taken_ns < await project_created_ns(client, project_of(vm)):
+    if not backup.is_of_project(await project_created_ns(client, project_of(vm))):
         raise ConfigError(
-            f"{backup.name} is older than the project {project_of(vm)}, so it may belong to another team",
+            f"{backup.name} is from another project named {project_of(vm)}, so it may belong to another team",
             hint="to give it to a project, use restore-vm with --as NAME@PROJECT",
         )

@@ -64,8 +64,8 @@ class Backups:
         """Return a VM's location, backups and key, without the backups of other clusters and of earlier projects."""
         top, key = self.open()
         place = (await find_home(top, await read_identity(client))).below(f"vms/{check_name(vm)}")
-        since_ns = await project_created_ns(client, project_of(vm))
-        return place, [each for each in await place.backups() if each.taken_ns >= since_ns], key
+        created_ns = await project_created_ns(client, project_of(vm))
+        return place, [each for each in await place.backups() if each.is_of_project(created_ns)], key
 
 
 class VmBackup(msgspec.Struct, frozen=True, kw_only=True):

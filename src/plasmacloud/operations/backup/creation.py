@@ -18,6 +18,7 @@ from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.blobs import DeleteRefused
 from plasmacloud.operations.backup.chunks.damage import read_damage
@@ -27,6 +28,7 @@ from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import seal
 from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.backup.integrity import verify_backup
+from plasmacloud.operations.backup.inventory import project_created_ns
 from plasmacloud.operations.backup.pruning import prune
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import BY_COMMAND, Backup
@@ -60,6 +62,7 @@ async def take_backup(
     free is discarded.
     """
     taken_ns = time.time_ns()
+    project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
         facts = None
         if isinstance(subject, ChunkedSource):
@@ -76,6 +79,7 @@ async def take_backup(
             sealed=key is not None,
             series=series,
             cluster=cluster,
+            project_created_ns=project_ns,
             run_ns=run_ns or taken_ns,
             **facts,
         )

@@ -43,7 +43,7 @@ async def read_incarnations(client: Client, tls: TlsFiles | None) -> dict[str, I
 
 
 async def project_created_ns(client: Client, project: str) -> int:
-    """Return when a project was created, or 0 if that is unknown. Older backups belong to an earlier project."""
+    """Return when a project was created, or 0 if that is unknown. See `Backup.is_of_project`."""
     stored = None if project == DEFAULT_PROJECT else (await client.get(PROJECTS + project)).first
     return 0 if stored is None else int(msgspec.json.decode(stored.value, type=_Project).created_s * 1e9)
 

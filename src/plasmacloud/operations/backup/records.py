@@ -77,6 +77,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """When the run began that took this backup together with those of other sources, or 0."""
     series: str = ""
     """What took the backup. Retention counts each series separately. Releases up to 0.3.0 left this empty."""
+    project_created_ns: int | None = None
+    """When a VM's project was created, which tells apart projects of one name. Releases up to 0.3.0 left this out."""
     restores_silent: bool = False
     """Whether this snapshot of the store has the record of `silence.marked_for_backup`."""
     excluded: tuple[str, ...] = ()
@@ -87,6 +89,12 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """Says what the source failed to deliver, if anything."""
     damaged_chunks: int = 0
     """How many of its chunks are known to be missing or corrupt. A listing derives this from `chunks.damage`."""
+
+    def is_of_project(self, created_ns: int) -> bool:
+        """Return whether a VM's backup belongs to the project that was created at this time, which is 0 if unknown."""
+        if created_ns and self.project_created_ns is not None:
+            return self.project_created_ns == created_ns
+        return self.taken_ns >= created_ns  # This compares the clocks of two machines, so it is only the fallback.
 
     @property
     def problem(self) -> str:
