@@ -21,9 +21,9 @@ from typing import Final
 import msgspec
 
 from bench._disk_servers import Pool
-from bench.harness import BenchError
+from bench.harness import BenchError, tail
 from bench.resync import peak_mib
-from plasmacloud.client import Client
+from plasmacloud.client import Client, ClientError
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
@@ -91,7 +91,9 @@ async def restore(pool: Pool, vm: SparseVm, backups: Path, mode: str) -> str:
         await client.put(records.OWNERS + _SPEC.name, encode_record(owner))
 
     async def servers_online() -> bool:
-        return await count(records.IMAGE_SERVERS) == await count(records.SERVERS) == _SERVERS
+        with contextlib.suppress(ClientError):  # The store may still be starting.
+            return await count(records.IMAGE_SERVERS) == await count(records.SERVERS) == _SERVERS
+        return False
 
     async def command_finished() -> bool:
         nonlocal command_mib
@@ -157,6 +159,8 @@ def main() -> None:
             with tempfile.TemporaryDirectory(dir=arguments.directory) as directory:
                 with Pool(Path(directory), _SERVERS, "--resync-rate", "0", "--overcommit", "1000").running() as pool:
                     cost = asyncio.run(restore(pool, vm, Path(backups), mode))
-                if [*map(vm.equals, Path(directory).glob("*/disks/*.raw"))] != [True] * _REPLICAS:
-                    raise BenchError("the replicas differ from the backup")
+                equal = {path.parts[-3]: vm.equals(path) for path in Path(directory).glob("*/disks/*.raw")}
+                if [*equal.values()] != [True] * _REPLICAS:
+                    logs = "\n".join(tail(log, 20) for log in pool.logs.values())
+                    raise BenchError(f"expected {_REPLICAS} replicas that equal the backup, but got {equal}", hint=logs)
                 print(f"{mode:>8}: {cost}", flush=True)
