@@ -1,5 +1,7 @@
 """The end of a round: deleting everything must free all files, records, addresses and processes."""
 
+import msgspec
+
 from plasmacloud.lab.targets.cluster.storm.api import Unavailable
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     IMAGE_PREFIX,
@@ -53,9 +55,19 @@ async def delete_everything(storm: Storm) -> None:
         storm.deployment.known_leftovers.update(names)
 
 
+def _awaits_lost_server(key: str, value: bytes, servers: set[str]) -> bool:
+    """Return whether a record is kept so that a replaced drive deletes its replicas if it ever returns."""
+    if key.startswith("v1/copies/"):
+        record = msgspec.json.decode(value)
+        return bool(record["deleted"] and record["holders"] and servers.isdisjoint(record["holders"]))
+    return key.startswith("serials/") and key.rpartition("/")[2] not in servers
+
+
 async def _remains(storm: Storm) -> dict[str, list[str]]:
     deployment, marks = storm.deployment, [uuid[:8] for uuid in storm.uuids]
     records = {**await storm.api.keys("/plasmacloud/vmc/"), **await storm.api.keys("/plasmacloud/vnet/")}
+    servers = {key.rpartition("/")[2] for key in records if key.startswith("v1/servers/")}
+    records = {key: value for key, value in records.items() if not _awaits_lost_server(key, value, servers)}
 
     def files(*patterns: str) -> list[str]:
         paths = (path for pattern in patterns for path in deployment.directory.glob(f"h?/{pattern}"))

@@ -14,7 +14,7 @@ _NO_OVN: Final = "Networks: no host runs"
 """The status rightly says this while a network needs OVN, which these machines do not have."""
 _REMEDY_AFTER_S: Final = 20.0
 """How long the cluster must keep naming a command before the storm runs it."""
-BOOT_S: Final = 400.0
+BOOT_S: Final = 240.0
 """Booting a machine takes far more CPU time than any repair, so it has a deadline of its own."""
 
 
@@ -33,7 +33,7 @@ async def heal(storm: Storm) -> None:
     await machines_return(storm)
     healing = _Healing(storm)
     problem = await storm.persisting(healing.problem)
-    if problem and (healing.applied or storm.causes.starved):
+    if problem and healing.applied:
         problem = await storm.persisting(healing.problem)
     storm.journal.check(healing.rule, problem)
     if problem:

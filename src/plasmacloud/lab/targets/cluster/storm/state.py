@@ -1,6 +1,7 @@
 """The state of one round: the cluster under test, the model of its contents, and the faults in progress."""
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -22,6 +23,13 @@ from plasmacloud.sandbox.cloud.local_cloud import CommandResult
 T = TypeVar("T")
 _POLL_S: Final = 0.3
 _SLOWEST_POLL_S: Final = 2.0
+_USUAL_LOAD_PER_CORE, _MOST_SLOWDOWN = 4, 8
+
+
+def _slowdown() -> float:
+    """Return the factor by which an overloaded computer stretches the deadlines."""
+    load_per_core = os.getloadavg()[0] / len(os.sched_getaffinity(0))
+    return min(max(1, load_per_core / _USUAL_LOAD_PER_CORE), _MOST_SLOWDOWN)
 
 
 class RoundFailed(Exception):
@@ -97,9 +105,9 @@ class Storm:
 
     async def persisting(self, problem: Callable[[], Awaitable[str]], seconds: float | None = None) -> str:
         """Poll until there is no problem. Return an empty string, or the problem that remains at the deadline."""
-        deadline_s, pause_s = time.monotonic() + (seconds or self.deadline_s), _POLL_S
+        left_s, pause_s = seconds or self.deadline_s, _POLL_S
         while True:
-            is_last = time.monotonic() > deadline_s
+            is_last, began_s = left_s < 0, time.monotonic()
             try:
                 text = await problem()
             except Unavailable as error:
@@ -107,6 +115,7 @@ class Storm:
             if not text or is_last:
                 return text
             await asyncio.sleep(pause_s)
+            left_s -= (time.monotonic() - began_s) / _slowdown()
             pause_s = min(pause_s * 1.3, _SLOWEST_POLL_S)
 
     async def require(self, rule: str, problem: Callable[[], Awaitable[str]], seconds: float | None = None) -> None:
