@@ -64,7 +64,8 @@ def _awaits_lost_server(key: str, value: bytes, servers: set[str]) -> bool:
 
 
 async def _remains(storm: Storm) -> dict[str, list[str]]:
-    deployment, marks = storm.deployment, [uuid[:8] for uuid in storm.uuids]
+    deployment, known = storm.deployment, " ".join(storm.deployment.known_leftovers)
+    marks = [uuid[:8] for uuid in storm.uuids if uuid[:8] not in known]
     records = {**await storm.api.keys("/plasmacloud/vmc/"), **await storm.api.keys("/plasmacloud/vnet/")}
     servers = {key.rpartition("/")[2] for key in records if key.startswith("v1/servers/")}
     records = {key: value for key, value in records.items() if not _awaits_lost_server(key, value, servers)}
