@@ -8,7 +8,7 @@ import pytest
 from replica_rig import DATA, OPEN, Replicas, write
 from volume_files import SIZE, opened
 
-from plasmacloud.vmc.storage.engine import reserve
+from plasmacloud.vmc.storage.engine import reserve, wire
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.replication import staged_resync
 from plasmacloud.vmc.storage.replication.staged_resync import StagedResync
@@ -77,6 +77,21 @@ def test_a_resync_in_place_may_overwrite_but_not_allocate_within_the_reserve(tmp
         with pytest.raises(ConnectionError, match="its disk is full"):
             replicas.resync(2)
         assert replicas.intact() == [True, True, False]
+
+
+@pytest.mark.parametrize("state", ["new", "finished", "outdated"])
+def test_only_a_new_and_unfinished_replica_gives_way(tmp_path, state):
+    with Replicas(tmp_path, 2) as replicas:
+        replicas.files[1].write_note(partial=True)
+        if state == "outdated":
+            replicas.files[1].group.checkpoint()
+        link = replicas.link(1, in_sync=False)
+        (link.control(wire.Finish([""])) if state == "finished" else link.ask(wire.FLUSH)).get()
+        reserve.reclaim(tmp_path)
+        assert replicas.paths[1].read_bytes() == (bytes(SIZE) if state == "new" else DATA)
+        if state == "new":
+            with pytest.raises(ConnectionError):
+                link.control(wire.Finish([""])).get()
 
 
 def test_a_new_replica_that_would_not_fit_takes_no_space(tmp_path, set_free):

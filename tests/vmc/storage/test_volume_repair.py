@@ -14,6 +14,7 @@ from volume_files import SIZE, opened
 
 from plasmacloud.base.files.sparse_files import punch_hole
 from plasmacloud.vmc.model.scrubs import Problem
+from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, chunks_of
 from plasmacloud.vmc.storage.engine.volume import Fault
 from plasmacloud.vmc.storage.integrity.checksum_file import mismatches
@@ -110,6 +111,24 @@ def test_after_a_crash_only_two_intact_secondaries_outvote_a_primary_without_che
     for link in links:
         VolumeResync(replicas.group, replicas.primary, link, RateLimit(0), Progress()).run()
     assert replicas.intact(expected) == [True, True, third != "absent"]
+
+
+@pytest.mark.parametrize("case", ["primary damaged", "secondary damaged", "secondary put back"])
+def test_after_a_crash_one_secondary_wins_only_if_it_kept_running_and_matches_the_last_checksum(replicas, case):
+    for volume in replicas.volumes:
+        volume.begin_checkpoint(1, pinned=False)()
+    checksum(replicas.primary)
+    expected = b"new" + DATA[3:] if case == "secondary put back" else DATA
+    assert not write(replicas.group, 0, expected)  # Like a crash, this invalidates all checksums of the region.
+    if case != "secondary put back":
+        flip(replicas.paths[case == "secondary damaged"], 0)
+    checksum(replicas.volumes[1])
+    link = replicas.link(1)
+    link.identical = False
+    if case != "secondary put back":
+        link.control(wire.Checkpoint(2)).get()
+    VolumeResync(replicas.group, replicas.primary, link, RateLimit(0), Progress()).run()
+    assert replicas.intact(expected)[:2] == [True, True]
 
 
 def test_a_view_has_intact_data_even_where_the_guest_overwrites_the_damage(replicas, sectors, tmp_path):

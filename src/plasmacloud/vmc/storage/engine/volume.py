@@ -102,6 +102,8 @@ class Volume:
         self.damage = DamageLog(path)
         self.primary_bytes: int | None = None
         """On a secondary: the space that the volume took on the primary when the last resync began."""
+        self.was_identical = False
+        """On a secondary: whether this process has received a checkpoint of the volume."""
         self._lock = lock
         self._recover = recover
         self.call = activity.call

@@ -75,7 +75,9 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool) -> object:
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         match _decoder.decode(payload):
             case ReadChunk(chunk):
-                return msgspec.structs.replace(read_chunk(volume, chunk), is_current=is_current)
+                return msgspec.structs.replace(
+                    read_chunk(volume, chunk), is_current=is_current, is_continuous=volume.was_identical
+                )
             case BeginScrub():
                 return begin_scrub(volume)
             case Inspect(start, stop):

@@ -28,6 +28,8 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     checksum: bytes | None = None
     is_current: bool = True
     """Whether the copy has received every acknowledged write."""
+    is_continuous: bool = False
+    """Whether its server has been running since it was identical, so that its files cannot have been put back."""
 
     @property
     def data(self) -> bytes | None:

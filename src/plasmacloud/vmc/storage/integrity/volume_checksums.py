@@ -50,6 +50,11 @@ class VolumeChecksums:
             checksums |= page.known(chunk for chunk in described if stamps[chunk - first] < page.period)
         return checksums
 
+    def last_recorded(self, chunk: int) -> bytes | None:
+        """Return a checksum that may be stale. It shows only that the chunk once had this content."""
+        page = self.file.read(chunk // REGION_CHUNKS)
+        return None if page is None else page.known([chunk]).get(chunk)
+
     def outdated_regions(self, size_bytes: int) -> list[int]:
         """Return the regions that need an `update`."""
         if since := self._changes.seal.complete_below:

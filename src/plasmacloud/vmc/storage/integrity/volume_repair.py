@@ -14,7 +14,7 @@ import msgspec
 
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.chunks import chunk_range
+from plasmacloud.vmc.storage.engine.chunks import chunk_range, digest
 from plasmacloud.vmc.storage.engine.link import Answer, Link
 from plasmacloud.vmc.storage.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.integrity import queries
@@ -74,18 +74,25 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
     volume.damage.record_state(chunk, remaining or (Problem.CONFLICT if len(contents) > 1 else None))
 
 
-def yield_to_majority(volume: Volume, links: Sequence[Link], chunk: int) -> None:
-    """Take the secondaries' copy of a chunk without a checksum, if at least two are in sync and all of them agree.
+def yield_to_secondaries(volume: Volume, links: Sequence[Link], chunk: int) -> None:
+    """Take the in-sync secondaries' copy of a chunk without a valid checksum, if they agree and it is undamaged.
 
     After a crash, damage on the primary looks like an interrupted write. Either may be undone, because secondaries
-    that have not rebooted hold every acknowledged write. One secondary is not enough, as it may be the damaged copy.
+    that have not rebooted hold every acknowledged write. Two of them vouch for each other. A single one must have kept
+    running, and must match the last checksum that the primary recorded, which shows that it is not the damaged copy.
     """
-    if len(links) < 2 or volume.valid_checksums(range(chunk, chunk + 1), volume.size_bytes):
+    if not links or volume.valid_checksums(range(chunk, chunk + 1), volume.size_bytes):
+        return
+    if not all(link.has_queries for link in links):
         return
     remote = _read_secondaries(volume, links, chunk).values()
     votes = [copy.data for copy in remote if copy.is_current and copy.problem is None]
     if len(votes) < len(links) or len(set(votes)) > 1 or (agreed := votes[0]) is None:
         return
+    if len(votes) == 1:
+        recorded = None if volume.checksums is None else volume.checksums.last_recorded(chunk)
+        if recorded != digest(agreed) or not all(copy.is_continuous for copy in remote):
+            return
     if volume.call(queries.read_chunk, volume, chunk).data != agreed:
         volume.rewrite(chunk, agreed)
         volume.damage.record_repair(chunk, Problem.CONFLICT)

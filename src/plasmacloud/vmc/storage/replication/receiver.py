@@ -17,6 +17,8 @@ from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.integrity import queries
 
 _UNREADABLE = b"?"
+_GIVE_WAY_S = 5.0
+"""The caller may hold another disk's write lock, so an unlimited wait could deadlock."""
 
 log = get_logger("pool")
 
@@ -39,6 +41,8 @@ class Receiver(DiskExport):
         self._files = files
         self._resynced = resynced
         self._captured = captured
+        self._has_finished = False
+        self._is_out_of_space = False
         self._sizes = files.sizes  # A volume that is created or resized later has no acknowledged data at first.
         self._views: dict[int, dict[str, VolumeView]] = {}  # by checkpoint: moments that still lack a volume
 
@@ -50,6 +54,8 @@ class Receiver(DiskExport):
     def failed(self, connection: Connection) -> None:
         """Accept nothing after a failed write, so that no later checkpoint calls the replicas identical."""
         connection.cut()
+        if self._is_out_of_space:
+            self.give_way()
 
     def has_space_for(self, volume: Volume, offset: int, length: int) -> bool:
         """Keep a resync out of the reserve. A stage sees to that itself, and an in-sync replica serves a guest."""
@@ -67,11 +73,32 @@ class Receiver(DiskExport):
             return True
         # Overwriting needs no space, unless a snapshot shares the blocks.
         is_allocated = len(list(allocated_chunks(file.fileno(), chunks))) == len(chunks)
-        return is_allocated and free_bytes - length >= reserve_bytes // 2
+        self._is_out_of_space = not is_allocated or free_bytes - length < reserve_bytes // 2
+        return not self._is_out_of_space
+
+    def give_way(self) -> int:
+        """End the resync of a new replica, and empty its volumes. Those that were once in sync are not temporary."""
+        if self.closed or not self._files.notes.partial or not self.group.lock.acquire(timeout=_GIVE_WAY_S):
+            return 0
+        try:
+            if self.closed or self._has_finished:
+                return 0
+            freed_bytes = 0
+            for volume in self.group.volumes.values():
+                file = volume.file()
+                size_bytes = reserve.allocated_bytes(file.fileno())
+                if size_bytes and not (volume.checkpoints() or volume.observers or volume.stage):
+                    self.cut()
+                    volume.forget_changes()
+                    volume.write(0, volume.size_bytes, None)
+                    freed_bytes += size_bytes
+            return freed_bytes
+        finally:
+            self.group.lock.release()
 
     def query(self, connection: Connection, payload: bytes) -> Callable[[], object]:
         notes = self._files.notes
-        has_lost_nothing = notes.boot_id in ("", boot_id()) and not (notes.failed or notes.partial)
+        has_lost_nothing = notes.boot_id in ("", boot_id()) and not (notes.failed or notes.partial or notes.suspect)
         is_current = has_lost_nothing and self._sizes.get(connection.name) == connection.volume.size_bytes
         return functools.partial(queries.respond, connection.volume, payload, is_current=is_current)
 
@@ -99,12 +126,14 @@ class Receiver(DiskExport):
                             other.cut()
                     if first:
                         self._files.resize_for_resync(connection.name, volume, size_bytes)
+                        reserve.register(self, volume.file().fileno())
                     else:
                         volume.grow(size_bytes)
                 return lambda: None
             case wire.Checkpoint():
                 with self.group.lock:
                     _check_open(connection)
+                    volume.was_identical = True
                     if message.label:
                         self._capture(connection, message)
                     return volume.begin_checkpoint(message.id, pinned=message.pinned)
@@ -130,7 +159,9 @@ class Receiver(DiskExport):
         for name in self.group.volumes.keys() - set(volumes):
             self._files.remove_volume(name, connection)
         self.group.sync()
-        _check_open(connection)
+        with self.group.lock:
+            _check_open(connection)
+            self._has_finished = True
         self._resynced()
 
 

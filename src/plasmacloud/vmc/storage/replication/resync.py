@@ -22,7 +22,7 @@ from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REG
 from plasmacloud.vmc.storage.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.engine.link import Answer, Link
 from plasmacloud.vmc.storage.engine.volume import Volume
-from plasmacloud.vmc.storage.integrity.volume_repair import yield_to_majority
+from plasmacloud.vmc.storage.integrity.volume_repair import yield_to_secondaries
 
 _WINDOW: Final = 8
 """How many requests may be unanswered. A guest's write waits behind them."""
@@ -104,7 +104,7 @@ class VolumeResync:
                     self._link.strict and self._checkpoint
                 ):  # Without a checkpoint, an operator may have edited the file.
                     with self._group.lock:
-                        yield_to_majority(volume, self._group.links(volume), chunk)
+                        yield_to_secondaries(volume, self._group.links(volume), chunk)
                 yield chunk
 
     def _everything(self, region: int) -> Iterator[int]:

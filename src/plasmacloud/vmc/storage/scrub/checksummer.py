@@ -18,6 +18,7 @@ from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.replication.state import MirrorState
 
 _REGIONS_PER_TURN: Final = 256
 _LOOK_S: Final = 2.0
@@ -77,7 +78,7 @@ class Checksummer:
         for disk in self._disks.values():
             files = disk.copy.files
             files.group.on_fence = functools.partial(self._hurry, disk)
-            if not files.notes.tracked or files.notes.failed:
+            if not files.notes.tracked or files.notes.failed or _is_being_compared(disk):
                 continue
             for volume in files.group.volumes.values():
                 schedule = schedules[volume] = self._schedules.get(volume) or _Schedule()
@@ -122,6 +123,14 @@ class Checksummer:
             del self._jobs[key]
         elif self._rate:
             await asyncio.sleep(began + read_bytes / self._rate - time.monotonic())
+
+
+def _is_being_compared(disk: Disk) -> bool:
+    """Return whether a new or restarted primary has yet to hear from secondaries that may reveal its damage."""
+    notes, mirrors = disk.copy.files.notes, disk.copy.mirrors.values()
+    if not mirrors:
+        return notes.shared and not notes.copied
+    return any(mirror.to.in_sync and mirror.state is not MirrorState.READY for mirror in mirrors)
 
 
 def checksum_volume(volume: Volume) -> Iterator[int]:
