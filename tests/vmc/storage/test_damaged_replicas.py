@@ -166,6 +166,7 @@ def test_diverged_replicas_are_kept_until_the_command_in_the_status_chooses_one(
             await first.copies("web", lambda copies: copies.diverged)
             command = f"pool promote web --server {second.server_name()} --accept-data-loss"
             assert command in " ".join(first.cli.ok("vm", "show", "web").split())
+            assert f"that on {first.server_name()}, and would restart" in first.cli.fails(*command.split()[:-1])
             first.cli.ok(*command.split())
             await first.proof("web", 2)
             await first.owner("web", 3)

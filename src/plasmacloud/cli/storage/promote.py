@@ -1,11 +1,16 @@
 """`plasma pool promote`: continue from an outdated replica after all current ones were lost."""
 
+from typing import TYPE_CHECKING
+
 import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.model.records import Copies
 
 
 @click.command(epilog=examples("plasma pool promote web", "plasma pool promote web --accept-data-loss"))
@@ -26,8 +31,26 @@ def promote(settings: CloudSettings, vm: str, server: str, accept_data_loss: boo
 
     chosen = settings.run(lambda cloud: cloud.promote(vm, server, accept_data_loss=accept_data_loss))
     if not accept_data_loss:
-        raise ConfigError(
-            f"the replica on {chosen} may lack the latest writes of {vm}, so nothing was changed",
-            hint="bring back a server with an up-to-date replica if you can; otherwise pass --accept-data-loss",
-        )
+        from plasmacloud.vmc.model.replica_status import replica_status_in
+
+        disks = replica_status_in(settings.run(lambda cloud: cloud.state("replicas")).view).copies.values()
+        loss, advice = _describe_loss(vm, chosen, next((each for each in disks if each.vm == vm), None))
+        raise ConfigError(f"{loss}, so nothing was changed", hint=f"{advice} pass --accept-data-loss")
     say(f"{chosen} is now the primary of {vm}; `plasma vm show {vm}` shows whether its replica is usable")
+
+
+def _describe_loss(vm: str, chosen: str, copies: "Copies | None") -> tuple[str, str]:
+    """Return what the promotion would lose, and the beginning of the hint."""
+    if copies is not None and copies.awaited:
+        loss = f"{', '.join(copies.awaited)} may have newer data of {vm} than {chosen}"
+        return loss, "start the missing servers if you can; otherwise"
+    if copies is not None and copies.diverged:
+        restarts = chosen in copies.diverged or chosen not in copies.complete
+        losers = sorted({*copies.diverged, *(copies.complete if restarts else ())} - {chosen})
+        loss = f"keeping the data on {chosen} would overwrite that on {', '.join(losers) or 'any other server'}"
+        return f"{loss}, and would {'' if restarts else 'not '}restart {vm}", "save what you need from there, and then"
+    if copies is not None and copies.restoring and chosen == copies.server:
+        loss = f"cancelling the rollback may leave {vm} partly rolled back"
+        return loss, "roll back to another snapshot if you can; otherwise"
+    loss = f"the replica on {chosen} lacks the latest writes of {vm}"
+    return loss, "bring back a server with an up-to-date replica if you can; otherwise"

@@ -183,6 +183,8 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
         says, command = f"must not die, {danger.why}", "plasma pool list"
         if disks and not any(map(snapshot.disks.sources, disks)):
             continue  # `_of_storage` reports unavailable disks.
+        if stuck is not None and (stuck.diverged or stuck.awaited):
+            continue  # It reports these too.
         if danger.kind is Kind.IMAGES:
             says, command = f"{says}: it is copied as soon as another server has space", "plasma image list"
         elif any(map(snapshot.disks.is_safe, disks)):
