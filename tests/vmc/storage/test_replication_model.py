@@ -16,6 +16,13 @@ from plasmacloud.sim.vms.restored_store import RestoredStore
 from plasmacloud.sim.vms.walks import walk_with_restore
 from plasmacloud.vmc.storage.replication.steps import next_step
 
+NEED_TWO_FAULTS = {
+    "takes_an_unfinished_copy",
+    "does_not_note_that_it_may_be_replaced",
+    "relies_on_a_copy_after_a_power_cut",
+    "trusts_a_failed_disk",
+}
+
 
 def search(world: World, decide: Decide = next_step, model=replication) -> tuple[int, str, list[str]]:
     """How many worlds there are; what went wrong, and the way there."""
@@ -68,7 +75,8 @@ def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(servers, repli
 def test_each_rule_is_needed(mutant, problem):
     moves = int(mutant is takes_over_with_an_old_owner)
     forwards = mutant is not relies_on_a_copy_after_a_power_cut  # a mistake only behind a primary of release 0.2.0
-    assert problem in search(first_world(faults=2 - moves, moves=moves, forwards_flushes=forwards), mutant)[1]
+    faults = 2 if mutant.__name__ in NEED_TWO_FAULTS else 1
+    assert problem in search(first_world(faults=faults, moves=moves, forwards_flushes=forwards), mutant)[1]
 
 
 @pytest.mark.extended
