@@ -78,7 +78,7 @@ class Receiver(DiskExport):
 
     def give_way(self) -> int:
         """End the resync of a new replica, and empty its volumes. Those that were once in sync are not temporary."""
-        if self.closed or not self._files.notes.partial or not self.group.lock.acquire(timeout=_GIVE_WAY_S):
+        if not self._files.notes.partial or not self.group.lock.acquire(timeout=_GIVE_WAY_S):
             return 0
         try:
             if self.closed or self._has_finished:
