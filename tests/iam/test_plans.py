@@ -1,5 +1,6 @@
 """What changes of identities write, and what is refused."""
 
+import msgspec
 import pytest
 from realm import NOW_S, Installation
 
@@ -121,3 +122,8 @@ def test_a_role_from_another_team_does_not_redirect_a_users_buckets(here: Instal
         here.write(plans.bind(here.directory, project, "sam", Role.ADMIN, delegated_s))
     for bucket, project in (("invoices", "shop"), ("shop-logs", "shop"), (f"{other}-logs", other)):
         assert choose_project(here.directory, "sam", bucket, [other, "shop"]) == project
+
+
+def test_an_ordinary_binding_has_the_fields_of_earlier_releases(here: Installation) -> None:
+    (binding,) = plans.bind(here.directory, EVERYWHERE, "ann", Role.ADMIN).values()
+    assert msgspec.to_builtins(binding) == {"project": "*", "subject": "ann", "role": "admin"}

@@ -218,10 +218,10 @@ def bind(directory: Directory, project: str, subject: str, role: Role, delegated
     else:
         _user(directory, subject)
     binding = Binding(project=project, subject=subject, role=role)
-    if role is Role.ADMIN:
-        before = directory.bindings.get(binding.key)
-        if before is not None and before.role is role:
-            delegated_s = min(delegated_s, before.delegated_s)
+    before = directory.bindings.get(binding.key)
+    if before is not None and before.role is role:
+        delegated_s = min(delegated_s, before.delegated_s)
+    if role is Role.ADMIN and delegated_s:
         binding = msgspec.structs.replace(binding, delegated_s=delegated_s)
     return {binding.key: binding}
 
