@@ -43,6 +43,10 @@ def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch)
             assert (backup.proven, backup.keys) == (True, 1)
             assert "leaves out: data" in pool.cli.ok("backup", "status")
             assert "no data of the disk data" in pool.cli("backup", "restore-vm", place, "web", "--as", "copy").stderr
+            job.ok(*put, "--destination", "nas", "--tag", "misspelled")
+            job.ok("run", "nightly")
+            await runners[0].step()
+            assert "selected no VM" in job.ok("list")
             job.ok("delete", "nightly")
             assert "no backup job" in job.fails("run", "nightly")
 

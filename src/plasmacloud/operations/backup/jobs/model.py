@@ -70,6 +70,7 @@ class BackupJob(msgspec.Struct, frozen=True, kw_only=True):
     due_ns: int = 0
     finished_ns: int = 0
     problem: str = ""
+    selected_nothing: bool = False
 
     @property
     def series(self) -> str:
@@ -90,7 +91,9 @@ class BackupJob(msgspec.Struct, frozen=True, kw_only=True):
         """Describe its state in a few words."""
         if self.problem:
             return f"failed: {self.problem}"
-        return "due or running" if self.pending_ns(now_ns) else "ok" if self.finished_ns else "not run yet"
+        if self.pending_ns(now_ns):
+            return "due or running"
+        return "selected no VM" if self.selected_nothing else "ok" if self.finished_ns else "not run yet"
 
 
 def jobs_in(view: Mapping[str, KeyValue]) -> list[BackupJob]:

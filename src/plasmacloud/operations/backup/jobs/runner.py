@@ -64,6 +64,7 @@ class JobRunner:
         return {} if pending and await is_silent(self._client) else pending
 
     async def _run_job(self, job: BackupJob, due_ns: int) -> None:
+        selected_nothing = not await self._select(job.settings, self._client)
         schedule = replace(
             self._schedule,
             place=self._destinations[job.settings.destination],
@@ -80,7 +81,12 @@ class JobRunner:
             problems = [error]
         if problem := "; ".join(map(str, problems[:3])):
             log.error("backup job failed; it will be retried", job=job.name, reason=problem)
-        result = {"due_ns": due_ns, "finished_ns": time.time_ns(), "problem": problem}
+        result = {
+            "due_ns": due_ns,
+            "finished_ns": time.time_ns(),
+            "problem": problem,
+            "selected_nothing": selected_nothing,
+        }
         try:
             await update_job(self._client, job.name, lambda now: replace(now, **result) if now.id == job.id else now)
         except NoSuchJob:
