@@ -159,7 +159,7 @@ def main() -> None:
             with tempfile.TemporaryDirectory(dir=arguments.directory) as directory:
                 with Pool(Path(directory), _SERVERS, "--resync-rate", "0", "--overcommit", "1000").running() as pool:
                     cost = asyncio.run(restore(pool, vm, Path(backups), mode))
-                equal = {path.parts[-3]: vm.equals(path) for path in Path(directory).glob("*/disks/*.raw")}
+                    equal = {path.parts[-3]: vm.equals(path) for path in Path(directory).glob("*/disks/*.raw")}
                 if [*equal.values()] != [True] * _REPLICAS:
                     logs = "\n".join(tail(log, 20) for log in pool.logs.values())
                     raise BenchError(f"expected {_REPLICAS} replicas that equal the backup, but got {equal}", hint=logs)
