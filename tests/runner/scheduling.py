@@ -35,13 +35,22 @@ _COMPUTING = (
 WHOLE_CLOUDS = "whole clouds"
 _WHOLE_CLOUD_MODULES = (
     "tests/cli/up/test_up_everything.py",
+    "tests/cli/up/test_up_vms.py",
     "tests/cluster/test_closed_cluster.py",
     "tests/cluster/test_restored_cloud.py",
     "tests/cluster/test_three_machines.py",
     "tests/cluster/test_upgrade_and_drill.py",
     "tests/cluster/test_whole_cloud.py",
+    "tests/common/network_model/test_prismnet_hosts.py",
     "tests/console/test_daily_work.py",
+    "tests/docs/test_tutorial.py",
+    "tests/lab/targets/cluster_storm/test_cluster_storm_run.py",
     "tests/lab/targets/test_cluster_runs.py",
+    "tests/lab/targets/test_prismnet_runs.py",
+    "tests/lab/targets/vmc/test_linux_runs.py",
+    "tests/lab/targets/vmc/test_storage_runs.py",
+    "tests/lab/targets/vmc/test_vm_failover.py",
+    "tests/lab/targets/vmc/test_vm_runs.py",
 )
 UNKNOWN = Cost(wall_s=10.0, cpu_s=3.0)
 
