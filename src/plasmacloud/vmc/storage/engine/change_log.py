@@ -13,7 +13,7 @@ stamp count as written::
     8 KiB         a 32-bit stamp for each region
     8 KiB + 4 MiB for each region, a page with a 32-bit stamp for each chunk
 
-Without the log, a resync compares the whole volume and its checksums are computed anew. So on any error it is deleted.
+Without the log, a resync compares the whole volume and its checksums are recomputed. So on any error it is deleted.
 """
 
 import os

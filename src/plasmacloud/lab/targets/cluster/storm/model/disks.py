@@ -94,7 +94,7 @@ class Volume:
     """The acknowledged writes that were missing at a boot."""
     boots: list[int] = field(default_factory=list)
     inherited: dict[int, int] = field(default_factory=dict)
-    """For each boot that was succeeded without a rollback, the length of the log that its successor found."""
+    """The length of the log that each boot's successor found, unless there was a rollback between them."""
 
     @property
     def allowed(self) -> set[Span]:
