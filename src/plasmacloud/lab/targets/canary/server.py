@@ -54,6 +54,7 @@ class CanaryNode:
             other: Channel(address.host, address.port) for other, address in addresses.items() if other != name
         }
         self._sent: dict[str, int] = {}  # log length per follower; a missing follower needs a snapshot
+        self._last_read: dict[bytes, bytes] = {}
         self._heard_at = 0.0
         self._written_at = 0.0
 
@@ -136,9 +137,16 @@ class CanaryNode:
 
     async def _range(self, call: Call, body: bytes) -> bytes:
         request = rpc_pb2.RangeRequest.FromString(body)
-        if self.leader != self.name and not request.serializable and not self.stale_reads:
+        if self.leader == self.name or request.serializable:
+            return self._found(request).SerializeToString()
+        if not self.stale_reads:
             return await self._forward(_RANGE, body)
-        return self._found(request).SerializeToString()
+        current = self._found(request).SerializeToString()
+        if request.range_end:
+            return current
+        # The replication lag alone is too short to show under a light load, so a single key is one read behind.
+        previous, self._last_read[body] = self._last_read.get(body, current), current
+        return previous
 
     async def _txn(self, call: Call, body: bytes) -> bytes:
         if self.leader != self.name:
