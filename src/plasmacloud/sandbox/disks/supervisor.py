@@ -4,6 +4,7 @@ The socket ``NODES`` delivers the seccomp listener of each node, and ``CONTROL``
 supervisor exits with the lab. If it dies first, the kernel fails all further supervised calls of the nodes.
 """
 
+import contextlib
 import errno
 import heapq
 import mmap
@@ -15,6 +16,7 @@ import stat
 import sys
 import time
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -28,6 +30,7 @@ from plasmacloud.sandbox.disks.write_tracker import WriteTracker
 
 _FILE_MAX_BYTES: Final = 1 << 28
 _SECTORS_TO_TEAR: Final = 2
+_NICENESS: Final = -15
 
 
 class File:
@@ -256,7 +259,20 @@ class Supervisor:
         return True
 
 
+def _raise_priority() -> None:
+    """Run ahead of other processes, if this user may.
+
+    This process stands in for the kernels of all machines. With one ordinary share of a busy computer, it would stall
+    every store member at once. Linux divides CPU time among sessions if it has autogroups, and else among processes.
+    """
+    with contextlib.suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
+        if os.getsid(0) == os.getpid():
+            Path("/proc/self/autogroup").write_text(str(_NICENESS))
+
+
 if __name__ == "__main__":
+    _raise_priority()
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # Each undo log holds a descriptor.
     Supervisor(*(socket.socket(fileno=int(word)) for word in sys.argv[1:])).run()
