@@ -30,7 +30,7 @@ def test_a_requested_model_is_checked() -> None:
     with pytest.raises(ConfigError, match="no host provides the CPU model 'EPYC'"):
         check_model("EPYC", [HASWELL])
     with pytest.raises(ConfigError, match="not a valid CPU model"):
-        cpu_option("Haswell,+vmx", "kvm")
+        cpu_option("Haswell,+aes,enforce=off", "kvm")
 
 
 @pytest.mark.parametrize(

@@ -38,6 +38,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
                 certificate=host.record.certificate,
                 hardware=host.record.hardware,
                 cpu_models=host.record.cpu_models,
+                cpu_flags=host.record.cpu_flags,
                 features=host.record.features,
             )
             found.append(room)

@@ -10,7 +10,7 @@ import msgspec
 
 from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities, running_cpu_model
 from plasmacloud.vmc.controller.placement import Choice, place
-from plasmacloud.vmc.model.cpu_models import is_named
+from plasmacloud.vmc.model.cpu_models import is_named, lacking_cpu
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import Departure, MigrationTarget, Owner, Phase
 
@@ -35,8 +35,8 @@ def incompatibility(source: Host, target: Host, cpu_model: str = "") -> str:
     if there.tls and not here.certificate:
         return f"accepts migrations over TLS only, and {source.name} has no certificate"
     if is_named(cpu_model):
-        if cpu_model not in there.cpu_models:
-            return f"does not provide the CPU model {cpu_model}"
+        if lack := lacking_cpu(cpu_model, there.cpu_models, there.cpu_flags):
+            return f"does not provide {lack}"
         if here.accelerator == "kvm" and here.cpu_vendor != there.cpu_vendor:
             return f"has a CPU of {there.cpu_vendor}, {source.name} one of {here.cpu_vendor}"
     elif here.accelerator == "kvm":

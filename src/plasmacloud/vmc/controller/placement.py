@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.common.network_model.nics import is_on_ovn
-from plasmacloud.vmc.model.cpu_models import is_named
+from plasmacloud.vmc.model.cpu_models import lacking_cpu
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.network_names import bridge_of, lacking_for, network_of
 
@@ -42,6 +42,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     hardware: int = 1
     """The newest hardware version that it can provide."""
     cpu_models: tuple[str, ...] = ()
+    cpu_flags: tuple[str, ...] = ()
     features: tuple[str, ...] = ()
 
 
@@ -131,7 +132,7 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
 
 def provides_cpu_model(room: HostCapacity, model: str) -> bool:
     """Return whether the host can run a VM with this setting for its CPU model."""
-    return not is_named(model) or model in room.cpu_models
+    return not model or model in room.cpu_models or not lacking_cpu(model, room.cpu_models, room.cpu_flags)
 
 
 def _lacks_devices(demand: Demand, room: HostCapacity) -> str:
@@ -162,7 +163,7 @@ def _lack(demand: Demand, room: HostCapacity) -> str:
     if demand.hardware > room.hardware:
         return f"does not support hardware version {demand.hardware}"
     if not provides_cpu_model(room, demand.cpu_model):
-        return f"does not provide the CPU model {demand.cpu_model}"
+        return f"does not provide {lacking_cpu(demand.cpu_model, room.cpu_models, room.cpu_flags)}"
     if demand.cpus > room.cpus:
         return f"has {format_cpus(room.cpus)}, {demand.cpus} are needed"
     free_mib = max(0, room.memory_mib - room.memory_taken_mib)

@@ -6,14 +6,18 @@ detached. Each device keeps its slot for life, because a live migration needs eq
 
 import hashlib
 import re
+import uuid
 from collections.abc import Collection
 from typing import Final, Literal
 
 import msgspec
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.network_model.nics import mac_address
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, NEWEST
 
-Bus = Literal["virtio", "sata"]
+Bus = Literal["virtio", "sata", "scsi"]
+GuestType = Literal["generic", "windows"]
 NicModel = Literal["virtio", "e1000"]
 Firmware = Literal["bios", "uefi", "uefi-secure"]
 Health = Literal["", "starting", "healthy", "unhealthy"]
@@ -24,9 +28,12 @@ CDROM: Final = "cdrom"
 DEFAULT_BOOT: Final = (ROOT_DISK, CDROM)
 """An empty disk falls through to the installer, and an installed system boots itself."""
 
-DISK_SLOTS: Final[dict[Bus, range]] = {"virtio": range(1, 17), "sata": range(1, 5)}
+DISK_SLOTS: Final[dict[Bus, range]] = {"virtio": range(1, 17), "sata": range(1, 5), "scsi": range(1, 9)}
 """The SATA controller has six ports, of which the first is for the root disk and the last for the CD drive."""
 NIC_SLOTS: Final = range(1, 8)
+DEFAULT_NIC_ADDRESS: Final = 2
+WINDOWS_SHUTDOWN_S: Final = 600.0
+"""Windows installs updates while it shuts down."""
 
 VOLUME_NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,18}[a-z0-9])?")
 """A disk's name is also its serial number, which has at most 20 characters."""
@@ -87,6 +94,10 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     firmware: Firmware = "bios"
     tpm: bool = False
     watchdog: bool = False
+    guest_type: GuestType = "generic"
+    driver_cdrom: str = ""  # the volume in the second CD drive, which only Windows guests have
+    smbios_uuid: str = ""  # the UUID that the guest sees; empty: `VmSpec.uuid`
+    nic_address: int = DEFAULT_NIC_ADDRESS  # the PCI slot of the first NIC, from hardware version 4 on
 
     def first_nic(self, network: str) -> Nic:
         """Return the NIC in slot 0 for a VM on this network."""
@@ -94,8 +105,23 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def drive_volumes(self) -> tuple[str, ...]:
-        """The volumes of the further disks and of the CD."""
-        return (*(disk.volume for disk in self.disks), *filter(None, [self.cdrom]))
+        """The volumes of the further disks and of the CDs."""
+        return (*(disk.volume for disk in self.disks), *filter(None, [self.cdrom, self.driver_cdrom]))
+
+    @property
+    def default_shutdown_s(self) -> float:
+        """The least time that this type of guest gets to shut down, unless its VM has a timeout of its own."""
+        return WINDOWS_SHUTDOWN_S if self.guest_type == "windows" else 0.0
+
+    @property
+    def server_settings(self) -> tuple[str, ...]:
+        """Descriptions of the settings in use that need hardware version `FIRST_FOR_SERVERS`."""
+        in_use = {
+            "a SCSI disk": "scsi" in (self.disk_bus, *(disk.bus for disk in self.disks)),
+            f"the guest type {self.guest_type}": self.guest_type != "generic",
+            "an SMBIOS UUID": bool(self.smbios_uuid),
+        }
+        return tuple(setting for setting, used in in_use.items() if used)
 
     @property
     def state_volumes(self) -> tuple[str, ...]:
@@ -108,12 +134,20 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return (*([self.firmware] if self.firmware != "bios" else []), *(["tpm"] if self.tpm else []))
 
 
+class TapFeatures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the host on which a guest booted offered to its NICs. The guest's driver depends on it until it stops."""
+
+    vhost: bool = False  # the kernel moves the packets, through vhost-net
+    ovn_offloads: bool = False  # OVN uses the kernel datapath, which accepts unsegmented frames without checksums
+
+
 class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The devices that a running guest has. A migration target is built from this record."""
 
     devices: Devices = Devices()
     sizes: dict[str, int] = {}  # by volume: the size that the guest has been told
     problem: str = ""  # why a change has not been applied
+    taps: TapFeatures = TapFeatures()
 
 
 class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -128,19 +162,21 @@ class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     not_frozen: str = ""  # the `Freeze.id` that has failed or timed out
 
 
-def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str]) -> Devices:
+def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str], hardware: int = NEWEST) -> Devices:
     """Return the devices that a guest with ``running`` should have now. The rest of ``wanted`` needs a restart.
 
-    SATA has no hot-plug, and a volume is plugged in only once it is ``exported``.
+    SATA has no hot-plug, and a volume is plugged in only once it is ``exported``. ``hardware`` is the guest's version.
     """
+    buses = ("virtio", "scsi") if hardware >= FIRST_FOR_SERVERS else ("virtio",)
     names = {disk.volume for disk in wanted.disks}
     disks = [disk for disk in running.disks if disk.bus == "sata" or disk.volume in names]
     for disk in wanted.disks:
         taken = any(disk.volume == each.volume or (disk.bus, disk.slot) == (each.bus, each.slot) for each in disks)
-        if disk.bus == "virtio" and disk.volume in exported and not taken:
+        if disk.bus in buses and disk.volume in exported and not taken:
             disks.append(disk)
     cdrom = wanted.cdrom if wanted.cdrom in exported else ""
-    return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, nics=wanted.nics)
+    drivers = wanted.driver_cdrom if wanted.driver_cdrom in exported and running.guest_type == "windows" else ""
+    return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, driver_cdrom=drivers, nics=wanted.nics)
 
 
 def in_order(disks: Collection[Disk]) -> tuple[Disk, ...]:
@@ -149,6 +185,15 @@ def in_order(disks: Collection[Disk]) -> tuple[Disk, ...]:
 
 
 def for_clone(devices: Devices) -> Devices:
-    """Return the devices without their fixed MAC addresses, which two VMs must not share."""
+    """Return the devices without their fixed MAC addresses and SMBIOS UUID, which two VMs must not share."""
     nics = tuple(msgspec.structs.replace(nic, mac="") for nic in devices.nics)
-    return msgspec.structs.replace(devices, mac="", nics=nics)
+    return msgspec.structs.replace(devices, mac="", nics=nics, smbios_uuid="")
+
+
+def parse_smbios_uuid(text: str) -> str:
+    """Return a UUID in its canonical form. An empty string stays empty. Raises `ConfigError`."""
+    try:
+        return text and str(uuid.UUID(text))
+    except ValueError:
+        hint = "write it like 0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"
+        raise ConfigError(f"{text!r} is not a valid UUID", hint=hint) from None

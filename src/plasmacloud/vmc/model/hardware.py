@@ -39,6 +39,8 @@ VERSIONS: Final = {
 OLDEST: Final = min(VERSIONS)
 NEWEST: Final = max(VERSIONS)
 FIRST_WITH_HOT_PLUG: Final = min(version for version, hardware in VERSIONS.items() if hardware.hot_plug)
+FIRST_FOR_SERVERS: Final = 4
+"""The first version with SCSI disks, guest types and a configurable SMBIOS UUID."""
 
 HardwareVersion = Annotated[int, msgspec.Meta(ge=OLDEST, le=NEWEST)]
 """A version that a user may ask for. Stored records may have higher ones, written by a later release."""

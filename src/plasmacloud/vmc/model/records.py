@@ -140,6 +140,8 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     hardware: int = 1  # the newest hardware version that it can provide; see `hardware`
     features: tuple[str, ...] = ()  # see `Devices.features`
     cpu_models: tuple[str, ...] = ()  # the named CPU models that it can provide
+    cpu_flags: tuple[str, ...] = ()  # the flags that it can add to a model
+    cpu_implied_flags: tuple[str, ...] = ()  # those of them that its first model includes
     cpu_vendor: str = ""
     failover_settings: bool = False
     started_ns: int = 0
