@@ -4,8 +4,7 @@ import asyncio
 import re
 import shutil
 import sys
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -13,39 +12,24 @@ from typing import Any, Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.plan import ScenarioPlan
-from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.targets.cluster.operator_rig import OperatorRig
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.verify.events import AnyEvent, Observed
 
 NAMES: Final = ("h1", "h2", "h3")
-MEASUREMENTS: Final = "measurements.json"
-_LOOK_S: Final = 0.5
 _STATUS_S: Final = 2.0
 
 
-class Measurements(msgspec.Struct):
-    """The times of a run, and how many acknowledged writes were checked and how many of them were missing."""
-
-    times: dict[str, list[float]] = {}
-    acknowledged: int = 0
-    lost: int = 0
-
-
-class ClusterRig:
+class ClusterRig(OperatorRig):
     """The machines and their `plasma server` processes. Methods raise `WaitTimeout` if the cluster fails a step."""
 
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder, role_names: Sequence[str]) -> None:
-        self.plan, self.data, self.progress = plan, data, Progress()
-        self.workload = Measurements()
+        super().__init__(plan, data, recorder)
         self.roles_flag = ("--roles", ",".join(role_names))
-        self._recorder, self._logs = recorder, recorder.directory / LOGS
-        self._logs.mkdir(exist_ok=True)
-        data.mkdir(parents=True, exist_ok=True)
         self.machines = Machines(NAMES, self._logs)
         settings = LONG_TIMERS if plan.untimed else {}
         machines = tuple(
@@ -58,32 +42,12 @@ class ClusterRig:
         self._servers = self._cloud.servers
         self._boots = 1
 
-    def record(self, make: Any, *, at_ns: int | None = None, **facts: object) -> AnyEvent:
-        event: AnyEvent = make(at_ns=time.monotonic_ns() if at_ns is None else at_ns, trial=0, **facts)
-        self._recorder.event(event)
-        return event
-
-    def observe(self, what: str, text: str, *, ok: bool) -> None:
-        """Record an observation that counts towards the check ``what``."""
-        self.record(Observed, what=what, ok=ok, text=text)
-
-    def measure(self, name: str, since_s: float) -> None:
-        """Record the milliseconds since a reading of the monotonic clock."""
-        self.workload.times.setdefault(name, []).append((time.monotonic() - since_s) * 1000)
-
-    def count_writes(self, what: str, acknowledged: int, lost: int) -> None:
-        self.workload.acknowledged += acknowledged
-        self.workload.lost += lost
-        self.observe("data", f"{what}: {lost} of {acknowledged} are missing", ok=acknowledged > 0 and not lost)
-
-    async def stop(self) -> None:
+    def _close(self) -> None:
         try:
             self._keep_logs()
             self.machines.close()
         finally:
             self._cloud.close()
-            (self._recorder.directory / MEASUREMENTS).write_bytes(msgspec.json.encode(self.workload))
-            self._recorder.flush()
 
     # -- commands -------------------------------------------------------------------------------------------------
 
@@ -119,14 +83,6 @@ class ClusterRig:
 
     async def ask(self, host: str, *words: str) -> Any:
         return msgspec.json.decode(await self.plasma(host, "-o", "json", *words))
-
-    async def until(self, what: str, condition: Callable[[], Awaitable[object]]) -> None:
-        self.progress.doing = f"waiting until {what}"
-        deadline_s = time.monotonic() + self.plan.recovery_deadline_s
-        while not await condition():
-            if time.monotonic() > deadline_s:
-                raise WaitTimeout(f"timed out waiting until {what}")
-            await asyncio.sleep(_LOOK_S)
 
     async def until_protected(self) -> None:
         async def is_protected() -> bool:

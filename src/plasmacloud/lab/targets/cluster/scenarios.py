@@ -14,9 +14,10 @@ from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.chainfire.target import ChainFire
+from plasmacloud.lab.targets.cluster.operator_rig import MEASUREMENTS, Measurements
 from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
 from plasmacloud.lab.targets.cluster.releases import why_no_history
-from plasmacloud.lab.targets.cluster.rig import MEASUREMENTS, NAMES, ClusterRig, Measurements
+from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
 from plasmacloud.lab.targets.cluster.upgrade_steps import drive_upgrade
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 _DEADLINE_S = 180.0
 
 
-class _ClusterSuite(Suite):
+class OperatorSuite(Suite):
     """A sequence of operator's steps. Each name in ``checks`` needs at least one observation, and no bad one."""
 
     target = "cluster"
@@ -41,13 +42,6 @@ class _ClusterSuite(Suite):
     outage_ends = "the VM ticked again"
     thresholds: ClassVar[dict[str, float]] = {}
     checks: ClassVar[tuple[str, ...]]
-    roles: ClassVar[tuple[str, ...]] = ("store", "pool", "host")
-
-    @abstractmethod
-    async def steps(self, rig: ClusterRig) -> None: ...
-
-    def missing(self) -> str | None:
-        return machines_problem() or find_qemu()[1]
 
     def plan(self, request: "RunRequest") -> ScenarioPlan:
         if (problem := self.missing()) is not None:
@@ -65,14 +59,6 @@ class _ClusterSuite(Suite):
             thresholds={},
             recovery_deadline_s=_DEADLINE_S,
         )
-
-    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        return ClusterRig(plan, data, recorder, self.roles)
-
-    async def drive(self, rig: AnyRig) -> None:
-        assert isinstance(rig, ClusterRig)
-        rig.machines.open()
-        await self.steps(rig)
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         checks = []
@@ -93,6 +79,26 @@ class _ClusterSuite(Suite):
 
     def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         return {}
+
+
+class _ClusterSuite(OperatorSuite):
+    """A suite on one cluster of three machines with these ``roles``."""
+
+    roles: ClassVar[tuple[str, ...]] = ("store", "pool", "host")
+
+    @abstractmethod
+    async def steps(self, rig: ClusterRig) -> None: ...
+
+    def missing(self) -> str | None:
+        return machines_problem() or find_qemu()[1]
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        return ClusterRig(plan, data, recorder, self.roles)
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, ClusterRig)
+        rig.machines.open()
+        await self.steps(rig)
 
 
 class ClusterShutdown(_ClusterSuite):

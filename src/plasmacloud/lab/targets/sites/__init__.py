@@ -1,0 +1,1 @@
+"""Two sites that replicate metrics and objects, and the loss of one of them."""
