@@ -15,7 +15,7 @@ SOURCE = ROOT / "src" / "plasmacloud"
 def test_the_pages_are_up_to_date(tmp_path):
     subprocess.run([sys.executable, "-m", "tools.reference", tmp_path], cwd=ROOT, check=True, timeout=100)
     written = {page.name: page.read_text() for page in tmp_path.iterdir()}
-    assert len(written) == 3
+    assert len(written) == 4
     assert {name: (ROOT / "docs" / "reference" / name).read_text() for name in written} == written, (
         "run ./dev reference"
     )

@@ -3,8 +3,9 @@
 import sys
 from pathlib import Path
 
-from . import configuration, http_apis, metrics
+from . import configuration, http_apis, metrics, vm_settings
 
 folder = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parents[2] / "docs" / "reference"
-for name, module in {"configuration-keys": configuration, "http-routes": http_apis, "metrics": metrics}.items():
+pages = {"configuration-keys": configuration, "http-routes": http_apis, "metrics": metrics, "vm-settings": vm_settings}
+for name, module in pages.items():
     (folder / f"{name}.md").write_text(module.page())

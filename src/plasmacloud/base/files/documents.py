@@ -5,13 +5,15 @@ import re
 from typing import Any
 
 _STRING_TAG = "tag:yaml.org,2002:str"
+_NULL_TAG = "tag:yaml.org,2002:null"
 _OCTAL_OR_BASE_60 = re.compile(r"[-+]?(0[0-9_]+|[0-9_]+(:[0-9]+)+)")
 
 
-def load_yaml(text: str, *, as_strings: bool = False) -> Any:
+def load_yaml(text: str, *, as_strings: bool = False, keep_text: bool = False) -> Any:
     """Parse one YAML document. With ``as_strings``, every scalar stays a string. Raises ``yaml.YAMLError``.
 
     Keys always stay strings, and so do ``0100`` and ``52:54:00``, which YAML 1.1 reads as numbers in base 8 and 60.
+    ``keep_text`` is like ``as_strings``, except that null and the merge key ``<<`` keep their meaning.
     """
     import yaml
 
@@ -24,8 +26,9 @@ def load_yaml(text: str, *, as_strings: bool = False) -> Any:
             if id(node) in visited:  # an alias
                 continue
             visited.add(id(node))
-            if isinstance(node, yaml.ScalarNode) and _OCTAL_OR_BASE_60.fullmatch(node.value):
-                node.tag = _STRING_TAG
+            if isinstance(node, yaml.ScalarNode):
+                if (keep_text and node.tag != _NULL_TAG) or _OCTAL_OR_BASE_60.fullmatch(node.value):
+                    node.tag = _STRING_TAG
             elif isinstance(node, yaml.SequenceNode):
                 waiting += node.value
             elif isinstance(node, yaml.MappingNode):

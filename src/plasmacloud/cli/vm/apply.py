@@ -58,13 +58,18 @@ def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
         nics.nic1 = { network = "bridge:br0", vlan = 20 }
 
     Each comment begins with the default value. The manual's page "VM settings" has all keys. Nothing is changed
-    unless the whole file is acceptable.
+    unless the whole file is acceptable. Some keys, such as memory, are reset to their defaults if the file omits them;
+    the command names each reset, also with --dry-run.
     """
     from plasmacloud.base.files.text_file import decode_text
     from plasmacloud.vmc.service.spec_file import read_descriptions
 
     in_file = read_descriptions(decode_text(file.read()), "stdin" if file.name == "<stdin>" else str(file.name))
     described = {settings.qualify(name): wanted for name, wanted in in_file.items()}
+    names_in_file = {settings.qualify(name): name for name in in_file}
+
+    def resets(step: "Step") -> list[str]:
+        return in_file.resets(names_in_file[step.vm], step.changes)
 
     async def work(cloud: "Cloud") -> "list[Step]":
         from plasmacloud.vmc.service.apply import Action, plan
@@ -72,6 +77,9 @@ def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
         steps = list(plan(described, await cloud.inventory()))
         await cloud.check_steps(steps, errors.say)
         for step in steps:
+            if keys := resets(step):
+                verb = "would reset" if dry_run else "resetting"
+                errors.say(f"{step.vm}: {verb} {safe(', '.join(keys))}, which the file omits")
             if not dry_run:
                 await cloud.apply_step(step)
             if settings.output == "table":
@@ -82,7 +90,7 @@ def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
 
     steps = settings.run(work)
     if settings.output != "table":
-        emit([_plain(step) for step in steps], settings.output)
+        emit([_plain(step) | {"resets": resets(step)} for step in steps], settings.output)
 
 
 def _in_words(step: "Step", *, dry_run: bool) -> str:

@@ -1,48 +1,26 @@
-"""`plasma vm`: launch, start, stop, migrate and delete virtual machines."""
+"""`plasma vm`: start, stop, migrate and delete virtual machines."""
 
 from collections.abc import Awaitable, Callable
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 from click.core import ParameterSource
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Size
-from plasmacloud.cli.vm.device_options import (
-    SSH_KEY_HELP,
-    DiskOption,
-    GivenNic,
-    NicOption,
-    configuration_from,
-    shared_options,
-    with_disks,
-    with_nics,
-)
 from plasmacloud.cli.vm.options import (
-    AFTER_HELP,
-    HARDWARE_HELP,
-    NETWORK_HELP,
-    PRIORITY,
-    PRIORITY_HELP,
-    SCREEN_HELP,
-    SPREAD_HELP,
     wait_options,
 )
 from plasmacloud.cli.vm.progress import follow, warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
-    from plasmacloud.vmc.model.configuration import WantedDisk
     from plasmacloud.vmc.model.inventory import Inventory, Vm
     from plasmacloud.vmc.model.records import VmSpec
-
-_MIB = 1 << 20
 
 
 class _VmGroup(LazyGroup):
@@ -59,6 +37,7 @@ class _VmGroup(LazyGroup):
 @click.group(
     cls=_VmGroup,
     lazy={
+        "launch": Lazy("plasmacloud.cli.vm.launch:launch", "Create a VM from an image, and start it."),
         "list": Lazy("plasmacloud.cli.vm.listing:list_vms", "List VMs; --watch follows their events."),
         "show": Lazy("plasmacloud.cli.vm.show:show", "Show a VM's state, placement and recent moves."),
         "console": Lazy("plasmacloud.cli.vm.console:console", "Connect to a VM's serial console."),
@@ -90,138 +69,6 @@ def vm() -> None:
     """
 
 
-@vm.command(
-    epilog=examples(
-        "plasma vm launch ticker web1",
-        "plasma vm launch linux db1",
-        "plasma vm launch debian db2 --cpus 2 --memory 4GiB --disk 20GiB --disk 100GiB,name=data",
-        "plasma vm launch debian web3 --network bridge:br0,vlan=20 --ssh-key ~/.ssh/id_ed25519.pub",
-        "plasma vm launch blank new1 --disk 20GiB --cdrom debian-netinst --firmware uefi --screen",
-        "plasma vm launch ticker later --stopped",
-        "plasma vm launch debian web2 --memory 1GiB --network lan --cloud-init web.yaml",
-        "plasma vm launch ticker shop1 --after db1 --spread shop --priority 10",
-    )
-)
-@click.argument("image")
-@click.argument("name")
-@click.option("--cpus", type=click.IntRange(1, 1024), default=1, show_default=True, help="Number of vCPUs.")
-@click.option(
-    "--memory",
-    type=Size(),
-    default="64MiB",
-    show_default=True,
-    metavar="SIZE",
-    help="Memory. The default is 1GiB with a CD, UEFI or an image above 64MiB, and 128MiB for the image linux.",
-)
-@click.option(
-    "--disk",
-    type=DiskOption(),
-    multiple=True,
-    metavar="SIZE",
-    help="Size of the root disk. Default, or 0: the size of the image. Repeat it for further disks, and append "
-    ",name=NAME or ,bus=sata or ,image=IMAGE as needed.",
-)
-@click.option("--pool", default="default", show_default=True, help="Storage pool for the disk.")
-@click.option("--stopped", is_flag=True, help="Create the VM without starting it.")
-@click.option("--priority", type=PRIORITY, default=0, show_default=True, help=PRIORITY_HELP)
-@click.option("--after", multiple=True, metavar="NAME", shell_complete=completion.vms, help=AFTER_HELP)
-@click.option("--spread", default="", metavar="WORD", help=SPREAD_HELP)
-@click.option(
-    "--network",
-    type=NicOption(),
-    multiple=True,
-    metavar="NAME",
-    help=f"A NIC. Repeatable. Default: none. {NETWORK_HELP}",
-)
-@click.option("--screen", is_flag=True, help=SCREEN_HELP)
-@click.option(
-    "--hardware", type=int, metavar="VERSION", help=f"{HARDWARE_HELP} Default: the newest that all hosts have."
-)
-@click.option(
-    "--cloud-init",
-    type=click.Path(exists=True, path_type=Path),
-    metavar="FILE",
-    help="User-data for the guest's first boot; or a directory with user-data, meta-data and network-config.",
-)
-@click.option("--ssh-key", multiple=True, metavar="KEY", help=SSH_KEY_HELP)
-@shared_options
-@wait_options
-@project_command("name")
-def launch(
-    settings: CloudSettings,
-    image: str,
-    name: str,
-    cpus: int,
-    memory: int,
-    disk: "tuple[tuple[str, WantedDisk], ...]",
-    pool: str,
-    stopped: bool,
-    priority: int,
-    after: tuple[str, ...],
-    spread: str,
-    network: tuple[GivenNic, ...],
-    screen: bool,
-    hardware: int | None,
-    cloud_init: Path | None,
-    ssh_key: tuple[str, ...],
-    cpu_model: str | None,
-    within: float,
-    wait: bool,
-    **shared: Any,
-) -> None:
-    """Create a VM called NAME from IMAGE, and start it. The image `blank` gives an empty disk, for an installer.
-
-    Prints progress, and returns when the VM is running. If the VM cannot start yet, the cluster keeps trying, even
-    after --within has passed.
-    """
-    if memory < _MIB:
-        raise click.UsageError("--memory must be at least 1MiB")
-    from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys, with_ssh_keys
-
-    memory_given = click.get_current_context().get_parameter_source("memory") is not ParameterSource.DEFAULT
-    seed = None if cloud_init is None else read_seed(cloud_init)
-    seed = with_ssh_keys(seed, read_ssh_keys(ssh_key)) if ssh_key else seed
-    configuration = with_nics(with_disks(configuration_from(**shared), disk), network)
-
-    async def order(cloud: "Cloud") -> "VmSpec":
-        from msgspec.structs import asdict
-
-        from plasmacloud.vmc.model.hardware import NEWEST, VERSIONS
-        from plasmacloud.vmc.service.requests.vm_requests import NewVm
-
-        new = NewVm(
-            name=name,
-            image=image,
-            cpus=cpus,
-            memory_mib=-(-memory // _MIB) if memory_given else None,
-            disk_bytes=disk[0][1].size_bytes if disk else 0,
-            pool=pool,
-            running=not stopped,
-            priority=priority,
-            after=after,
-            spread=spread,
-            network=network[0].network if network else "none",
-            screen=screen,
-            hardware=hardware,
-            cpu_model=cpu_model,
-            cloud_init=seed,
-            **asdict(configuration),
-        )
-        spec = await cloud.launch(new, errors.say)
-        if hardware is None and spec.hardware < NEWEST:
-            errors.say(
-                f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}"
-                + (
-                    ""
-                    if VERSIONS[spec.hardware].display_adapter
-                    else "; an image that needs a display adapter needs --screen"
-                )
-            )
-        return spec
-
-    _carry_out(settings, name, order, within, wait=wait and not stopped, takes_room=not stopped)
-
-
 @vm.command(epilog=examples("plasma vm start web1"))
 @click.argument("name", shell_complete=completion.vms)
 @wait_options
@@ -229,7 +76,7 @@ def launch(
 def start(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Start a VM that is stopped, or that has failed too often."""
 
-    _carry_out(settings, name, lambda cloud: cloud.power(name, "start"), within, wait=wait, takes_room=True)
+    carry_out(settings, name, lambda cloud: cloud.power(name, "start"), within, wait=wait, takes_room=True)
 
 
 @vm.command(epilog=examples("plasma vm stop web1", "plasma vm stop web1 --force"))
@@ -243,7 +90,7 @@ def stop(settings: CloudSettings, name: str, force: bool, within: float, wait: b
     A guest that does not shut down is powered off after the host's --stop-timeout. Pass --within to give it longer.
     """
     timeout_s = _shutdown_timeout_s(within)
-    _carry_out(
+    carry_out(
         settings,
         name,
         lambda cloud: cloud.power(name, "stop", force=force, shutdown_timeout_s=timeout_s),
@@ -266,7 +113,7 @@ def restart(settings: CloudSettings, name: str, within: float, wait: bool) -> No
     --stop-timeout. Pass --within to give it longer.
     """
     timeout_s = _shutdown_timeout_s(within)
-    _carry_out(
+    carry_out(
         settings, name, lambda cloud: cloud.power(name, "restart", shutdown_timeout_s=timeout_s), within, wait=wait
     )
 
@@ -281,7 +128,7 @@ def pause(settings: CloudSettings, name: str, within: float, wait: bool) -> None
     Alias: `plasma vm suspend`. If its host dies, the VM boots on another host and is paused there immediately.
     """
 
-    _carry_out(settings, name, lambda cloud: cloud.power(name, "pause"), within, wait=wait)
+    carry_out(settings, name, lambda cloud: cloud.power(name, "pause"), within, wait=wait)
 
 
 vm.add_command(pause, "suspend")
@@ -294,7 +141,7 @@ vm.add_command(pause, "suspend")
 def resume(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Resume a paused VM."""
 
-    _carry_out(settings, name, lambda cloud: cloud.power(name, "resume"), within, wait=wait)
+    carry_out(settings, name, lambda cloud: cloud.power(name, "resume"), within, wait=wait)
 
 
 @vm.command(epilog=examples("plasma vm delete web1", "plasma vm delete web1 --force"))
@@ -305,7 +152,7 @@ def resume(settings: CloudSettings, name: str, within: float, wait: bool) -> Non
 def delete(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
     """Permanently delete a stopped VM and its disk."""
 
-    _carry_out(settings, name, lambda cloud: cloud.delete(name, force=force), within, wait=wait)
+    carry_out(settings, name, lambda cloud: cloud.delete(name, force=force), within, wait=wait)
 
 
 @vm.command(
@@ -334,9 +181,9 @@ def migrate(
     if cancel and to:
         raise click.UsageError("--to and --cancel cannot be used together")
     if cancel:
-        _carry_out(settings, name, lambda cloud: cloud.cancel_migration(name), within, wait=wait, arrived=has_stayed)
+        carry_out(settings, name, lambda cloud: cloud.cancel_migration(name), within, wait=wait, arrived=has_stayed)
         return
-    _carry_out(
+    carry_out(
         settings,
         name,
         lambda cloud: cloud.migrate(name, to, with_disk=with_disk),
@@ -388,7 +235,7 @@ def _shutdown_timeout_s(within_s: float) -> float:
     return 0.0 if is_default else within_s
 
 
-def _carry_out(
+def carry_out(
     settings: CloudSettings,
     name: str,
     order: "Callable[[Cloud], Awaitable[VmSpec]]",

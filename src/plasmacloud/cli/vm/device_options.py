@@ -1,71 +1,21 @@
-"""The options for disks, NICs, firmware and health checks that `plasma vm launch` and `plasma vm set` share."""
+"""The option types that describe a disk or a NIC."""
 
-from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection
+from typing import Any, Final, NamedTuple, get_args
 
 import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_size
 from plasmacloud.cli.common.param_type import ParamType
+from plasmacloud.vmc.model.devices import MAX_VLAN, Bus, NicModel
+from plasmacloud.vmc.model.network_names import stored
+from plasmacloud.vmc.model.settings import WantedDisk, WantedNic
 
-if TYPE_CHECKING:
-    from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic
-
-BUS: Final = click.Choice(["virtio", "sata"])
-NIC_MODEL: Final = click.Choice(["virtio", "e1000"])
-VLAN: Final = click.IntRange(0, 4094)
+BUS: Final = click.Choice(get_args(Bus))
+NIC_MODEL: Final = click.Choice(get_args(NicModel))
+VLAN: Final = click.IntRange(0, MAX_VLAN)
 BUS_HELP: Final = "sata is for guests without virtio drivers, and has no hot-plug."
-SSH_KEY_HELP: Final = "A public key, or a file of them, that cloud-init gives the default user. Repeatable."
-
-_SHARED: Final = (
-    click.option(
-        "--replicas", type=click.IntRange(0, 3), help="Replicas of its disks. Default, or 0: the pool's setting."
-    ),
-    click.option(
-        "--cpu-model", metavar="NAME", help="A QEMU CPU model, or host. Default: the best that all hosts have."
-    ),
-    click.option("--disk-bus", type=BUS, help=f"Bus of the root disk. {BUS_HELP}"),
-    click.option("--cdrom", metavar="IMAGE", help="An ISO image for the CD drive."),
-    click.option("--boot", metavar="DRIVES", help="Boot order: root, cdrom and names of disks. Default: root,cdrom."),
-    click.option(
-        "--firmware",
-        type=click.Choice(["bios", "uefi", "uefi-secure"]),
-        help="uefi-secure enforces Secure Boot with Microsoft's keys. Default: bios, unless the image needs UEFI.",
-    ),
-    click.option("--tpm/--no-tpm", default=None, help="Give the VM a TPM 2.0."),
-    click.option("--watchdog/--no-watchdog", default=None, help="Give the VM a watchdog, which resets a hung guest."),
-    click.option(
-        "--health-check",
-        metavar="CHECK",
-        help="Reset the guest when it stops answering: agent, tcp:PORT, tcp:ADDRESS:PORT or none. The default timeout "
-        "is 60s; append ,timeout=2m for another.",
-    ),
-    click.option(
-        "--tag", "tags", multiple=True, metavar="TAG", help="Add a tag, such as prod or team=web. Repeatable."
-    ),
-)
-
-
-def shared_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options. The command passes all but ``cpu_model`` to `configuration_from`."""
-    for option in reversed(_SHARED):
-        command = option(command)
-    return command
-
-
-def configuration_from(
-    *, boot: str | None, health_check: str | None, tags: tuple[str, ...], **others: Any
-) -> "Configuration":
-    """Convert the values of `shared_options`."""
-    from plasmacloud.vmc.model.configuration import Configuration
-
-    return Configuration(
-        boot=None if boot is None else tuple(drive.strip() for drive in boot.split(",")),
-        health_check="" if health_check == "none" else health_check,
-        tags=tags or None,
-        **others,
-    )
 
 
 def _fields(text: str, first: str, known: Collection[str]) -> dict[str, str]:
@@ -81,14 +31,12 @@ def _fields(text: str, first: str, known: Collection[str]) -> dict[str, str]:
     return found
 
 
-class DiskOption(ParamType["tuple[str, WantedDisk]"]):
+class DiskOption(ParamType[tuple[str, WantedDisk]]):
     """``SIZE[,name=NAME][,bus=BUS][,image=IMAGE]``, converted to the name and the disk."""
 
     name = "size"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> "tuple[str, WantedDisk]":
-        from plasmacloud.vmc.model.configuration import WantedDisk
-
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, WantedDisk]:
         try:
             fields = _fields(str(value), "size", ("name", "bus", "image"))
             size_bytes = 0 if fields.get("size", "0") == "0" else parse_size(fields["size"])
@@ -106,14 +54,7 @@ class GivenNic(NamedTuple):
     vlan: int | None
     model: Any
 
-    @property
-    def settings(self) -> dict[str, Any]:
-        """The fields of `Configuration` that make this the first NIC."""
-        return {"mac": self.mac, "vlan": self.vlan, "nic_model": self.model}
-
-    def wanted(self) -> "WantedNic":
-        from plasmacloud.vmc.model.configuration import WantedNic
-
+    def wanted(self) -> WantedNic:
         return WantedNic(network=self.network, mac=self.mac or "", vlan=self.vlan or 0, model=self.model or "virtio")
 
 
@@ -123,8 +64,6 @@ class NicOption(ParamType[GivenNic]):
     name = "network"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> GivenNic:
-        from plasmacloud.vmc.model.network_names import stored
-
         try:
             fields = _fields(str(value), "network", ("mac", "vlan", "model"))
             stored(fields.get("network", ""))
@@ -133,33 +72,3 @@ class NicOption(ParamType[GivenNic]):
         model = NIC_MODEL.convert(fields["model"], param, ctx) if "model" in fields else None
         vlan = VLAN(fields["vlan"], param, ctx) if "vlan" in fields else None
         return GivenNic(fields["network"], fields.get("mac"), vlan, model)
-
-
-def with_disks(configuration: "Configuration", disks: "tuple[tuple[str, WantedDisk], ...]") -> "Configuration":
-    """Add the values of a new VM's --disk options, of which the first describes the root disk."""
-    from msgspec.structs import replace
-
-    from plasmacloud.vmc.service.vm_devices import free_disk_name
-
-    if not disks:
-        return configuration
-    (root_name, root), *others = disks
-    if root_name not in ("", "root") or root.image:
-        raise click.UsageError("the first --disk is the root disk; use `--disk 0` before the others to keep its size")
-    named: dict[str, WantedDisk] = {}
-    for name, disk in others:
-        if name in named:
-            raise click.UsageError(f"two disks are called {name}")
-        named[name or free_disk_name([*named, *(each for each, _ in others)])] = disk
-    bus = root.bus if root.bus != "virtio" else configuration.disk_bus
-    return replace(configuration, disk_bus=bus, disks=named or None)
-
-
-def with_nics(configuration: "Configuration", nics: tuple[GivenNic, ...]) -> "Configuration":
-    """Add the values of --network options. The caller passes on the network of the first."""
-    from msgspec.structs import replace
-
-    if not nics:
-        return configuration
-    further = {f"nic{slot}": nic.wanted() for slot, nic in enumerate(nics) if slot}
-    return replace(configuration, **nics[0].settings, nics=further or None)

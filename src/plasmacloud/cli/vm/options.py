@@ -1,4 +1,4 @@
-"""Option types and help texts shared by `plasma vm launch` and `plasma vm set`."""
+"""The options of the commands that wait for a VM."""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,21 +6,6 @@ from typing import Any
 import click
 
 from plasmacloud.cli.common.settings import Duration
-
-PRIORITY = click.IntRange(-100, 100)
-PRIORITY_HELP = "VMs with a higher priority are placed and started first."
-AFTER_HELP = "Start after this VM when both need starting. Repeatable."
-SCREEN_HELP = "Serve the VM's display over VNC, for `plasma vm screen`."
-HARDWARE_HELP = (
-    "Virtual hardware version: 1 is that of 0.2.0; 2 adds a display adapter and disk serial numbers; 3 adds further "
-    "disks and NICs, a CD drive, UEFI and the guest agent."
-)
-NETWORK_HELP = (
-    "NAME: a private network that connects its VMs across hosts. bridge:NAME: a bridge on the host. user: outbound "
-    "only, for trusted guests; they can reach whatever their host can reach. Append ,mac=MAC or ,vlan=TAG or "
-    ",model=e1000 as needed."
-)
-SPREAD_HELP = "Anti-affinity: VMs with the same WORD run on different hosts if capacity allows."
 
 
 def wait_options(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,110 +1,48 @@
-"""A VM's disks, NICs, firmware, health check and tags as users describe them, and their translation into its spec."""
+"""Translates between the settings of a `Configuration` and a VM's stored spec."""
 
-import re
 import secrets
-from collections.abc import Collection, Iterable, Mapping
-from typing import Annotated, Final, TypeVar
+from collections.abc import Collection, Mapping
+from typing import Any, Final
 
-import msgspec
-from msgspec import Meta
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_size
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.model import devices as stored
-from plasmacloud.vmc.model.devices import CD_PREFIX, CDROM, ROOT_DISK, Bus, Devices, Disk, Firmware, Nic, NicModel
+from plasmacloud.vmc.model.declarations import given_values
+from plasmacloud.vmc.model.devices import CD_PREFIX, CDROM, ROOT_DISK, Devices, Disk, Nic
 from plasmacloud.vmc.model.health_check import parse_check
-from plasmacloud.vmc.model.network_names import NetworkName, bridge_of, is_switched, nics_of
+from plasmacloud.vmc.model.network_names import bridge_of, is_switched, nics_of
 from plasmacloud.vmc.model.network_names import stored as check_network
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, full_network, names_image, relative_image, relative_network
-from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
-
-Replicas = Annotated[int, Meta(ge=0, le=MAX_REPLICAS, description="0: the pool's setting.")]
-Vlan = Annotated[int, Meta(ge=0, le=stored.MAX_VLAN, description="0: untagged.")]
+from plasmacloud.vmc.model.settings import CONFIGURATION_SETTINGS, check_mac
+from plasmacloud.vmc.model.settings import Configuration as Configuration
+from plasmacloud.vmc.model.settings import WantedDisk as WantedDisk
+from plasmacloud.vmc.model.settings import WantedNic as WantedNic
 
 _SECTOR: Final = 512
 _MIN_DISK_BYTES: Final = 1 << 20
-_MAX_TAGS: Final = 32
-_TAG: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:=/+-]{0,62}")
 _STATE_BYTES: Final = {
     **dict.fromkeys(stored.VARIABLES_VOLUMES.values(), stored.VARIABLES_BYTES),
     stored.TPM_VOLUME: stored.TPM_BYTES,
 }
 _RESERVED: Final = (ROOT_DISK, CDROM, "disk0", "cloud-init", *_STATE_BYTES)
-
-T = TypeVar("T")
-
-
-class WantedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A disk other than the root disk. It is blank unless it has an ``image``."""
-
-    size_bytes: Annotated[int, Meta(ge=0, description="0: unchanged, or as large as the image.")] = 0
-    image: str = ""
-    bus: Bus = "virtio"
-    attached: bool = True
-
-
-class WantedNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A NIC other than the first. Without ``mac``, its address is derived from the VM's UUID."""
-
-    network: NetworkName
-    mac: str = ""
-    vlan: Vlan = 0
-    model: NicModel = "virtio"
-
-
-class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Settings that keep their value, or get their default in a new VM, when they are None.
-
-    So a program that does not know of them never changes them.
-    """
-
-    replicas: Replicas | None = None
-    disk_bus: Bus | None = None
-    disks: dict[str, WantedDisk] | None = None
-    """The further disks by name. One that is left out is detached, and keeps its data."""
-    cdrom: str | None = None
-    """The image in the CD drive, or an empty string."""
-    boot: tuple[str, ...] | None = None
-    mac: str | None = None
-    """This and the next two settings describe the first NIC."""
-    vlan: Vlan | None = None
-    nic_model: NicModel | None = None
-    nics: dict[str, WantedNic] | None = None
-    """The further NICs, named ``nic1`` to ``nic7``."""
-    firmware: Firmware | None = None
-    tpm: bool | None = None
-    watchdog: bool | None = None
-    health_check: str | None = None
-    tags: tuple[str, ...] | None = None
-
-    @property
-    def configuration(self) -> "Configuration":
-        """These settings alone, without those of a subclass."""
-        return Configuration(**{field: getattr(self, field) for field in Configuration.__struct_fields__})
+_CD_DRIVES: Final = ("cdrom",)
 
 
 def configuration_of(spec: VmSpec) -> Configuration:
     """Return the settings of an existing VM. None of them is None."""
-    devices = spec.devices
-    return Configuration(
-        replicas=spec.replicas,
-        disk_bus=devices.disk_bus,
-        disks=disks_of(spec),
-        cdrom=next((relative_image(it.image, spec.project) for it in spec.volumes if it.name == devices.cdrom), ""),
-        boot=devices.boot,
-        mac=devices.mac,
-        vlan=devices.vlan,
-        nic_model=devices.nic_model,
-        nics=further_nics_of(spec),
-        firmware=devices.firmware,
-        tpm=devices.tpm,
-        watchdog=devices.watchdog,
-        health_check=spec.health_check,
-        tags=spec.tags,
-    )
+    values: dict[str, Any] = {
+        name: getattr(spec.devices if name in Devices.__struct_fields__ else spec, name)
+        for name in CONFIGURATION_SETTINGS
+    }
+    for drive in _CD_DRIVES:
+        images = (relative_image(it.image, spec.project) for it in spec.volumes if it.name == values[drive])
+        values[drive] = next(images, "")
+    values.update(disks=disks_of(spec), nics=further_nics_of(spec))
+    return Configuration(**values)
 
 
 def disks_of(spec: VmSpec) -> dict[str, WantedDisk]:
@@ -140,29 +78,21 @@ def configure(
     before = spec.devices
     volumes = {it.name: it for it in spec.volumes if not it.deleted or existing is None or it.name in existing}
     wanted = _with_full_names(wanted, spec, volumes, images)
-    devices = Devices(
-        disk_bus=_given(wanted.disk_bus, before.disk_bus),
-        disks=before.disks if wanted.disks is None else _attach(wanted.disks, before, volumes, existing or {}),
-        cdrom=before.cdrom if wanted.cdrom is None else _insert(wanted.cdrom, before.cdrom, volumes),
-        boot=_given(wanted.boot, before.boot),
-        mac=_mac(_given(wanted.mac, before.mac)),
-        vlan=_given(wanted.vlan, before.vlan),
-        nic_model=_given(wanted.nic_model, before.nic_model),
-        nics=before.nics if wanted.nics is None else _nics(wanted.nics),
-        firmware=_given(wanted.firmware, before.firmware),
-        tpm=_given(wanted.tpm, before.tpm),
-        watchdog=_given(wanted.watchdog, before.watchdog),
-    )
+    values = {
+        name: CONFIGURATION_SETTINGS[name].validate(value)
+        for name, value in given_values(wanted, CONFIGURATION_SETTINGS).items()
+    }
+    if wanted.disks is not None:
+        values["disks"] = _attach(wanted.disks, before, volumes, existing or {})
+    if wanted.nics is not None:
+        values["nics"] = _nics(wanted.nics)
+    for drive in _CD_DRIVES:
+        if drive in values:
+            values[drive] = _insert(values[drive], getattr(before, drive), volumes)
+    devices = replace(before, **{name: values.pop(name) for name in Devices.__struct_fields__ if name in values})
     for name in devices.state_volumes:
         volumes.setdefault(name, Volume(name=name, size_bytes=_STATE_BYTES[name]))
-    spec = replace(
-        spec,
-        devices=devices,
-        volumes=tuple(volumes.values()),
-        replicas=_given(wanted.replicas, spec.replicas),
-        health_check=_given(wanted.health_check, spec.health_check),
-        tags=spec.tags if wanted.tags is None else _tags(wanted.tags),
-    )
+    spec = replace(spec, devices=devices, volumes=tuple(volumes.values()), **values)
     _check_whole(spec)
     return spec
 
@@ -181,7 +111,8 @@ def _with_full_names(
     nics = wanted.nics and {
         name: replace(it, network=full_network(it.network, spec.project)) for name, it in wanted.nics.items()
     }
-    return replace(wanted, disks=disks, nics=nics, cdrom=wanted.cdrom and image(wanted.cdrom, spec.devices.cdrom))
+    cds = {drive: image(iso, getattr(spec.devices, drive)) for drive in _CD_DRIVES if (iso := getattr(wanted, drive))}
+    return replace(wanted, disks=disks, nics=nics, **cds)
 
 
 def grown_size(what: str, wanted_bytes: int, before_bytes: int) -> int:
@@ -193,10 +124,6 @@ def grown_size(what: str, wanted_bytes: int, before_bytes: int) -> int:
             hint="to get a smaller disk, add one and copy the data in the guest",
         )
     return size_bytes
-
-
-def _given(value: T | None, otherwise: T) -> T:
-    return otherwise if value is None else value
 
 
 def _is_reserved(name: str) -> bool:
@@ -264,33 +191,14 @@ def _nics(wanted: Mapping[str, WantedNic]) -> tuple[Nic, ...]:
         if str(check_network(nic.network)) == "none":
             raise ConfigError(f"{name} needs a network")
     return tuple(
-        Nic(slot=slots[name], network=nic.network, mac=_mac(nic.mac), vlan=nic.vlan, model=nic.model)
+        Nic(slot=slots[name], network=nic.network, mac=check_mac(nic.mac), vlan=nic.vlan, model=nic.model)
         for name, nic in sorted(wanted.items())
     )
-
-
-def _mac(text: str) -> str:
-    mac = text.lower().replace("-", ":")
-    if mac and stored.MAC_ADDRESS.fullmatch(mac) is None:
-        raise ConfigError(f"{text!r} is not a unicast MAC address", hint="write it like 52:54:00:12:34:56")
-    return mac
-
-
-def _tags(tags: Iterable[str]) -> tuple[str, ...]:
-    found = tuple(sorted(set(tags)))
-    for tag in found:
-        if _TAG.fullmatch(tag) is None:
-            raise ConfigError(f"{tag!r} is not a valid tag", hint="use up to 63 letters, digits and _ . : = / + -")
-    if len(found) > _MAX_TAGS:
-        raise ConfigError(f"a VM can have at most {_MAX_TAGS} tags")
-    return found
 
 
 def _check_whole(spec: VmSpec) -> None:
     """Refuse settings that contradict each other."""
     devices, nics = spec.devices, nics_of(spec)
-    if not 0 <= spec.replicas <= MAX_REPLICAS:
-        raise ConfigError(f"a VM can have 1 to {MAX_REPLICAS} replicas")
     bootable = [ROOT_DISK, CDROM, *(disk.volume for disk in devices.disks)]
     if not devices.boot or len(set(devices.boot)) < len(devices.boot) or not set(devices.boot) <= set(bootable):
         raise ConfigError(

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -11,19 +11,14 @@ from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.vmc.model.cloud_init import seed_warnings
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.spec import OWN_FIELDS, WantedVm
+from plasmacloud.vmc.model.settings import BASIC_SETTINGS, SETTINGS
+from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.pool_capacity import check_capacity
 from plasmacloud.vmc.service.vms import VmError, Warn
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-
-_IMMUTABLE: Final = ("image", "pool")
-_FROM_NEXT_START: Final = (
-    *("cpus", "memory_mib", "network", "screen", "hardware", "cpu_model", "cloud_init", "disk_bus", "boot"),
-    *("mac", "vlan", "nic_model", "firmware", "tpm", "watchdog"),
-)
 
 
 class Action(Enum):
@@ -69,21 +64,20 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
         changes = wanted.differences(spec)
     except ConfigError as error:
         raise ConfigError(f"{name}: {error}", hint=error.hint) from error
-    for field in _IMMUTABLE:
-        if field in changes:
-            before, after = changes[field]
+    for field, (before, after) in changes.items():
+        if SETTINGS[field].about.immutable:
             raise VmError(
                 f"{name}: {field} cannot be changed from {before!r} to {after!r}",
                 hint=f"delete {name} with its disk, and recreate it; or give the new VM another name",
             )
-    resized = spec.running and any(field in changes for field in _FROM_NEXT_START)
+    restart = spec.running and any(SETTINGS[field].about.restart for field in changes)
     if spec.running and "disks" in changes:  # SATA has no hot-plug.
         before, after = (
             {name for name, it in disks.items() if it.attached and it.bus == "sata"} for disks in changes["disks"]
         )
-        resized |= before != after
+        restart |= before != after
     action = Action.CHANGE if changes else Action.NOTHING
-    return Step(vm=name, wanted=wanted, action=action, changes=changes, restart=resized)
+    return Step(vm=name, wanted=wanted, action=action, changes=changes, restart=restart)
 
 
 async def check(client: "Client", steps: Iterable[Step], warn: Warn = None) -> None:
@@ -115,7 +109,7 @@ async def carry_out(client: "Client", step: Step) -> VmSpec | None:
 async def _write(client: "Client", step: Step, *, dry_run: bool) -> VmSpec | None:
     wanted, launches = step.wanted, step.action is Action.LAUNCH
     fields = {
-        name: getattr(wanted, name) for name in OWN_FIELDS if launches or name in step.changes.keys() - {"running"}
+        name: getattr(wanted, name) for name in BASIC_SETTINGS if launches or name in step.changes.keys() - {"running"}
     }
     if dry_run:
         fields.pop("after", None)  # `plan` has checked it, and may name VMs that do not exist yet.

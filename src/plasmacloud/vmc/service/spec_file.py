@@ -13,31 +13,31 @@
 Errors are reported with their line number.
 """
 
+import contextlib
 import difflib
+import functools
 import json
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.documents import load_yaml
-from plasmacloud.base.units import parse_size
-from plasmacloud.vmc.model.cloud_init import check_size, read_seed, read_ssh_keys, with_ssh_keys
-from plasmacloud.vmc.model.configuration import Replicas, Vlan, WantedDisk, WantedNic, configuration_of
-from plasmacloud.vmc.model.devices import Bus, Firmware, NicModel
-from plasmacloud.vmc.model.hardware import HardwareVersion
-from plasmacloud.vmc.model.network_names import NetworkName
-from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
-from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.model.cloud_init import check_size, read_seed, read_ssh_keys
+from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
+from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
+from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit, unwrap
+from plasmacloud.vmc.model.devices import Bus
+from plasmacloud.vmc.model.records import CloudInit
+from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.model.spec import WantedVm, default_value
 from plasmacloud.vmc.service.vms import BadName, check_name
 
-_MIB: Final = 1 << 20
-_WORDS: Final = ("memory", "disk", "disks", "cloud_init", "ssh_keys")
-"""The fields that have a different form in `WantedVm`."""
+_YAML_BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _PLACE: Final = re.compile(r"(.*) - at `\$(.*)`", re.DOTALL)
 
 
@@ -50,61 +50,55 @@ class DescribedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     attached: bool = True
 
 
-class DescribedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="kebab"):
-    """A VM as described in a file. Sizes are strings such as ``4GiB``."""
-
-    image: str
-    cpus: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
-    memory: str = "64MiB"
-    disk: str = ""
-    """If empty, the disk has the size of the image."""
-    pool: str = "default"
-    running: bool = True
-    priority: Annotated[int, msgspec.Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
-    after: tuple[str, ...] = ()
-    spread: str = ""
-    network: NetworkName = "none"
-    screen: bool = False
-    hardware: HardwareVersion | None = None
-    cpu_model: str | None = None
-    cloud_init: str = ""
-    """A file or directory for `vmc.model.cloud_init.read_seed`, relative to the VM file."""
-    ssh_keys: tuple[str, ...] = ()
-    """Public keys, or files of them relative to the VM file."""
-    replicas: Replicas | None = None
-    disk_bus: Bus | None = None
-    cdrom: str | None = None
-    boot: tuple[str, ...] | None = None
-    mac: str | None = None
-    vlan: Vlan | None = None
-    nic_model: NicModel | None = None
-    firmware: Firmware | None = None
-    tpm: bool | None = None
-    watchdog: bool | None = None
-    health_check: str | None = None
-    tags: tuple[str, ...] | None = None
-    disks: dict[str, DescribedDisk] | None = None
-    nics: dict[str, WantedNic] | None = None
-
-    def wanted(self, seed: CloudInit | None) -> WantedVm:
-        """Convert to numeric sizes, rounding memory up to whole MiB. ``seed`` is the loaded ``cloud-init`` data."""
-        fields = {name: getattr(self, name) for name in self.__struct_fields__ if name not in _WORDS}
-        disk_bytes = parse_size(self.disk) if self.disk else 0
-        memory_mib = -(-parse_size(self.memory) // _MIB)
-        disks = {
-            name: WantedDisk(
-                size_bytes=parse_size(it.size) if it.size else 0, image=it.image, bus=it.bus, attached=it.attached
-            )
-            for name, it in (self.disks or {}).items()
-        }
-        fields["disks"] = None if self.disks is None else disks
-        return WantedVm(memory_mib=memory_mib, disk_bytes=disk_bytes, cloud_init=seed, **fields)
+def _file_field(setting: DeclaredSetting) -> tuple[str, Any, Any]:
+    """Return the name, the type and the default that a setting has in a file."""
+    if setting.unit is not None or setting.kind is CloudInit:
+        return setting.identifier, str | None if setting.default is None else str, None
+    annotation = dict[str, DescribedDisk] | None if setting.name == "disks" else setting.annotation
+    return setting.identifier, annotation, setting.default
 
 
+DescribedVm: Final = msgspec.defstruct(
+    "DescribedVm",
+    [_file_field(setting) for setting in SETTINGS.values()],
+    kw_only=True,
+    forbid_unknown_fields=True,
+    rename="kebab",
+)
+"""A VM as described in a file. Quantities are strings such as ``4GiB``, and paths are relative to the file."""
 _TABLES: Final[Mapping[str, type[msgspec.Struct]]] = {"disks": DescribedDisk, "nics": WantedNic}
 
 
-def read_descriptions(text: str, file: str) -> Mapping[str, WantedVm]:
+class Descriptions(dict[str, WantedVm]):
+    """The VMs of a file by name. It remembers which keys the file has spelled out."""
+
+    def __init__(self, vms: Mapping[str, WantedVm], tables: Mapping[str, Any]) -> None:
+        super().__init__(vms)
+        self._tables = tables
+
+    def resets(self, name: str, changes: Mapping[str, tuple[Any, Any]]) -> list[str]:
+        """Return the keys that change only because the file omits them. ``changes`` is from the VM's `Step`."""
+        table, keys = self._tables[name], []
+        for field, (before, after) in changes.items():
+            key = SETTINGS[field].key
+            if field in _TABLES:
+                keys += [f"{key}.{path}" for path in _device_resets(table.get(key) or {}, before, after)]
+            elif key not in table and SETTINGS[field].default is not None:
+                keys.append(key)
+        return keys
+
+
+def _device_resets(table: Mapping[str, Any], before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
+    for name, device in before.items():
+        if name in table:
+            for key, value in msgspec.structs.asdict(device).items():
+                if key.removesuffix(Unit.BYTES.value) not in table[name] and value != getattr(after[name], key):
+                    yield f"{name}.{key}"
+        elif after.get(name) != device:
+            yield name
+
+
+def read_descriptions(text: str, file: str) -> Descriptions:
     """Parse a VM file. Return the VMs by name, each after its start dependencies. Raises `ConfigError`."""
     values = _parse(text, file)
     vms = values.get("vm") if isinstance(values, dict) else None
@@ -114,30 +108,32 @@ def read_descriptions(text: str, file: str) -> Mapping[str, WantedVm]:
         raise ConfigError(
             f"{file}{_line_of(text, others[:1])}: {what}", hint="describe each VM in a table such as [vm.web1]"
         )
-    described = {}
-    for name, fields in vms.items():
+    wanted = {}
+    for name, table in vms.items():
         try:
-            described[str(name)] = msgspec.convert(fields, DescribedVm)
+            described = msgspec.convert(_from_text(table, DescribedVm) if _is_yaml(file) else table, DescribedVm)
         except msgspec.ValidationError as error:
-            raise _explained(error, str(name), text, file) from error
-        _check(str(name), described[str(name)], text, file)
-    return {name: vm.wanted(_seed(name, vm, text, file)) for name, vm in _in_order(described, text, file).items()}
+            raise _explained(error, name, text, file) from error
+        wanted[name] = _wanted(name, described, text, file)
+    return Descriptions(_in_order(wanted, text, file), vms)
 
 
 def describe(vm: WantedVm) -> dict[str, Any]:
     """Convert a VM to its file form, omitting cloud-init data and default values."""
-    fields = {name: getattr(vm, name) for name in DescribedVm.__struct_fields__ if name not in _WORDS}
-    for name, default in msgspec.structs.asdict(configuration_of(VmSpec(name="", uuid="", image=""))).items():
-        fields[name] = None if getattr(vm, name) == default else getattr(vm, name)
-    fields["cpu_model"] = vm.cpu_model or None
-    fields["disks"] = {
-        name: DescribedDisk(size=_exact_size(it.size_bytes), image=it.image, bus=it.bus, attached=it.attached)
-        for name, it in (vm.disks or {}).items()
-    } or None
-    described = DescribedVm(memory=_exact_size(vm.memory_mib * _MIB), disk=_exact_size(vm.disk_bytes), **fields)
-    plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(described))
-    defaults = msgspec.json.decode(msgspec.json.encode(DescribedVm(image="")))
-    return {key: value for key, value in plain.items() if value != defaults[key]}
+    table = {}
+    for setting in SETTINGS.values():
+        value: Any = getattr(vm, setting.name, None)
+        if setting.kind is CloudInit or value in (None, "", default_value(setting)):
+            continue
+        if setting.name == "disks":
+            value = {
+                name: DescribedDisk(
+                    size=Unit.BYTES.format(it.size_bytes), image=it.image, bus=it.bus, attached=it.attached
+                )
+                for name, it in value.items()
+            }
+        table[setting.key] = setting.unit.format(value) if setting.unit else value
+    return msgspec.json.decode(msgspec.json.encode(table), type=dict[str, Any])
 
 
 def toml_value(value: object) -> str:
@@ -147,20 +143,37 @@ def toml_value(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _exact_size(size_bytes: int) -> str:
-    for unit in ("TiB", "GiB", "MiB", "GB", "MB", "B") if size_bytes else ():
-        count, rest = divmod(size_bytes, parse_size(f"1{unit}"))
-        if not rest:
-            return f"{count}{unit}"
-    return ""
+def _is_yaml(file: str) -> bool:
+    return file.lower().endswith((".yaml", ".yml"))
+
+
+@functools.cache
+def _field_types(struct: Any) -> dict[str, Any]:
+    return {field.encode_name: field.type for field in msgspec.structs.fields(struct)}
+
+
+def _from_text(value: Any, annotation: Any) -> Any:
+    """Convert YAML scalars where a number or a Boolean is expected. All others stay as the user has written them."""
+    kind = unwrap(annotation)[0]
+    if isinstance(value, dict) and get_origin(kind) is dict:
+        return {key: _from_text(item, get_args(kind)[1]) for key, item in value.items()}
+    if isinstance(value, dict) and hasattr(kind, "__struct_fields__"):
+        return {key: _from_text(item, _field_types(kind).get(key)) for key, item in value.items()}
+    if isinstance(value, str) and kind is bool:
+        return _YAML_BOOLEANS.get(value.lower(), value)
+    if isinstance(value, str) and kind is int:
+        for base in (10, 0):  # A leading zero does not select base 8, but 0x selects base 16.
+            with contextlib.suppress(ValueError):
+                return int(value, base)
+    return value
 
 
 def _parse(text: str, file: str) -> Any:
-    if file.lower().endswith((".yaml", ".yml")):
+    if _is_yaml(file):
         import yaml
 
         try:
-            return load_yaml(text)
+            return load_yaml(text, keep_text=True)
         except yaml.YAMLError as error:
             mark = getattr(error, "problem_mark", None)
             where = f":{mark.line + 1}" if mark is not None else ""
@@ -178,7 +191,7 @@ def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) 
     keys = [name, *re.findall(r"\.([\w-]+)", path)]
     hint = None
     if unknown := re.search(r"unknown field `(.*)`", what):
-        known = [field.encode_name for field in msgspec.structs.fields(_TABLES.get(keys[-1], DescribedVm))]
+        known = list(_field_types(_TABLES.get(keys[-1], DescribedVm)))
         close = difflib.get_close_matches(unknown[1], known, n=1)
         hint = f"did you mean {close[0]!r}?" if close else f"the only keys known are {', '.join(known)}"
         what, keys = f"unknown key {unknown[1]!r}", [*keys, unknown[1]]
@@ -189,32 +202,47 @@ def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) 
     return ConfigError(f"{file}{_line_of(text, keys)}: {name}: {what}", hint=hint)
 
 
-def _check(name: str, vm: DescribedVm, text: str, file: str) -> None:
-    """Validate the constraints that the field types cannot express."""
+def _wanted(name: str, described: msgspec.Struct, text: str, file: str) -> WantedVm:
+    """Validate a description, parse its quantities and read the files that it names."""
     try:
         check_name(name)
     except BadName as error:
         raise ConfigError(f"{file}{_line_of(text, [name])}: {error}", hint=error.hint) from error
-    sizes = {"memory": vm.memory, "disk": vm.disk} | {disk: it.size for disk, it in (vm.disks or {}).items()}
-    for field, size in sizes.items():
+
+    @contextlib.contextmanager
+    def located(*keys: str) -> Iterator[None]:
         try:
-            if size and parse_size(size) < _MIB:
-                raise ConfigError(f"{field} must be at least 1MiB")
+            yield
         except ConfigError as error:
-            line = _line_of(text, [name, field])
-            raise ConfigError(f"{file}{line}: {name}: {error}", hint=error.hint) from error
-    if name in vm.after:
+            raise ConfigError(f"{file}{_line_of(text, [name, *keys])}: {name}: {error}", hint=error.hint) from error
+
+    def disk(disk_name: str, given: DescribedDisk) -> WantedDisk:
+        with located(disk_name):
+            size_bytes = Unit.BYTES.parse(given.size, disk_name)
+        return WantedDisk(size_bytes=size_bytes, image=given.image, bus=given.bus, attached=given.attached)
+
+    values: dict[str, Any] = {}
+    for setting in SETTINGS.values():
+        if (value := getattr(described, setting.identifier)) is None:
+            continue
+        if setting.name == "disks":
+            value = {disk_name: disk(disk_name, given) for disk_name, given in value.items()}
+        with located(setting.key):
+            values[setting.name] = _convert(setting, value, Path(file).parent)
+    if name in values["after"]:
         raise ConfigError(f"{file}{_line_of(text, [name, 'after'])}: {name} cannot be started after itself")
+    options = CloudInitOptions(**{option: values.pop(option) for option in CLOUD_INIT_OPTIONS if option in values})
+    with located():
+        seed = with_options(values.pop("cloud_init", None), options)
+        return WantedVm(**values, cloud_init=None if seed is None else check_size(seed))
 
 
-def _seed(name: str, vm: DescribedVm, text: str, file: str) -> CloudInit | None:
-    directory, key = Path(file).parent, "cloud-init"
-    try:
-        seed = read_seed(directory / Path(vm.cloud_init).expanduser()) if vm.cloud_init else None
-        key = "ssh-keys"
-        return check_size(with_ssh_keys(seed, read_ssh_keys(vm.ssh_keys, directory))) if vm.ssh_keys else seed
-    except ConfigError as error:
-        raise ConfigError(f"{file}{_line_of(text, [name, key])}: {name}: {error}", hint=error.hint) from error
+def _convert(setting: DeclaredSetting, value: Any, directory: Path) -> Any:
+    if setting.name == "cloud_init":
+        return read_seed(directory / Path(value).expanduser()) if value else None
+    if setting.name == "ssh_keys":
+        return read_ssh_keys(value, directory)
+    return setting.validate(setting.unit.parse(value, setting.key) if setting.unit else value)
 
 
 def _line_of(text: str, keys: list[str]) -> str:
@@ -229,9 +257,9 @@ def _line_of(text: str, keys: list[str]) -> str:
     return f":{number + 1}" if keys else ""
 
 
-def _in_order(described: Mapping[str, DescribedVm], text: str, file: str) -> dict[str, DescribedVm]:
+def _in_order(described: Mapping[str, WantedVm], text: str, file: str) -> dict[str, WantedVm]:
     """Sort the VMs so that each follows its dependencies, otherwise in file order. Raises `ConfigError` on a cycle."""
-    ordered: dict[str, DescribedVm] = {}
+    ordered: dict[str, WantedVm] = {}
 
     def add(name: str, waiting: tuple[str, ...]) -> None:
         if name in waiting:

@@ -169,7 +169,8 @@ class RemoteCloud(Cloud):
         return await self._api.call("POST", at("vms", vm, action), _Answered, query=query, repeatable=repeatable)
 
     async def launch(self, new: NewVm, warn: Say) -> VmSpec:
-        return await self._stored(await self._api.call("POST", "/v1/vms", VmChange, new), warn, running=new.running)
+        answer = await self._api.call("POST", "/v1/vms", VmChange, _without_nulls(new))
+        return await self._stored(answer, warn, running=new.running)
 
     async def power(self, vm: str, action: Power, *, force: bool = False, shutdown_timeout_s: float = 0.0) -> VmSpec:
         timeout = {"shutdown_timeout": f"{shutdown_timeout_s:.3f}s"} if shutdown_timeout_s else None
@@ -191,16 +192,17 @@ class RemoteCloud(Cloud):
         return await self._stored(await self._order(vm, "cancel-migration"))
 
     async def patch(self, vm: str, patch: VmPatch, warn: Say) -> VmSpec:
-        return await self._stored(await self._api.call("PATCH", at("vms", vm), VmChange, patch, repeatable=True), warn)
+        answer = await self._api.call("PATCH", at("vms", vm), VmChange, _without_nulls(patch), repeatable=True)
+        return await self._stored(answer, warn)
 
     async def check_steps(self, steps: list[Step], warn: Say) -> None:
-        wanted = {step.vm: step.wanted for step in steps}
+        wanted = {step.vm: _without_nulls(step.wanted) for step in steps}
         for warning in await self._api.call("POST", "/v1/vm-checks", list[str], wanted, repeatable=True):
             warn(warning)
 
     async def apply_step(self, step: Step) -> None:
         if step.action is not Action.NOTHING:
-            await self._api.call("PUT", at("vms", step.vm), object, step.wanted, repeatable=True)
+            await self._api.call("PUT", at("vms", step.vm), object, _without_nulls(step.wanted), repeatable=True)
 
     async def disks(self, vm: str) -> list[DiskAnswer]:
         return await self._api.get(at("vms", vm, "disks"), list[DiskAnswer])
@@ -397,3 +399,8 @@ class RemoteCloud(Cloud):
 
     async def rebuild_networks(self) -> None:
         await self._api.call("POST", "/v1/topology/rebuild", object)
+
+
+def _without_nulls(settings: msgspec.Struct) -> dict[str, object]:
+    """Leave out the settings that are not given, because a server of an earlier release refuses unknown fields."""
+    return {name: value for name, value in msgspec.structs.asdict(settings).items() if value is not None}

@@ -8,61 +8,43 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.cloud_init import with_ssh_keys
+from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.declarations import given_values, optional_fields
 from plasmacloud.vmc.model.devices import Bus
-from plasmacloud.vmc.model.network_names import NetworkName
-from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
+from plasmacloud.vmc.model.records import CloudInit, VmSpec
+from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS, Memory, VmSettings
 from plasmacloud.vmc.service import vm_devices, vms
 from plasmacloud.vmc.service.vms import Warn
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_Cpus = Annotated[int, Meta(ge=1, le=1024)]
+    class _OptionalSettings(Configuration, frozen=True, kw_only=True):
+        cloud_init: CloudInit | None = None
+
+else:
+    _OptionalSettings = msgspec.defstruct(
+        "_OptionalSettings", optional_fields(CHANGEABLE_SETTINGS.values()), bases=(Configuration,), kw_only=True
+    )
+
 _Positive = Annotated[int, Meta(ge=1)]
-_Size = Annotated[int, Meta(ge=0)]
-_Priority = Annotated[int, Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)]
 
 
-class NewVm(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NewVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A VM to create. Without ``memory_mib``, it gets as much memory as its image and firmware need."""
 
     name: str
-    image: str
-    cpus: _Cpus = 1
-    memory_mib: _Positive | None = None
-    disk_bytes: _Size = 0
-    pool: str = "default"
-    running: bool = True
-    priority: _Priority = 0
-    after: tuple[str, ...] = ()
-    spread: str = ""
-    network: NetworkName = "none"
-    screen: bool = False
-    hardware: int | None = None
-    cpu_model: str | None = None
-    cloud_init: CloudInit | None = None
+    memory_mib: Memory | None = None  # type: ignore[assignment]
 
 
-class VmPatch(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Changes to a VM. Omitted settings are unchanged.
 
     ``tags`` replaces all tags, whereas ``add_tags`` and ``remove_tags`` keep the others. ``cloud_init`` keeps the
     stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys.
     """
 
-    cpus: _Cpus | None = None
-    memory_mib: _Positive | None = None
-    disk_bytes: _Size | None = None
-    priority: _Priority | None = None
-    after: tuple[str, ...] | None = None
-    spread: str | None = None
-    network: NetworkName | None = None
-    screen: bool | None = None
-    hardware: int | None = None
-    cpu_model: str | None = None
-    cloud_init: CloudInit | None = None
-    ssh_keys: tuple[str, ...] = ()
     add_tags: tuple[str, ...] = ()
     remove_tags: tuple[str, ...] = ()
 
@@ -93,8 +75,8 @@ class VmChange(msgspec.Struct, frozen=True, kw_only=True):
 
 async def launch_vm(client: "Client", new: NewVm, warn: Warn = None) -> VmSpec:
     """Create a VM. Raises `VmError` or `ConfigError`."""
-    own = {name: getattr(new, name) for name in NewVm.__struct_fields__ if name not in Configuration.__struct_fields__}
-    return await vms.launch(client, **own, configuration=new.configuration, warn=warn)
+    basic = given_values(new, BASIC_SETTINGS)
+    return await vms.launch(client, name=new.name, **basic, configuration=new.configuration, warn=warn)
 
 
 async def patch_vm(client: "Client", name: str, patch: VmPatch, warn: Warn = None) -> VmSpec:
@@ -104,28 +86,16 @@ async def patch_vm(client: "Client", name: str, patch: VmPatch, warn: Warn = Non
         tags = {*(spec.tags if patch.tags is None else patch.tags), *patch.add_tags} - {*patch.remove_tags}
         return replace(patch.configuration, tags=tuple(tags))
 
-    def seed(before: CloudInit | None) -> CloudInit:
-        files = patch.cloud_init
-        keys = patch.ssh_keys or (files and files.ssh_keys) or (before and before.ssh_keys) or ()
-        return with_ssh_keys(files or before, keys)
+    files, options = patch.cloud_init, CloudInitOptions(**given_values(patch, CLOUD_INIT_OPTIONS))
 
-    return await vms.change(
-        client,
-        name,
-        cpus=patch.cpus,
-        memory_mib=patch.memory_mib,
-        priority=patch.priority,
-        after=patch.after,
-        spread=patch.spread,
-        network=patch.network,
-        screen=patch.screen,
-        hardware=patch.hardware,
-        cpu_model=patch.cpu_model,
-        disk_bytes=patch.disk_bytes,
-        cloud_init=seed if patch.cloud_init or patch.ssh_keys else None,
-        configuration=configuration,
-        warn=warn,
-    )
+    def seed(before: CloudInit | None) -> CloudInit:
+        kept = with_ssh_keys(files or before, (files and files.ssh_keys) or (before and before.ssh_keys) or ())
+        return with_options(kept, options) or kept
+
+    basic = given_values(patch, BASIC_SETTINGS)
+    if with_options(files, options) is not None:
+        basic["cloud_init"] = seed
+    return await vms.change(client, name, **basic, configuration=configuration, warn=warn)
 
 
 async def add_disk(client: "Client", vm: str, new: NewDisk, warn: Warn = None) -> tuple[VmSpec, str]:

@@ -1,0 +1,112 @@
+"""Derives the options of `plasma vm launch` and `plasma vm set` from the declared VM settings."""
+
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from click.core import ParameterSource
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.settings import Size
+from plasmacloud.cli.vm.device_options import GivenNic, NicOption
+from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys
+from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit
+from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.model.spec import default_text
+
+_ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
+    "after": {"shell_complete": completion.vms},
+    "network": {"type": NicOption()},
+    "hardware": {"type": int},
+    "cloud_init": {"type": click.Path(exists=True, path_type=Path)},
+}
+_NOTES: Final = {
+    "network": "A guest on user can reach whatever its host can. Append ,mac=MAC or ,vlan=TAG or ,model=e1000.",
+    "ssh_keys": "Give a key, or a file of keys.",
+}
+
+
+def setting_options(
+    settings: Iterable[DeclaredSetting], *, new_vm: bool, **overrides: Mapping[str, Any]
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Add an option for each setting, except for tables of devices. The command passes its values to `given_settings`.
+
+    ``overrides`` has further arguments of `click.option` by setting. Their ``help`` is appended to the setting's.
+    """
+    options = [_option(each, new_vm, overrides.get(each.name, {})) for each in settings if each.kind is not dict]
+
+    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+def given_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that the user has given, with the names and the values that they have in the API."""
+    context, given = click.get_current_context(), {}
+    for setting in SETTINGS.values():
+        parameter = _parameter(setting)
+        if parameter in values and context.get_parameter_source(parameter) is not ParameterSource.DEFAULT:
+            given[setting.name] = _convert(setting, values[parameter])
+    return given
+
+
+def with_first_nic(given: Mapping[str, Any], nic: GivenNic) -> dict[str, Any]:
+    """Add the parts of a --network value, which must not contradict the options for the same settings."""
+    merged = {**given, "network": nic.network}
+    for name, value in {"mac": SETTINGS["mac"].validate(nic.mac), "vlan": nic.vlan, "nic_model": nic.model}.items():
+        if value is not None and merged.setdefault(name, value) != value:
+            raise click.UsageError(f"{SETTINGS[name].flag} is {merged[name]}, but --network says {value}")
+    return merged
+
+
+def _parameter(setting: DeclaredSetting) -> str:
+    """Return the name of the option's parameter, which is also the end of its environment variable."""
+    return "ssh_key" if setting.name == "ssh_keys" else setting.identifier
+
+
+def _option(setting: DeclaredSetting, new_vm: bool, overrides: Mapping[str, Any]) -> Callable[..., Any]:
+    flag, unit = setting.flag, setting.unit
+    attributes: dict[str, Any] = {"metavar": setting.about.metavar}
+    if setting.kind is bool:
+        flag, attributes["default"] = f"{flag}/--no-{setting.key}", None
+    elif unit is not None:
+        attributes |= {"metavar": "TIME"} if unit is Unit.SECONDS else {"metavar": "SIZE", "type": Size()}
+    elif setting.kind is int:
+        attributes["type"] = click.IntRange(*setting.bounds)
+    elif setting.choices:
+        attributes["type"] = click.Choice(setting.choices)
+    attributes["multiple"] = setting.kind is tuple and not setting.about.comma_separated
+    attributes |= {**_ATTRIBUTES.get(setting.name, {}), **overrides}
+    if new_vm and setting.default is not None and not attributes["multiple"]:
+        attributes["default"] = unit.format(setting.default) if unit else setting.default
+    sentences = [
+        setting.about.help,
+        _NOTES.get(setting.name),
+        f"Default: {default}." if new_vm and (default := default_text(setting)) not in ("none", "false") else "",
+        overrides.get("help") or ("Repeatable." if attributes["multiple"] else ""),
+        "Needs a restart." if setting.about.restart and not new_vm else "",
+    ]
+    attributes["help"] = " ".join(filter(None, sentences))
+    return click.option(flag, _parameter(setting), **attributes)
+
+
+def _convert(setting: DeclaredSetting, value: Any) -> Any:
+    if setting.name == "cloud_init":
+        return read_seed(value)
+    if setting.name == "ssh_keys":
+        return read_ssh_keys(value)
+    if setting.about.comma_separated:
+        value = tuple(item.strip() for item in value.split(","))
+    try:
+        if setting.unit is Unit.MEBIBYTES:
+            value = setting.unit.parse(f"{value}B", setting.flag)
+        elif setting.unit is Unit.SECONDS:
+            value = setting.unit.parse(value, setting.flag)
+    except ConfigError as error:
+        raise click.UsageError(f"{error}: {error.hint}" if error.hint else str(error)) from error
+    return setting.validate(value)

@@ -1,0 +1,265 @@
+"""Every VM setting, with its type, default, validation, help and need for a restart.
+
+The options of `plasma vm launch` and `plasma vm set`, the API's bodies, the keys of spec files, the console's forms and
+the reference are derived from these declarations. To add a setting, declare it in `Configuration`, and give `VmSpec` or
+`Devices` a field of the same name, whose default is the value for existing VMs.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
+from plasmacloud.vmc.model.declarations import Setting, declared_in
+from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, NicModel
+from plasmacloud.vmc.model.hardware import HardwareVersion
+from plasmacloud.vmc.model.network_names import NetworkName
+from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit
+from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
+
+Memory = Annotated[int, Meta(ge=1)]
+DiskSize = Annotated[int, Meta(ge=0, description="0: unchanged, or as large as the image.")]
+Replicas = Annotated[int, Meta(ge=0, le=MAX_REPLICAS, description="0: the pool's setting.")]
+Vlan = Annotated[int, Meta(ge=0, le=MAX_VLAN, description="0: untagged.")]
+
+_MAX_TAGS: Final = 32
+_TAG: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:=/+-]{0,62}")
+
+
+def check_mac(text: str) -> str:
+    """Return a MAC address in lower case with colons, or an empty string unchanged. Raises `ConfigError`."""
+    mac = text.lower().replace("-", ":")
+    if mac and MAC_ADDRESS.fullmatch(mac) is None:
+        raise ConfigError(f"{text!r} is not a unicast MAC address", hint="write it like 52:54:00:12:34:56")
+    return mac
+
+
+def _check_tags(tags: Iterable[str]) -> tuple[str, ...]:
+    unique = tuple(sorted(set(tags)))
+    for tag in unique:
+        if _TAG.fullmatch(tag) is None:
+            raise ConfigError(f"{tag!r} is not a valid tag", hint="use up to 63 letters, digits and _ . : = / + -")
+    if len(unique) > _MAX_TAGS:
+        raise ConfigError(f"a VM can have at most {_MAX_TAGS} tags")
+    return unique
+
+
+class WantedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A disk other than the root disk. It is blank unless it has an ``image``."""
+
+    size_bytes: DiskSize = 0
+    image: str = ""
+    bus: Bus = "virtio"
+    attached: bool = True
+
+
+class WantedNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A NIC other than the first. Without ``mac``, its address is derived from the VM's UUID."""
+
+    network: NetworkName
+    mac: str = ""
+    vlan: Vlan = 0
+    model: NicModel = "virtio"
+
+
+class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Settings that keep their value, or get their default in a new VM, when they are None.
+
+    So a program that does not know of them never changes them.
+    """
+
+    replicas: Annotated[
+        Replicas | None,
+        Setting("Disk replicas", "Replicas of the VM's disks. 0 selects the pool's setting."),
+    ] = None
+    disk_bus: Annotated[
+        Bus | None,
+        Setting("Disk bus", "Bus of the root disk. sata is for guests without virtio drivers.", restart=True),
+    ] = None
+    disks: Annotated[
+        dict[str, WantedDisk] | None,
+        Setting("Disks", "Further disks by name. One that is left out is detached.", see="#disks"),
+    ] = None
+    cdrom: Annotated[
+        str | None,
+        Setting("Installation CD", "The ISO image in the CD drive. An empty value ejects it.", metavar="IMAGE"),
+    ] = None
+    boot: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Boot order",
+            "The drives to boot from: root, cdrom and names of disks.",
+            restart=True,
+            metavar="DRIVES",
+            comma_separated=True,
+        ),
+    ] = None
+    mac: Annotated[
+        str | None,
+        Setting(
+            "MAC address",
+            "MAC address of the first NIC.",
+            default_text="derived from the VM's UUID",
+            restart=True,
+            check=check_mac,
+            metavar="MAC",
+            see="#nics",
+        ),
+    ] = None
+    vlan: Annotated[
+        Vlan | None,
+        Setting("VLAN", "VLAN of the first NIC, which must be on a bridge. 0 is untagged.", restart=True, see="#nics"),
+    ] = None
+    nic_model: Annotated[
+        NicModel | None,
+        Setting("NIC model", "Model of the first NIC. e1000 is for guests without virtio drivers.", restart=True),
+    ] = None
+    nics: Annotated[
+        dict[str, WantedNic] | None,
+        Setting("NICs", "Further NICs, named nic1 to nic7.", see="#nics"),
+    ] = None
+    firmware: Annotated[
+        Firmware | None,
+        Setting(
+            "Firmware",
+            "uefi-secure enforces Secure Boot with Microsoft's keys.",
+            default_text="bios, unless the guest needs UEFI",
+            restart=True,
+            see="#firmware-and-tpm",
+        ),
+    ] = None
+    tpm: Annotated[
+        bool | None,
+        Setting("TPM 2.0", "Give the VM a TPM 2.0.", restart=True, see="#firmware-and-tpm"),
+    ] = None
+    watchdog: Annotated[
+        bool | None,
+        Setting(
+            "Watchdog",
+            "Give the VM a watchdog, which resets a hung guest.",
+            restart=True,
+            see="../how-to/check-guest-health.md#add-a-watchdog",
+        ),
+    ] = None
+    health_check: Annotated[
+        str | None,
+        Setting(
+            "Health check",
+            "Reset the guest when it stops answering for 60s: agent, tcp:PORT, tcp:ADDRESS:PORT or none. "
+            "Append ,timeout=2m for another timeout.",
+            check=lambda text: "" if text == "none" else text,
+            metavar="CHECK",
+            see="../how-to/check-guest-health.md#add-a-health-check",
+        ),
+    ] = None
+    tags: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Tags",
+            f"Up to {_MAX_TAGS} labels, such as prod or team=web.",
+            check=_check_tags,
+            flag="--tag",
+            metavar="TAG",
+        ),
+    ] = None
+
+    @property
+    def configuration(self) -> "Configuration":
+        """These settings alone, without those of a subclass."""
+        return Configuration(**{field: getattr(self, field) for field in Configuration.__struct_fields__})
+
+
+class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All settings of a VM. A spec file or a PUT that omits one with a default value resets it to that value."""
+
+    image: Annotated[str, Setting("Image", "Source image of the root disk, or blank for an installer.", immutable=True)]
+    cpus: Annotated[int, Meta(ge=1, le=1024), Setting("vCPUs", "Number of vCPUs.", restart=True)] = 1
+    memory_mib: Annotated[Memory, Setting("Memory", "Memory size, such as 4GiB.", restart=True)] = 64
+    disk_bytes: Annotated[
+        DiskSize,
+        Setting(
+            "Root disk", "Size of the root disk, such as 32GiB. It can only grow.", default_text="size of the image"
+        ),
+    ] = 0
+    pool: Annotated[
+        str,
+        Setting("Pool", "Storage pool of the disks.", immutable=True, see="../concepts/vm-storage.md"),
+    ] = "default"
+    running: Annotated[bool, Setting("Running", "Whether the VM should run.")] = True
+    priority: Annotated[
+        int,
+        Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY),
+        Setting("Start priority", "VMs with a higher priority are placed and started first."),
+    ] = 0
+    after: Annotated[
+        tuple[str, ...],
+        Setting("Start after", "VMs to start first if they also need starting.", metavar="NAME"),
+    ] = ()
+    spread: Annotated[
+        str,
+        Setting(
+            "Anti-affinity group",
+            "VMs of the same anti-affinity group run on different hosts if capacity allows.",
+            metavar="GROUP",
+        ),
+    ] = ""
+    network: Annotated[
+        NetworkName,
+        Setting(
+            "Network",
+            "Network of the first NIC: a VM network, bridge:NAME, none, or user for outbound access through the host.",
+            restart=True,
+            metavar="NAME",
+            see="#network-modes",
+        ),
+    ] = "none"
+    screen: Annotated[
+        bool,
+        Setting("Graphical screen (VNC)", "Serve the VM's display over VNC, and add a pointer device.", restart=True),
+    ] = False
+    hardware: Annotated[
+        HardwareVersion | None,
+        Setting(
+            "Hardware version",
+            "The virtual hardware version, which fixes the machine type and the devices.",
+            default_text="the newest that all hosts have",
+            restart=True,
+            metavar="VERSION",
+            see="#virtual-hardware",
+        ),
+    ] = None
+    cpu_model: Annotated[
+        str | None,
+        Setting(
+            "CPU model",
+            "A QEMU CPU model, or host.",
+            default_text="the best that all hosts have",
+            restart=True,
+            metavar="NAME",
+            see="../how-to/live-migrate-a-vm.md",
+        ),
+    ] = None
+    cloud_init: Annotated[
+        CloudInit | None,
+        Setting(
+            "cloud-init user data",
+            "A file of user data for cloud-init, or a directory with user-data, meta-data and network-config.",
+            restart=True,
+            metavar="FILE",
+            see="#cloud-init",
+        ),
+    ] = None
+
+
+BASIC_SETTINGS: Final = declared_in(VmSettings)
+"""The settings that are arguments of their own in `vmc.service.vms`."""
+CONFIGURATION_SETTINGS: Final = declared_in(Configuration)
+SETTINGS: Final = BASIC_SETTINGS | CLOUD_INIT_OPTIONS | CONFIGURATION_SETTINGS
+CHANGEABLE_SETTINGS: Final = {
+    name: setting for name, setting in SETTINGS.items() if not setting.about.immutable and name != "running"
+}
+"""What `plasma vm set` and a PATCH accept. Starting and stopping are requests with permissions of their own."""

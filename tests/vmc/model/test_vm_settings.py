@@ -1,0 +1,90 @@
+"""Every declared VM setting reaches every interface, with the same meaning."""
+
+import json
+
+import msgspec
+import pytest
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.vm.launch import launch
+from plasmacloud.cli.vm.update import set_vm
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic, configure
+from plasmacloud.vmc.model.declarations import Unit
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS
+from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.service.requests.vm_requests import NewVm, VmPatch
+from plasmacloud.vmc.service.spec_file import describe, read_descriptions, toml_value
+
+SPEC = configure(
+    VmSpec(name="a", uuid="0" * 32, image="debian", cpus=4, memory_mib=1536, disk_bytes=3 << 30, segment="bridge:br0"),
+    Configuration(
+        tpm=True,
+        vlan=7,
+        tags=("101", "no"),
+        disks={"data": WantedDisk(size_bytes=1 << 30, bus="sata"), "logs": WantedDisk(size_bytes=1 << 30)},
+        nics={"nic1": WantedNic(network="bridge:br0", vlan=20)},
+    ),
+)
+
+
+def test_every_changeable_setting_has_options_and_a_patch_field():
+    flags = {setting.flag for setting in CHANGEABLE_SETTINGS.values() if setting.kind is not dict}
+    for command in (launch, set_vm):
+        assert flags <= {flag for parameter in command.params for flag in parameter.opts}
+    assert {getattr(VmPatch(), name) for name in CHANGEABLE_SETTINGS} == {None}
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"cpus": 1025}, {"priority": -101}, {"hardware": 99}, {"vlan": 4095}, {"network": "A"}]
+)
+def test_all_bodies_and_files_refuse_the_same_values(wrong):
+    (key,) = wrong
+    for body, required in ((NewVm, {"name": "a", "image": "x"}), (WantedVm, {"image": "x"}), (VmPatch, {})):
+        with pytest.raises(msgspec.ValidationError, match=key):
+            msgspec.convert(required | wrong, body)
+    with pytest.raises(ConfigError, match=key):
+        read_descriptions(json.dumps({"vm": {"a": {"image": "x"} | wrong}}), "f.yaml")
+
+
+def test_an_exported_vm_is_read_back_without_differences():
+    table = describe(WantedVm.of(SPEC))
+    for file, text in (("f.toml", f"vm.a = {toml_value(table)}"), ("f.yaml", json.dumps({"vm": {"a": table}}))):
+        assert read_descriptions(text, file)["a"].differences(SPEC) == {}
+
+
+@pytest.mark.parametrize(
+    ("keys", "resets"),
+    [
+        ("", ["cpus", "memory"]),
+        ("cpus = 1\ntpm = false", ["memory"]),
+        ("disks.data = {}\nnics = {}", ["cpus", "memory", "disks.data.bus", "disks.logs", "nics.nic1"]),
+        ("nics.nic1.network = 'bridge:br1'", ["cpus", "memory", "nics.nic1.vlan"]),
+    ],
+)
+def test_only_changes_caused_by_omitted_keys_are_resets(keys, resets):
+    described = read_descriptions(f"[vm.a]\nimage = 'debian'\nnetwork = 'bridge:br0'\n{keys}", "f.toml")
+    assert described.resets("a", described["a"].differences(SPEC)) == resets
+
+
+def test_yaml_values_are_read_by_the_type_of_their_setting():
+    text = """
+vm:
+  101: &base {image: 12.10, vlan: 0100, mac: 52:54:00:12:34:56, tpm: yes, cpus: 0x10, firmware: ~}
+  102:
+    <<: *base
+    after: [101]
+    spread: no
+    tags: [1_000, 2030-01-01, on]
+    nics: {nic1: {network: 20, vlan: 0089}}
+"""
+    vm = read_descriptions(text, "f.yaml")["102"]
+    assert (vm.image, vm.mac, vm.after, vm.spread) == ("12.10", "52:54:00:12:34:56", ("101",), "no")
+    assert (vm.vlan, vm.tpm, vm.cpus, vm.firmware) == (100, True, 16, None)
+    assert vm.tags == ("1_000", "2030-01-01", "on")
+    assert vm.nics == {"nic1": WantedNic(network="20", vlan=89)}
+
+
+@pytest.mark.parametrize("seconds", [0, 0.25, 10, 100, 600, 86400])
+def test_a_formatted_duration_is_parsed_to_the_same_value(seconds):
+    assert Unit.SECONDS.parse(Unit.SECONDS.format(seconds), "key") == seconds
