@@ -9,6 +9,7 @@ from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import RunState
 from plasmacloud.vmc.service.evacuated_vms import evacuated_from
 from plasmacloud.vmc.service.events import events_between
+from plasmacloud.vmc.service.vm_state import was_powered_off
 
 
 def inventory_of(cluster: Cluster) -> Inventory:
@@ -226,6 +227,10 @@ def test_a_guest_that_loses_power_instead_of_shutting_down_is_reported() -> None
         cluster.guest_ends("a", status, clean=True)
         cluster.decide()
         assert sum("did not shut down" in it.what for it in events_between(before, inventory_of(cluster))) == reports
+        cluster.settle()
+        after = inventory_of(cluster)
+        assert sum("did not shut down" in it.what for it in events_between(before, after)) == reports
+        assert len(progress(after, "h1", ["a"]).powered_off) == was_powered_off(after.vms["a"]) == reports
 
 
 def test_a_drain_prefers_a_compatible_host_and_names_every_restart() -> None:
@@ -246,3 +251,66 @@ def test_a_slow_restart_on_another_host_does_not_hold_up_a_drain() -> None:
     cluster.drain("h1")
     cluster.decide()
     assert cluster.where() == {"a": "stopping h1", "b": "stopping h2"}
+
+
+def all_on_h1(*sizes: int, alike: bool) -> Cluster:
+    """VMs of these sizes run on h1, and h2 is empty."""
+    cluster = Cluster(hosts=2, alike=alike)
+    cluster.drain("h2")
+    for name, memory_mib in zip("abc", sizes, strict=False):
+        cluster.launch(name, memory_mib=memory_mib)
+    cluster.settle()
+    cluster.undrain("h2")
+    return cluster
+
+
+def runs_with_qemu(cluster: Cluster, vm: str, version: str) -> None:
+    cluster.put(records.REPORTS + vm, msgspec.structs.replace(inventory_of(cluster).vms[vm].report, qemu=version))
+
+
+def test_a_slow_restart_on_a_drained_host_keeps_its_capacity_and_holds_up_nothing() -> None:
+    cluster = all_on_h1(200, 300, 100, alike=True)
+    small = msgspec.structs.replace(inventory_of(cluster).hosts["h2"].record, memory_mib=350)
+    cluster.put(records.HOSTS + "h2", small)
+    cluster.order("a", restarts=1)
+    cluster.decide()
+    cluster.drain("h1")
+    cluster.decide()
+    assert cluster.where() == {"a": "stopping h1", "b": "running h1", "c": "migrating h1"}
+    cluster.settle()
+    assert cluster.where() == {"a": "running h2", "b": "running h1", "c": "running h2"}
+
+
+def test_a_slow_shutdown_for_a_drain_holds_up_other_shutdowns_but_no_migration() -> None:
+    cluster = all_on_h1(300, 200, 100, alike=False)
+    runs_with_qemu(cluster, "c", inventory_of(cluster).hosts["h2"].record.qemu)  # h1 was upgraded after c had started.
+    cluster.drain("h1")
+    cluster.decide()
+    cluster.decide()
+    assert cluster.where() == {"a": "stopping h1", "b": "running h1", "c": "migrating h1"}
+
+
+def test_a_vm_that_requires_live_migration_stays_and_the_others_leave() -> None:
+    cluster = all_on_h1(200, 100, alike=False)
+    cluster.order("a", require_live_migration=True)
+    assert planned_restarts(inventory_of(cluster), departures(inventory_of(cluster), "h1")) == ["b"]
+    cluster.drain("h1")
+    cluster.settle()
+    assert cluster.where() == {"a": "running h1", "b": "running h2"}
+    assert "requires live migration, but h2 emulates" in progress(inventory_of(cluster), "h1", "ab").staying["a"]
+    assert plan_failover(inventory_of(cluster), "h1")["a"].host == "h2"
+
+
+def test_a_new_drain_retries_a_vm_that_requires_live_migration() -> None:
+    cluster = all_on_h1(100, alike=True)
+    cluster.order("a", require_live_migration=True)
+    cluster.drain("h1")
+    failed = msgspec.structs.replace(cluster.owner("a"), drain_attempts=3, drain_targets=("h2",) * 3)
+    cluster.put(records.OWNERS + "a", failed)
+    cluster.settle()
+    assert cluster.where() == {"a": "running h1"}
+    cluster.undrain("h1")
+    cluster.settle()
+    cluster.drain("h1")
+    cluster.decide()
+    assert cluster.where() == {"a": "migrating h1"}

@@ -236,3 +236,18 @@ def test_a_request_extends_the_shutdown_timeout(running, next_host, requested_s,
     spec = msgspec.structs.replace(SPEC, running=running, shutdown_timeout_s=requested_s)
     owner = msgspec.structs.replace(OWNER, phase=Phase.STOPPING, next_host=next_host)
     assert shutdown_timeout_s(VmRecords(spec=spec, owner=owner), 30) == expected_s
+
+
+@pytest.mark.parametrize(("next_host", "expected_s"), [("h1", 900), ("h2", 300)])
+def test_a_drain_uses_the_timeout_of_the_vm_but_not_that_of_an_earlier_request(next_host, expected_s) -> None:
+    spec = msgspec.structs.replace(SPEC, stop_timeout_s=300, shutdown_timeout_s=900)
+    owner = msgspec.structs.replace(OWNER, next_host=next_host)
+    assert shutdown_timeout_s(VmRecords(spec=spec, owner=owner), 30) == expected_s
+
+
+@pytest.mark.parametrize("by_agent", [False, True])
+def test_a_shutdown_continues_after_a_disk_failover(by_agent) -> None:
+    wanted = VmRecords(spec=SPEC, owner=with_phase(Phase.STOPPING), export=EXPORT)
+    guest = msgspec.structs.replace(GUEST, state=GuestState.BLOCKED, ordered=not by_agent, shutting_down=not by_agent)
+    steps = [plan("h1", "life", wanted, guest, behind=behind, asked_agent=by_agent).step for behind in (True, False)]
+    assert steps == [Step.FOLLOW, Step.RESUME]

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from plasmacloud.cli.cluster.maintenance import CONFIG, duration_option, own_machine
 from plasmacloud.cli.common import errors
@@ -21,7 +22,11 @@ T = TypeVar("T")
 @click.command(
     epilog=examples("plasma cluster shutdown", "plasma cluster shutdown --yes --force    # for a UPS script")
 )
-@duration_option("--guest-timeout", "3m", "How long to wait for each group of guests to shut down.")
+@duration_option(
+    "--guest-timeout",
+    "3m",
+    "How long to wait for each group of guests to shut down. A longer stop timeout of a VM extends the default.",
+)
 @click.option("--force", is_flag=True, help="Power off guests that take longer, and ignore machines that are down.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
 @CONFIG
@@ -37,7 +42,8 @@ def shutdown(guest_timeout: float, force: bool, yes: bool, config: Path) -> None
         if not sys.stdin.isatty():
             raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
         click.confirm("Stop all VMs and services on all machines?", abort=True, err=True)
-    _run(config, lambda power: power.shut_down(guest_timeout_s=guest_timeout, force=force))
+    is_default = click.get_current_context().get_parameter_source("guest_timeout") is ParameterSource.DEFAULT
+    _run(config, lambda power: power.shut_down(guest_timeout_s=guest_timeout, force=force, vm_timeouts=is_default))
     click.echo("The cluster is shut down, and its machines may be powered off. Start it with: plasma cluster start")
 
 

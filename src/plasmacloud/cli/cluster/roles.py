@@ -4,6 +4,7 @@ import os
 import shlex
 import sys
 from collections.abc import Sequence
+from functools import partial
 from itertools import chain, pairwise, starmap
 from pathlib import Path
 
@@ -17,7 +18,8 @@ from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_arg
 from plasmacloud.cli.common.lazy import Lazy
 from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
 from plasmacloud.cluster.roles import KINDS, ON_EVERY_MACHINE, STORE_PORT, Flags, RoleKind, address_of, url_of
-from plasmacloud.cluster.supervisor.supervisor import Role, peer_wait_s
+from plasmacloud.cluster.supervisor.slow_guests import waits_for_slow_guests
+from plasmacloud.cluster.supervisor.supervisor import SLOW_GUESTS_S, Role, peer_wait_s
 from plasmacloud.cluster.systemd import drop_in_text
 
 
@@ -57,6 +59,7 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
                 test=kind.test(machine, flags),
                 stops_within_s=kind.stops_within_s(flags),
                 has_guests=name == "host",
+                needs_time=partial(waits_for_slow_guests, Path(str(flags["data-dir"]))) if name == "host" else None,
                 trial_flags=("--hold-cluster-version",) if name == "store" else (),
                 wrapper=_wrapper(name),
                 metrics=f"{url_of(flags, kind.page)}/metrics" if kind.page else "",
@@ -81,7 +84,7 @@ def unit_drop_in(roles: Sequence[Role]) -> str:
         given = [value for role in roles for flag, value in pairwise(role.argv) if flag in flags]
         return [path for path in dict.fromkeys(map(os.path.expanduser, given)) if path.startswith("/")]
 
-    stops_within_s = sum(role.stops_within_s for role in roles) + peer_wait_s(roles)
+    stops_within_s = sum(role.stops_within_s for role in roles) + peer_wait_s(roles) + SLOW_GUESTS_S
     return drop_in_text(directories("--data-dir"), directories("--to"), stops_within_s=stops_within_s)
 
 

@@ -64,9 +64,10 @@ class _Wait(Duration):
 def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry_run: bool, wait_s: float) -> int:
     """Move all VMs off a host, and place no new VMs on it.
 
-    VMs are live-migrated one at a time. A VM that cannot be migrated is shut down and restarted on another host. The
-    disks that the host serves move last. If no other host has capacity for a VM, it keeps running here and the exit
-    code is 9. The host stays drained until `plasma host undrain`, even if this command is interrupted.
+    VMs are live-migrated one at a time. A VM that cannot be migrated is shut down and restarted on another host,
+    unless it has the setting require-live-migration. The disks that the host serves move last. If a VM cannot move, it
+    keeps running here and the exit code is 9. The host stays drained until `plasma host undrain`, even if this command
+    is interrupted.
     """
     if dry_run:
         return _print_plan(settings, name, keep_disks=keep_disks)
@@ -127,6 +128,7 @@ def _print_result(settings: CloudSettings, name: str, progress: "Progress", took
             "staying": progress.staying,
             "down": progress.down,
             "restarted": list(progress.restarted),
+            "powered_off": list(progress.powered_off),
         }
         emit({"name": name, "state": state, "seconds": round(took_s, 3), **facts}, settings.output)
         return ExitCode.INCOMPLETE if incomplete else ExitCode.OK
@@ -134,12 +136,14 @@ def _print_result(settings: CloudSettings, name: str, progress: "Progress", took
         table(["VM", "RUNS ON"], [[safe(vm), safe(host)] for vm, host in progress.moved.items()])
     if progress.restarted:
         click.echo(f"VMs that were restarted instead of migrated: {', '.join(map(safe, progress.restarted))}")
+    if progress.powered_off:
+        click.echo(f"VMs that did not shut down, and were powered off: {', '.join(map(safe, progress.powered_off))}")
     if not incomplete:
         click.echo(f"{name} is drained after {format_duration(took_s)}")
         return ExitCode.OK
     parts = [f"{safe(vm)} keeps running on {name}: {safe(why)}" for vm, why in progress.staying.items()]
     parts += [f"{safe(vm)} is not running: {safe(why)}" for vm, why in progress.down.items()]
-    hint = f"they will move as soon as there is capacity; cancel the drain with `plasma host undrain {name}`"
+    hint = f"they will move as soon as a host can take them; cancel the drain with `plasma host undrain {name}`"
     raise VmsLeft("\n  ".join([f"not all VMs could be moved off {name}", *parts]), hint=hint)
 
 

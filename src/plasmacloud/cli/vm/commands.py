@@ -87,7 +87,8 @@ def start(settings: CloudSettings, name: str, within: float, wait: bool) -> None
 def stop(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
     """Ask a VM's guest to shut down, and wait until it has.
 
-    A guest that does not shut down is powered off after the host's --stop-timeout. Pass --within to give it longer.
+    A guest that does not shut down is powered off after the --stop-timeout of the VM, or else of its host. Pass
+    --within to give it longer.
     """
     timeout_s = _shutdown_timeout_s(within)
     carry_out(
@@ -96,6 +97,7 @@ def stop(settings: CloudSettings, name: str, force: bool, within: float, wait: b
         lambda cloud: cloud.power(name, "stop", force=force, shutdown_timeout_s=timeout_s),
         within,
         wait=wait,
+        shuts_down=not force,
     )
 
 
@@ -109,12 +111,17 @@ vm.add_command(stop, "shutdown")
 def restart(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Shut a VM's guest down and start it again.
 
-    The VM stays on its host if it still fits there. A guest that does not shut down is powered off after the host's
-    --stop-timeout. Pass --within to give it longer.
+    The VM stays on its host if it still fits there. A guest that does not shut down is powered off after the
+    --stop-timeout of the VM, or else of its host. Pass --within to give it longer.
     """
     timeout_s = _shutdown_timeout_s(within)
     carry_out(
-        settings, name, lambda cloud: cloud.power(name, "restart", shutdown_timeout_s=timeout_s), within, wait=wait
+        settings,
+        name,
+        lambda cloud: cloud.power(name, "restart", shutdown_timeout_s=timeout_s),
+        within,
+        wait=wait,
+        shuts_down=True,
     )
 
 
@@ -230,7 +237,7 @@ class _Ambiguous(PlasmaError):
 
 
 def _shutdown_timeout_s(within_s: float) -> float:
-    """Return the time that the user has given the guest, or 0 to leave that to its host."""
+    """Return the time that the user has given the guest, or 0 to leave that to the VM and its host."""
     is_default = click.get_current_context().get_parameter_source("within") is ParameterSource.DEFAULT
     return 0.0 if is_default else within_s
 
@@ -244,13 +251,14 @@ def carry_out(
     wait: bool,
     arrived: "Callable[[Vm | None, VmSpec], bool] | None" = None,
     takes_room: bool = False,
+    shuts_down: bool = False,
 ) -> None:
     """Submit a request, print its progress, and print the result.
 
     ``arrived`` decides when the request is complete, and defaults to `has_converged`. With ``takes_room``, warn if the
-    cluster can no longer survive the loss of a host.
+    cluster can no longer survive the loss of a host. With ``shuts_down``, the default wait covers the guest's shutdown.
     """
-    from plasmacloud.vmc.service.vm_state import state_of
+    from plasmacloud.vmc.service.vm_state import state_of, was_powered_off
 
     if not wait:
 
@@ -267,8 +275,10 @@ def carry_out(
             emit({"name": name, "uuid": spec.uuid, "state": "ordered"}, settings.output)
         return
 
+    add_stop_timeout = shuts_down and not _shutdown_timeout_s(within_s)
+
     async def order_and_follow(cloud: "Cloud") -> "tuple[Inventory, float]":
-        followed = await follow(cloud, name, order, within_s, arrived)
+        followed = await follow(cloud, name, order, within_s, arrived, add_stop_timeout=add_stop_timeout)
         if takes_room:
             await warn_of_risk(cloud)
         return followed
@@ -278,6 +288,10 @@ def carry_out(
     state = "deleted" if vm is None else state_of(vm, inventory)
     host = vm.owner.host if vm is not None and vm.owner is not None else ""
     if settings.output != "table":
-        emit({"name": name, "state": state, "host": host or None, "seconds": round(took_s, 3)}, settings.output)
+        outcome = {"powered_off": vm is not None and was_powered_off(vm)} if shuts_down else {}
+        emit(
+            {"name": name, "state": state, **outcome, "host": host or None, "seconds": round(took_s, 3)},
+            settings.output,
+        )
         return
     click.echo(f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}")

@@ -45,10 +45,13 @@ async def follow(
     within_s: float,
     arrived: "Callable[[Vm | None, VmSpec], bool] | None",
     unfinished: str = "",
+    *,
+    add_stop_timeout: bool = False,
 ) -> "tuple[Inventory, float]":
     """Submit a request and wait for it to complete. Return the inventory and the elapsed seconds.
 
     Raises `WaitTimeout` on timeout, or if the request can no longer complete. ``unfinished`` then describes the VM.
+    ``add_stop_timeout`` extends the wait by the VM's own stop timeout.
     """
     from plasmacloud.vmc.service.convergence import NotConverging, has_converged
 
@@ -59,13 +62,15 @@ async def follow(
         ordered = None
         try:
             ordered = await order(cloud)
+            within_s += ordered.guest_timeout_s() if add_stop_timeout else 0.0
             while True:
                 revision, now = mirror.revision, progress.tell()
                 if has_ended(now.vms.get(name), ordered):
                     return now, progress.passed_s
                 if progress.passed_s >= within_s:
                     state = f"{name} {unfinished}" if unfinished else _how_far(now, name)
-                    raise WaitTimeout(f"{state} after {format_duration(within_s)}", hint=_see(name))
+                    hint = _power_off_notice(now.vms.get(name)) + _see(name)
+                    raise WaitTimeout(f"{state} after {format_duration(within_s)}", hint=hint)
                 await mirror.changed(revision, within_s - progress.passed_s)
         except NotConverging as error:
             raise WaitTimeout(safe(str(error)), hint=_see(name)) from error
@@ -148,6 +153,13 @@ def _how_far(inventory: "Inventory", name: str) -> str:
         return f"{name} no longer exists"
     reason = reason_of(vm, inventory)
     return f"{name} is still {state_of(vm, inventory)}{f' ({safe(reason)})' if reason else ''}"
+
+
+def _power_off_notice(vm: "Vm | None") -> str:
+    from plasmacloud.vmc.model.records import Phase
+
+    is_stopping = vm is not None and vm.owner is not None and vm.owner.phase is Phase.STOPPING
+    return "its host powers it off as soon as its time to shut down is over; " if is_stopping else ""
 
 
 def _see(name: str) -> str:

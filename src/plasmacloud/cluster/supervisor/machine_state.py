@@ -39,6 +39,8 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     release: Release = Release()
     stopping: bool = False
     """Whether the supervisor is stopping all roles in order to exit."""
+    waits_for_slow_guests: bool = False
+    """Whether its host is stopping, and gives a guest more time than usual."""
     can_halt: bool = False
     """Whether it follows `halt` requests. A supervisor stays on its release until it is restarted."""
 

@@ -22,6 +22,8 @@ from plasmacloud.cluster.supervisor.machine_state import MachineState
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S, ask_state
 
 EVERYTHING: Final = STORAGE_ROLES | {"store"}
+FOR_SLOW_GUESTS: Final = EVERYTHING | {"slow guests"}
+"""Like `EVERYTHING`, but the time does not count against the limit of the wait. The guests have their own limits."""
 _TOGETHER_S: Final = 2.0
 """How long an idle machine waits for others to begin their shutdown."""
 _LOOK_S: Final = 0.3
@@ -29,7 +31,10 @@ _LOOK_S: Final = 0.3
 
 def needed_roles(others: Iterable[MachineState]) -> frozenset[str]:
     """Return the roles of this machine that other machines still need in order to stop cleanly."""
-    running = {role.name for state in others if state.stopping for role in state.roles if role.pid}
+    stopping = [state for state in others if state.stopping]
+    if any(state.waits_for_slow_guests for state in stopping):
+        return FOR_SLOW_GUESTS
+    running = {role.name for state in stopping for role in state.roles if role.pid}
     return EVERYTHING if "host" in running else frozenset({"store"}) if running & STORAGE_ROLES else frozenset()
 
 

@@ -144,6 +144,11 @@ class Supervision:
         role.start_at = now + wait_s
         return wait_s
 
+    def extend_stop(self, name: str, now: float) -> None:
+        """Restart the stop timeout of a role that has shown that it needs more time."""
+        if self._roles[name].asked_at is not None:
+            self._roles[name].asked_at = now
+
     def stop(self) -> None:
         self._stopping = True
 

@@ -30,7 +30,7 @@ from plasmacloud.cluster.supervisor.machine_state import (
     read_state,
     write_state,
 )
-from plasmacloud.cluster.supervisor.peer_wait import EVERYTHING
+from plasmacloud.cluster.supervisor.peer_wait import EVERYTHING, FOR_SLOW_GUESTS
 from plasmacloud.cluster.supervisor.policy import Kill, RoleState, Start, Stop, Supervision
 from plasmacloud.cluster.supervisor.readiness import Probe
 from plasmacloud.cluster.supervisor.releases import Release, release_in_force
@@ -42,6 +42,9 @@ _TEST_S = 0.3
 _TEST_READY_S = 10.0
 _TRIM_S = 10.0
 _LEAST_PEER_WAIT_S = 90.0
+_EXTEND_EVERY_S = 1.0
+SLOW_GUESTS_S = 1200.0
+"""The longest time for which a keeper waits for slow guests."""
 
 log = get_logger("server")
 
@@ -52,6 +55,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     ``argv`` is its command line, and ``environment`` carries secrets that must not appear there. ``metrics`` is the URL
     of its metrics, if any. ``has_guests`` means that stopping it stops VMs. ``trial_flags`` are added while a release
     is on trial, to keep a rollback possible. ``wrapper`` is a command that executes ``argv`` in its own process.
+    ``needs_time`` asks the stopping role whether its stop timeout should be extended.
     """
 
     name: str
@@ -63,6 +67,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     has_guests: bool = False
     trial_flags: tuple[str, ...] = ()
     wrapper: tuple[str, ...] = ()
+    needs_time: Callable[[], Awaitable[bool]] | None = None
 
     def command(self, release: Release) -> tuple[str, ...]:
         """Return ``argv`` with the interpreter and trial flags of the given release."""
@@ -103,6 +108,7 @@ class Supervisor:
         self._wake = asyncio.Event()
         self._release = Release()  # the release that the roles are running
         self._ending = False
+        self._stop_extended = False
         self._written: MachineState | None = None
 
     async def run(self, when_ready: Callable[[], Awaitable[None]] | None = None) -> None:
@@ -241,6 +247,7 @@ class Supervisor:
         for test in self._tests:
             test.cancel()
         self._tests = [asyncio.create_task(self._test(role)) for role in roles]
+        self._tests += [asyncio.create_task(self._extend_stop(it.name, it.needs_time)) for it in roles if it.needs_time]
 
     def _process(self, name: str) -> RoleProcess:
         log_file = self._directory / "log" / f"{name}.log" if self._log_bytes else None
@@ -329,12 +336,23 @@ class Supervisor:
             while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is probed at once
                 await asyncio.sleep(_TEST_S)
 
+    async def _extend_stop(self, name: str, needs_time: Callable[[], Awaitable[bool]]) -> None:
+        """Keep a stopping role from being killed for as long as it asks for more time."""
+        while True:
+            self._stop_extended = self._supervision.state(name) is RoleState.STOPPING and await needs_time()
+            if self._stop_extended:
+                self._supervision.extend_stop(name, _now())
+            await asyncio.sleep(_EXTEND_EVERY_S)
+
     async def _wait_for_peers(self, needs: AsyncIterator[frozenset[str]]) -> None:
         """Keep the roles running that other stopping machines need, for at most as long as this machine may take."""
+        wait_s, latest_s = peer_wait_s(self._roles.values()), _now() + SLOW_GUESTS_S
         try:
-            async with asyncio.timeout(peer_wait_s(self._roles.values())):
+            async with asyncio.timeout(wait_s) as timeout:
                 async for needed in needs:
                     self._supervision.needed = needed
+                    if self._stop_extended or needed == FOR_SLOW_GUESTS:
+                        timeout.reschedule(min(_now(), latest_s) + wait_s)
         except TimeoutError:
             log.warning("other machines have not finished stopping; not waiting for them any longer")
         finally:
@@ -357,6 +375,7 @@ class Supervisor:
             supervisor=os.getpid(),
             release=self._release,
             stopping=self._ending,
+            waits_for_slow_guests=self._stop_extended,
             can_halt=True,
             roles=tuple(
                 RoleReport(

@@ -19,9 +19,8 @@ from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.supervisor.readiness import ask, ask_state
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.inventory import Vm
-from plasmacloud.vmc.model.records import HAS_GUEST, POWER_CUT, Phase, VmSpec
+from plasmacloud.vmc.model.records import HAS_GUEST, MAX_SHUTDOWN_TIMEOUT_S, POWER_CUT, Phase, VmSpec
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.vms.actions import MAX_SHUTDOWN_TIMEOUT_S
 
 _LOOK_S: Final = 0.3
 _FORCED_S: Final = 30.0
@@ -52,13 +51,13 @@ class ClusterPower:
     def __init__(self, machine: MachineConfig, client: Client, say: Callable[[str], None]) -> None:
         self._machine, self._client, self._say = machine, client, say
 
-    async def shut_down(self, *, guest_timeout_s: float, force: bool) -> None:
+    async def shut_down(self, *, guest_timeout_s: float, force: bool, vm_timeouts: bool = False) -> None:
         """Stop the guests, then all roles. ``force`` ignores silent machines, and powers off guests that hang."""
         halt = read_halt(self._machine.run_dir, running_supervisor(self._machine.run_dir))
         machines = halt.machines
         if halt.stage is Stage.RUNNING:
             machines = await self._find_machines(force=force)
-            await self._stop_guests(guest_timeout_s, force=force)
+            await self._stop_guests(guest_timeout_s, force=force, vm_timeouts=vm_timeouts)
         for stage, what in _STAGES.items():
             if list(Stage).index(stage) >= list(Stage).index(halt.stage):
                 self._say(f"stopping {what}")
@@ -119,7 +118,8 @@ class ClusterPower:
         found = (await self._client.get(SHUTDOWN)).first
         return [] if found is None else msgspec.json.decode(found.value, type=list[str])
 
-    async def _stop_guests(self, timeout_s: float, *, force: bool) -> None:
+    async def _stop_guests(self, least_s: float, *, force: bool, vm_timeouts: bool) -> None:
+        """Stop the VMs in waves. With ``vm_timeouts``, a wave also gets the longest stop timeout of its VMs."""
         earlier, vms = await self._stopped_vms(), (await vm_service.read_inventory(self._client)).vms.values()
         specs = [
             vm.spec
@@ -131,6 +131,7 @@ class ClusterPower:
         await self._client.put(SHUTDOWN, msgspec.json.encode([name for wave in waves for name in wave]))
         for wave in reversed(waves):
             self._say(f"stopping {', '.join(wave)}")
+            timeout_s = max([least_s, *(spec.guest_timeout_s() for spec in specs if vm_timeouts and spec.name in wave)])
             late = await self._stop_wave(wave, timeout_s, force=False)
             for vm in (await vm_service.read_inventory(self._client)).vms.values():
                 if vm.name in wave and vm.owner is not None and vm.owner.reason == POWER_CUT:

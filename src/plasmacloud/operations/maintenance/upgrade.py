@@ -105,6 +105,8 @@ class Upgrade:
 
         late = await site.wait(leaving, _MOVES_S)
         end = progress(site.cloud.current().inventory, site.name, vms)
+        for vm in end.restarted:
+            site.say(f"{vm} could not migrate, and was {'powered off and ' if vm in end.powered_off else ''}restarted")
         stuck = "; ".join(f"{vm}: {why}" for vm, why in (end.staying | end.down).items())
         return late or stuck or await site.wait(site.why_unhealthy, self._within_s, while_resyncing=True)
 

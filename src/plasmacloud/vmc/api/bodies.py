@@ -11,7 +11,7 @@ from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import HAS_GUEST
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service.protection import Protections
-from plasmacloud.vmc.service.vm_state import health_of, needs_restart, reason_of, state_of
+from plasmacloud.vmc.service.vm_state import health_of, needs_restart, reason_of, state_of, was_powered_off
 
 ProjectFilter = Annotated[
     str, QueryParameter(name="project", description="Only this project. Default: all that you may see.")
@@ -30,6 +30,7 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     ``health``: starting, healthy or unhealthy; null without a health check or a guest agent. ``guest_addresses``: as
     the guest agent reports them. ``needs_restart``: the device settings that the guest gets only at its next start.
+    ``powered_off``: the guest did not shut down for its last stop or restart, so its host cut the power.
     """
 
     state: str
@@ -47,6 +48,7 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
     guest_agent: bool
     guest_addresses: tuple[str, ...]
     needs_restart: list[str]
+    powered_off: bool
 
 
 class VmAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,5 +113,6 @@ def vm_answer(vm: Vm, protections: Protections) -> VmAnswer:
             guest_agent=vm.guest.agent,
             guest_addresses=vm.guest.addresses,
             needs_restart=needs_restart(vm),
+            powered_off=was_powered_off(vm),
         ),
     )

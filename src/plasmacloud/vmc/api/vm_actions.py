@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from litestar import Response
 from litestar.openapi.datastructures import ResponseSpec
 from litestar.params import QueryParameter
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration
@@ -94,11 +95,14 @@ class VmActions:
         vm = protections.inventory.vms.get(name)
         if vm is None:
             return None
+        answer = vm_answer(vm, protections)
         try:
             arrived = has_ended(vm, ordered)
-        except NotConverging:
+        except NotConverging as error:
             arrived = False
-        return Response(vm_answer(vm, protections), status_code=200 if arrived else 202)
+            if not answer.status.reason and not answer.status.stayed:
+                answer = replace(answer, status=replace(answer.status, reason=str(error)))
+        return Response(answer, status_code=200 if arrived else 202)
 
     async def _follow(self, name: str, order: VmAction, within_s: float, has_ended: HasEnded) -> VmSpec:
         """Submit a request, and wait until it completes, can no longer complete, or times out."""

@@ -2,7 +2,8 @@
 
 A drained host's VMs leave one at a time, by live migration if possible. A move starts only when another host has
 capacity for the VM, and that capacity stays reserved until the VM runs there. A VM that fits nowhere else therefore
-keeps running where it is.
+keeps running where it is. A shutdown may take hours, so live migrations continue meanwhile, but drains never shut down
+two guests at once.
 """
 
 from collections.abc import Collection, Mapping
@@ -11,12 +12,13 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.controller.capacity import demands, host_capacities
-from plasmacloud.vmc.controller.migration import can_migrate, was_booted
+from plasmacloud.vmc.controller.migration import can_migrate, guest_incompatibility, was_booted
 from plasmacloud.vmc.controller.placement import Choice, Demand, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
-from plasmacloud.vmc.model.records import Phase, RunState
+from plasmacloud.vmc.model.records import MAX_PRIORITY, Phase, RunState
 
+_NAMED_HOSTS: Final = 5
 _STARTING: Final = (Phase.FENCING, Phase.STARTING)
 
 
@@ -34,20 +36,22 @@ def departures(inventory: Inventory, host: str) -> Mapping[str, Choice]:
 
 def planned_restarts(inventory: Inventory, choices: Mapping[str, Choice]) -> list[str]:
     """Return the VMs among `departures` that cannot be live-migrated to their target."""
-    return [
-        name for name, to in choices.items() if to.host and not can_migrate(inventory.vms[name], inventory, to.host)
-    ]
+    allowed = {name: to.host for name, to in choices.items() if not _requires_live_migration(inventory.vms[name])}
+    return [name for name, host in allowed.items() if host and not can_migrate(inventory.vms[name], inventory, host)]
 
 
 def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | None:
     """Choose the next VM to leave a drained host, and its target. Only the idle VMs in ``settled`` are eligible."""
-    if any(_leaves(vm) and not _restarts_in_place(vm, inventory) for vm in inventory.vms.values()):
+    moving = [vm for vm in inventory.vms.values() if _leaves(vm) and not _restarts_in_place(vm)]
+    if any(vm.owner is not None and vm.owner.phase is not Phase.STOPPING for vm in moving):
         return None
     for host in inventory.hosts.values():
         if host.drain is None or host.lease is None:
             continue
         for name, choice in departures(inventory, host.name).items():
-            if choice.host and name in settled and _runs(inventory.vms[name], host.lease.incarnation):
+            vm = inventory.vms[name]
+            is_ready = choice.host and name in settled and _runs(vm, host.lease.incarnation)
+            if is_ready and (not moving or can_migrate(vm, inventory, choice.host)):
                 return choice
     return None
 
@@ -60,6 +64,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     down: dict[str, str]
     moved: dict[str, str]  # the new host of each VM
     restarted: tuple[str, ...] = ()  # the moved VMs whose guests have booted again
+    powered_off: tuple[str, ...] = ()  # those of them whose guests did not shut down
 
 
 def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Progress:
@@ -79,7 +84,10 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
         elif owner.host:
             moved[vm.name] = owner.host
     restarted = tuple(name for name in moved if (owner := inventory.vms[name].owner) and was_booted(owner))
-    return Progress(leaving=tuple(leaving), staying=staying, down=down, moved=moved, restarted=restarted)
+    powered_off = tuple(name for name in restarted if (owner := inventory.vms[name].owner) and owner.after_power_cut)
+    return Progress(
+        leaving=tuple(leaving), staying=staying, down=down, moved=moved, restarted=restarted, powered_off=powered_off
+    )
 
 
 def _should_run_on(vm: Vm, host: str) -> bool:
@@ -96,6 +104,8 @@ def _place_elsewhere(
     """Place a host's VMs on the other hosts. ``stuck`` maps the VMs that cannot leave to the reason."""
     there = [vm for vm in inventory.vms.values() if _should_run_on(vm, host)]
     going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck}
+    if prefer_live:  # A VM that restarts on any drained host will need capacity elsewhere, and has reserved none.
+        going |= {vm.name: "" for vm in inventory.vms.values() if _restarts_on_drained_host(vm, inventory)}
     others = [room for room in host_capacities(inventory, without=going) if room.host != host]
     requested = [_prefer_live(each, inventory) if prefer_live else each for each in demands(inventory, going)]
     choices = dict(place(requested, others)) if others else {}
@@ -103,7 +113,10 @@ def _place_elsewhere(
         if vm.name not in choices:
             why = stuck.get(vm.name) or _why_not_placed(vm, inventory)
             choices[vm.name] = Choice(vm=vm.name, why=why)
-    return choices
+        elif prefer_live and not choices[vm.name].host and _requires_live_migration(vm):
+            choices[vm.name] = Choice(vm=vm.name, why=_why_not_live(vm, inventory, [room.host for room in others]))
+    names = {vm.name for vm in there}
+    return {name: choice for name, choice in choices.items() if name in names}
 
 
 def _prefer_live(demand: Demand, inventory: Inventory) -> Demand:
@@ -111,7 +124,28 @@ def _prefer_live(demand: Demand, inventory: Inventory) -> Demand:
     vm = inventory.vms[demand.vm]
     assert vm.owner is not None
     incompatible = frozenset(host for host in inventory.hosts if not can_migrate(vm, inventory, host))
+    if _restarts_in_place(vm):  # It cannot stay, so it chooses first.
+        demand = msgspec.structs.replace(demand, priority=MAX_PRIORITY + 1)
+    elif _requires_live_migration(vm) and vm.owner.phase is Phase.RUNNING:
+        demand = msgspec.structs.replace(demand, among=frozenset(inventory.hosts) - incompatible)
     return msgspec.structs.replace(demand, needs_restart_on=incompatible, failed_on=vm.owner.drain_targets)
+
+
+def _requires_live_migration(vm: Vm) -> bool:
+    return vm.spec is not None and vm.spec.require_live_migration
+
+
+def _why_not_live(vm: Vm, inventory: Inventory, targets: Collection[str]) -> str:
+    """Explain why a VM that must not be restarted has no target."""
+    assert vm.owner is not None
+    reasons = []
+    for target in targets:
+        reason = guest_incompatibility(vm, inventory.hosts[vm.owner.host], inventory.hosts[target])
+        if target in vm.owner.drain_targets:
+            reason = "was tried without success"
+        reasons.append(f"{target} {reason or 'cannot take it now'}")
+    last_failure = [f"last failure: {vm.owner.stayed}"] if vm.owner.drain_attempts and vm.owner.stayed else []
+    return f"it requires live migration, but {'; '.join(reasons[:_NAMED_HOSTS] + last_failure)}"
 
 
 def _why_not_placed(vm: Vm, inventory: Inventory) -> str:
@@ -130,11 +164,14 @@ def _runs(vm: Vm, incarnation: str) -> bool:
     return vm.owner.phase is Phase.RUNNING and vm.owner.incarnation == incarnation and vm.matches_spec
 
 
-def _restarts_in_place(vm: Vm, inventory: Inventory) -> bool:
-    """Return whether a VM is shutting down to restart on its own host. That may take hours, and concerns no drain."""
-    owner = vm.owner
-    host = inventory.hosts.get(owner.host) if owner is not None and owner.next_host == owner.host else None
-    return host is not None and not host.closed
+def _restarts_in_place(vm: Vm) -> bool:
+    """Return whether a VM is shutting down because its user has requested a restart."""
+    return vm.owner is not None and bool(vm.owner.host) and vm.owner.next_host == vm.owner.host
+
+
+def _restarts_on_drained_host(vm: Vm, inventory: Inventory) -> bool:
+    host = inventory.hosts.get(vm.owner.host) if vm.owner is not None and _restarts_in_place(vm) else None
+    return host is not None and host.closed and not vm.illegible and _should_run_on(vm, host.name)
 
 
 def _leaves(vm: Vm) -> bool:

@@ -20,16 +20,17 @@ MAX_ATTEMPTS: Final = 10
 """The higher limit that applies while there are compatible hosts which the drain has not tried."""
 
 
-def incompatibility(source: Host, target: Host, cpu_model: str = "") -> str:
+def incompatibility(source: Host, target: Host, cpu_model: str = "", qemu: str = "") -> str:
     """Return why a VM cannot be live-migrated from ``source`` to ``target``, or "" if it can.
 
     ``cpu_model`` is what the guest runs with. Without a named model, it sees the host's processor, or an emulated one
     that differs between QEMU versions. Under KVM it always sees the host's vendor. A newer QEMU accepts the migration
-    stream of an older one, but not the reverse.
+    stream of an older one, but not the reverse. ``qemu`` is the version of the guest's process, if it is known.
     """
     here, there = source.record, target.record
     if here is None or there is None:
         return "has unknown capabilities"
+    qemu = qemu or here.qemu
     if here.accelerator != there.accelerator:
         return f"runs guests with {there.accelerator}, {source.name} with {here.accelerator}"
     if there.tls and not here.certificate:
@@ -43,11 +44,16 @@ def incompatibility(source: Host, target: Host, cpu_model: str = "") -> str:
         # Equal names do not mean equal features: microcode and firmware settings show in the lists of models.
         if here.cpu != there.cpu or (there.cpu_models and not set(here.cpu_models) <= set(there.cpu_models)):
             return f"has a different CPU model than {source.name}"
-    elif here.qemu != there.qemu:
-        return f"emulates with QEMU {there.qemu}, {source.name} with {here.qemu}"
-    if _version(there.qemu) < _version(here.qemu):
-        return f"has QEMU {there.qemu}, {source.name} the newer {here.qemu}"
+    elif qemu != there.qemu:
+        return f"emulates with QEMU {there.qemu}, {source.name} with {qemu}"
+    if _version(there.qemu) < _version(qemu):
+        return f"has QEMU {there.qemu}, {source.name} the newer {qemu}"
     return ""
+
+
+def guest_incompatibility(vm: Vm, source: Host, target: Host) -> str:
+    """Return the `incompatibility` for the CPU model and the QEMU that a VM is running with."""
+    return incompatibility(source, target, running_cpu_model(vm), vm.current_report.qemu if vm.current_report else "")
 
 
 def _version(text: str) -> tuple[int, ...]:
@@ -60,7 +66,7 @@ def can_migrate(vm: Vm, inventory: Inventory, target: str) -> bool:
     if owner is None or owner.phase is not Phase.RUNNING or not vm.matches_spec:
         return False
     source, there = inventory.hosts.get(owner.host), inventory.hosts.get(target)
-    if source is None or there is None or there.record is None or incompatibility(source, there, running_cpu_model(vm)):
+    if source is None or there is None or there.record is None or guest_incompatibility(vm, source, there):
         return False
     limit = ATTEMPTS if target in owner.drain_targets else MAX_ATTEMPTS
     return owner.drain_attempts < limit and (vm.running_hardware or 0) <= there.record.hardware
@@ -81,7 +87,7 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     candidates = [others[spec.migrate_to]] if spec.migrate_to else list(others.values())
     fitting, reasons = [], []
     for room in candidates:
-        reason = incompatibility(inventory.hosts[owner.host], inventory.hosts[room.host], running_cpu_model(vm))
+        reason = guest_incompatibility(vm, inventory.hosts[owner.host], inventory.hosts[room.host])
         if reason:
             reasons.append(f"{room.host} {reason}")
         else:

@@ -77,6 +77,7 @@ class OwnerEditor:
         assert choice.host
         before = vm.owner or new_owner(vm)
         lease = records.decode_record(self._view[records.ALIVE + choice.host].value, records.HostLease)
+        report = vm.current_report
         owner = Owner(
             uuid=vm.spec.uuid,
             generation=_free_generation(vm),
@@ -96,6 +97,9 @@ class OwnerEditor:
             cpu_model=vm.spec.cpu_model,
             failures=need.failures,
             failed_hosts=failed_hosts(vm, need.failures),
+            after_power_cut=before.phase is Phase.STOPPING
+            and report is not None
+            and report.status == records.POWER_CUT,
         )
         move = Move(
             uuid=owner.uuid,
@@ -148,6 +152,12 @@ class OwnerEditor:
         compares = unchanged(self._view, records.ALIVE + choice.host, records.DRAINS + choice.host)
         return self._edit(vm, owner, f"migrating from {owner.host} to {choice.host}", *compares, move=move)
 
+    def forget_drain(self, vm: Vm) -> Edit:
+        """Forget the failed migrations of a drain that has been cancelled, so that the next drain tries again."""
+        assert vm.owner is not None
+        owner = msgspec.structs.replace(vm.owner, drain_attempts=0, drain_targets=())
+        return self._edit(vm, owner, f"the drain of {owner.host} was cancelled")
+
     def hand_over(self, vm: Vm) -> Edit:
         """Begin the migration's generation. From here on it is a regular start, but with the guest's memory."""
         before, departure = vm.owner, vm.departure
@@ -168,6 +178,7 @@ class OwnerEditor:
             next_incarnation="",
             drain_attempts=0,
             drain_targets=(),
+            after_power_cut=False,
         )
         proof = (records.DEPARTURES + vm.name, records.ALIVE + owner.host, records.DRAINS + owner.host)
         why = f"generation {owner.generation} continues on {owner.host}"

@@ -127,6 +127,8 @@ class Controller:
                 needs[vm.name] = step
             elif isinstance(step, Remove):
                 edits.append(editor.remove(vm))
+            elif isinstance(step, Wait) and _outlasted_drain(vm, inventory):
+                edits.append(editor.forget_drain(vm))
             elif isinstance(step, Wait):
                 settled.add(vm.name)
                 again += [] if step.again_in_s is None else [step.again_in_s]
@@ -215,6 +217,14 @@ def _host_state(vm: Vm, inventory: Inventory, lost: Collection[str]) -> HostStat
     if host is None or host.lease is None:
         return HostState.UNCLEAR
     return HostState.ALIVE if host.lease.incarnation == owner.incarnation else HostState.RESTARTED
+
+
+def _outlasted_drain(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a VM that requires live migration has failed to leave a host that is no longer drained."""
+    spec, owner = vm.spec, vm.owner
+    if vm.illegible or spec is None or owner is None or not (spec.require_live_migration and owner.drain_attempts):
+        return False
+    return owner.phase is Phase.RUNNING and owner.host in inventory.hosts and not inventory.hosts[owner.host].closed
 
 
 def _target_gone(vm: Vm, inventory: Inventory) -> bool:

@@ -54,6 +54,8 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     arrives: bool = False  # started as a migration target
     segment: str = ""  # the network of its NIC; see `VmSpec.segment`
     unconfirmed: bool = False  # it runs on grants or its process is frozen, and it needs `Confirm`
+    shutting_down: bool = False  # it has been told to power down, and its time is not over
+    qemu: str = ""  # the version of the process
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view"):
@@ -72,6 +74,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view
     lease_ttl_s: int = 0  # of the current lease; 0 from a keeper of release 0.2.0
     wanted_ttl_s: int = 0
     guests: tuple[GuestView, ...] = ()
+    waits_for_slow_guests: bool = False  # the host is stopping, and a guest has more time than the host's timeout
 
     def since_outage_s(self, now_s: float) -> float:
         """Return how long ago the host regained a lost lease: 0 while it is lost, and infinity if it never was."""
@@ -139,6 +142,8 @@ class UseGrants(_Request, frozen=True, kw_only=True, tag="use-grants"):
     generation: int
     servers: tuple[str, ...]
     resume: bool
+    stop_timeout_s: float = 0.0
+    """The guest's time to shut down if the host stops. Earlier keepers ignore a new field, but not a new request."""
 
 
 class SetLease(_Request, frozen=True, kw_only=True, tag="set-lease"):

@@ -34,7 +34,10 @@ class Unit(Enum):
     def format(self, value: float) -> str:
         """Return the text that `parse` converts to this value."""
         if self is Unit.SECONDS:
-            return f"{value / 60:.0f}m" if value and not value % 60 else f"{value:f}".rstrip("0").rstrip(".") + "s"
+            for unit, seconds in (("h", 3600), ("m", 60)):
+                if value and not value % seconds:
+                    return f"{value / seconds:.0f}{unit}"
+            return f"{value:f}".rstrip("0").rstrip(".") + "s"
         size_bytes = int(value) * (_MIB if self is Unit.MEBIBYTES else 1)
         for unit in ("TiB", "GiB", "MiB", "GB", "MB", "B") if size_bytes else ():
             count, rest = divmod(size_bytes, parse_size(f"1{unit}"))

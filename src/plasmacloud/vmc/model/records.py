@@ -84,6 +84,8 @@ CONTROLLER_ELECTION = "vmc-controller"
 POWER_CUT = "ended by the host"
 """The `Report.status` of a guest that its host has powered off, as opposed to one that has shut down."""
 
+MAX_SHUTDOWN_TIMEOUT_S = 24 * 3600.0
+
 MAX_PRIORITY = 100
 """VM priorities range from ``-MAX_PRIORITY`` to ``MAX_PRIORITY``."""
 
@@ -217,7 +219,11 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     force: bool = False
     """With ``running=False``: power off instead of asking the guest to shut down."""
     shutdown_timeout_s: float = 0.0
-    """The time that the latest stop or restart request gives the guest. It can only extend the host's timeout."""
+    """The time that the latest stop or restart request gives the guest. It can only extend the usual timeout."""
+    stop_timeout_s: float = 0.0
+    """The time that the guest gets whenever it is asked to shut down. 0 selects the default."""
+    require_live_migration: bool = False
+    """Whether a drain leaves the VM on its host rather than restart it."""
     paused: bool = False
     """Whether the running VM's CPUs should be paused."""
     starts: int = 0
@@ -272,6 +278,10 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
         """The project that owns the VM, its volumes and its snapshots."""
         return project_of(self.name)
 
+    def guest_timeout_s(self, host_timeout_s: float = 0.0) -> float:
+        """Return the time that the guest gets to shut down, unless a request extends it."""
+        return self.stop_timeout_s or max(host_timeout_s, self.devices.default_shutdown_s)
+
     @property
     def spread_group(self) -> str:
         """The anti-affinity group under a name that no other project can choose, or an empty string."""
@@ -323,6 +333,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     stayed: str = ""  # why the last migration did not happen
     drain_attempts: int = 0  # how often a drain has tried to live-migrate this generation
     drain_targets: tuple[str, ...] = ()  # the targets of those attempts
+    after_power_cut: bool = False  # this generation is a planned restart of a guest that did not shut down
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -340,6 +351,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     hardware: int = 1  # the hardware version that the guest runs with, which may differ from `VmSpec.hardware`
     plugged: Plugged | None = None  # None in release 0.2.0
     guest: GuestStatus = GuestStatus()
+    qemu: str = ""  # the version of its process, which an upgrade of the package does not change; empty if unknown
 
 
 class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ from plasmacloud.vmc.model.declarations import Setting, declared_in
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, NicModel
 from plasmacloud.vmc.model.hardware import HardwareVersion
 from plasmacloud.vmc.model.network_names import NetworkName
-from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit
+from plasmacloud.vmc.model.records import MAX_PRIORITY, MAX_SHUTDOWN_TIMEOUT_S, CloudInit
 from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
 
 Memory = Annotated[int, Meta(ge=1)]
@@ -154,6 +154,23 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             check=lambda text: "" if text == "none" else text,
             metavar="CHECK",
             see="../how-to/check-guest-health.md#add-a-health-check",
+        ),
+    ] = None
+    stop_timeout_s: Annotated[
+        Annotated[float, Meta(ge=0, le=MAX_SHUTDOWN_TIMEOUT_S)] | None,
+        Setting(
+            "Stop timeout",
+            "How long the guest may take to shut down before it is powered off, such as 5m. 0s selects the default.",
+            default_text="the host's, or 10m for Windows",
+            see="../how-to/manage-vms.md#give-a-guest-time-to-shut-down",
+        ),
+    ] = None
+    require_live_migration: Annotated[
+        bool | None,
+        Setting(
+            "Require live migration",
+            "Never restart the VM for a drain. If it cannot migrate live, it stays on its host.",
+            see="../how-to/maintain-a-host.md",
         ),
     ] = None
     tags: Annotated[

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
-from plasmacloud.vmc.controller.migration import incompatibility
+from plasmacloud.vmc.controller.migration import guest_incompatibility
 from plasmacloud.vmc.controller.placement import Demand, HostCapacity, fits, fullness, with_demand
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
@@ -79,7 +79,7 @@ def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[Bala
                 continue
             for demand in sorted(movable[source.host], key=lambda each: (-each.memory_mib, -each.cpus, each.vm)):
                 hosts = inventory.hosts[source.host], inventory.hosts[target.host]
-                if not incompatibility(*hosts, demand.cpu_model) and _makes_equal(demand, source, target):
+                if not guest_incompatibility(inventory.vms[demand.vm], *hosts) and _makes_equal(demand, source, target):
                     yield BalanceMove(
                         vm=demand.vm,
                         source=source.host,

@@ -74,6 +74,13 @@ def _vm(before: Vm | None, after: Vm | None) -> str:
 def _has_lost_power(before: Vm, after: Vm) -> bool:
     """Return whether a host has just powered off a guest that was asked to shut down."""
     report, is_forced = after.report, after.spec is None or after.spec.force
+    if (
+        after.owner
+        and before.owner
+        and after.owner.after_power_cut
+        and after.owner.generation > before.owner.generation
+    ):
+        return before.report is None or before.report.status != POWER_CUT  # The report may have come and gone.
     return report is not None and report.status == POWER_CUT and report != before.report and not is_forced
 
 

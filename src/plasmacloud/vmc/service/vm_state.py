@@ -8,7 +8,7 @@ from plasmacloud.vmc.model.devices import hot_plugged
 from plasmacloud.vmc.model.hardware import OLDEST, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
-from plasmacloud.vmc.model.records import Phase, RunState
+from plasmacloud.vmc.model.records import POWER_CUT, Phase, RunState
 
 VM_STATES: Final = (
     *(phase.value for phase in Phase),
@@ -71,7 +71,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"pool {vm.spec.pool}: {vm.pool_says}"
     host = inventory.hosts.get(vm.owner.host)
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and host is not None and host.drain is not None:
-        return f"{host.name} is drained; the VM moves when another host has capacity"
+        condition = "it can migrate live" if vm.spec.require_live_migration else "another host has capacity"
+        return f"{host.name} is drained; the VM moves when {condition}"
     if vm.spec.paused and state_of(vm, inventory) == RunState.PAUSED.value:
         return "paused by the user"
     if vm.owner.phase is Phase.MIGRATING and not vm.owner.reason:
@@ -79,6 +80,13 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
     if not vm.owner.reason and vm.owner.phase in (Phase.FENCING, Phase.STARTING) and (failure := last_failure(vm)):
         return f"retrying after a failure: {failure}"
     return vm.owner.reason or device_problem(vm)
+
+
+def was_powered_off(vm: Vm) -> bool:
+    """Return whether the stop or restart that led to the VM's state has cut its power, although nobody forced it."""
+    if vm.spec is None or vm.owner is None or vm.spec.force or vm.owner.phase is Phase.STOPPING:
+        return False
+    return vm.owner.reason == POWER_CUT if vm.owner.phase is Phase.STOPPED else vm.owner.after_power_cut
 
 
 def health_of(vm: Vm, inventory: Inventory) -> str:

@@ -60,6 +60,7 @@ async function carryOut(plan, file, options) {
   if (result.verified === false) throw new Error(sentence(`The backup ${result.name} failed its test restore: ${result.problem}`));
   if (status?.needs_restart?.length) notes.push(`Restart the VM to apply: ${status.needs_restart.join(", ")}`);
   if (status?.stayed && plan.request.path.includes("/migrate")) throw new Error(sentence(`${result.name} was not migrated: ${status.stayed}`));
+  if (status?.powered_off && /\/(stop|restart)\?/.test(plan.request.path)) notes.push("It was powered off, because the guest did not shut down");
   const state = status && `${result.name} is ${status.state}${status.reason ? `: ${status.reason}` : ""}`;
   const message = [plan.done, state, ...notes].filter(Boolean).map(sentence).join(" ");
   if (plan.then) await visit(plan.then, message);

@@ -219,7 +219,17 @@ class GuestLoop:
                 continue
             self._departures.check(vm, wanted.owner)
             behind = self._follower.is_behind(guest, wanted.export)
-            planned = plan(self._host, self._config.incarnation, wanted, guest, self._last_line(guest), behind=behind)
+            watch = self._watches.get(vm)
+            asked_agent = watch is not None and 0 < watch.shutdown_age_s < self._shutdown_timeout_s(wanted)
+            planned = plan(
+                self._host,
+                self._config.incarnation,
+                wanted,
+                guest,
+                self._last_line(guest),
+                behind=behind,
+                asked_agent=asked_agent,
+            )
             if guest is not None and guest.state is not GuestState.ENDED:
                 planned = self._with_devices(planned, guest, wanted)
             if planned.step is Step.DEPART and guest is not None and wanted.arrival is not None:

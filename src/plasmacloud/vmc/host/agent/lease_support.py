@@ -38,7 +38,7 @@ class LeaseSupport:
         self._client = client
         self._keeper = keeper
         self._addresses: dict[str, str] = {}  # by server key; kept when the server's record expires
-        self._told: dict[tuple[str, str, int], tuple[tuple[str, ...], bool]] = {}
+        self._told: dict[tuple[str, str, int], tuple[tuple[str, ...], bool, float]] = {}
 
     async def run(self) -> None:
         """Run until the keeper exits. Raises `ClientError` if the initial read of the store fails."""
@@ -73,11 +73,18 @@ class LeaseSupport:
         self._told = {instance: told for instance, told in self._told.items() if instance in guests}
         for instance, guest in guests.items():
             servers, resume = self._servers(view, guest), _should_run(view, guest)
-            if self._told.get(instance) != (servers, resume):
+            spec = _record(view, VMS + guest.vm, records.VmSpec)
+            timeout_s = spec.guest_timeout_s(self._config.host.stop_within_s) if spec is not None else 0.0
+            if self._told.get(instance) != (servers, resume, timeout_s):
                 await self._keeper.request(
-                    protocol.UseGrants, vm=guest.vm, generation=guest.generation, servers=servers, resume=resume
+                    protocol.UseGrants,
+                    vm=guest.vm,
+                    generation=guest.generation,
+                    servers=servers,
+                    resume=resume,
+                    stop_timeout_s=timeout_s,
                 )
-                self._told[instance] = servers, resume
+                self._told[instance] = servers, resume, timeout_s
 
     def _servers(self, view: View, guest: GuestView) -> tuple[str, ...]:
         """Return the addresses of all servers whose grants the guest may need."""

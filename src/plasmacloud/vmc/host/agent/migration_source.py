@@ -24,8 +24,8 @@ _PROGRESS_S: Final = 1.0
 _AGAIN_S: Final = 0.1
 _UNLIMITED: Final = 1 << 40
 """The bandwidth limit in bytes per second. QEMU's default of 128 MiB/s is below network speed."""
-_PAUSES_MS: Final = ((0.0, 50), (20.0, 300), (60.0, 2000))
-"""(elapsed seconds, allowed downtime in ms): the longer a migration runs, the more downtime it may cause."""
+_PAUSES_MS: Final = ((0, 50), (5, 300), (10, 2000))
+"""(pass over memory, allowed downtime in ms). Elapsed time says nothing: a large guest's first pass takes minutes."""
 _THROTTLING: Final = {"cpu-throttle-initial": 30, "cpu-throttle-increment": 20, "cpu-throttle-tailslow": True}
 """Auto-converge, in percent of CPU time. Each step takes two passes over memory, so QEMU's steps of 10 are slow."""
 SWITCHOVER_S: Final = 10.0
@@ -42,9 +42,9 @@ def must_pause(accelerator: str, version: tuple[int, ...]) -> bool:
     return accelerator != "kvm" and version < _LOSES_PAGES
 
 
-def allowed_pause_ms(passed_s: float) -> int:
-    """Return the allowed downtime for a migration that has run for ``passed_s`` seconds."""
-    return [pause_ms for since_s, pause_ms in _PAUSES_MS if passed_s >= since_s][-1]
+def allowed_pause_ms(passes: int) -> int:
+    """Return the allowed downtime for a migration that has begun this many passes over the guest's memory."""
+    return [pause_ms for first_pass, pause_ms in _PAUSES_MS if passes >= first_pass][-1]
 
 
 class OutgoingMigrations:
@@ -155,7 +155,7 @@ async def _begin(monitor: GuestMonitor, address: str, credentials: dict[str, obj
     """Start the migration. Return the time at which the guest was paused, or 0 if it keeps running."""
     capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge", "return-path")]
     await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})
-    limits: dict[str, object] = {"max-bandwidth": _UNLIMITED, "downtime-limit": allowed_pause_ms(0.0)}
+    limits: dict[str, object] = {"max-bandwidth": _UNLIMITED, "downtime-limit": allowed_pause_ms(0)}
     limits |= {**_THROTTLING, **credentials}
     await monitor.execute("migrate-set-parameters", limits)
     stopped_ns = 0
@@ -172,8 +172,8 @@ async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
     The migration is cancelled if the guest's disk fails, because the guest cannot be resumed during a migration, and if
     the target hangs during the switchover.
     """
-    began_s, allowed_ms, problem = time.monotonic(), allowed_pause_ms(0.0), ""
-    told_s = running_s = began_s
+    allowed_ms, problem = allowed_pause_ms(0), ""
+    told_s = running_s = time.monotonic()
     while True:
         status = await monitor.migration_status(within_s=_PROGRESS_S)
         now_s = time.monotonic()
@@ -192,7 +192,7 @@ async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
         if now_s >= told_s + _PROGRESS_S:
             told_s = now_s
             yield status
-        if (pause_ms := allowed_pause_ms(now_s - began_s)) != allowed_ms:
+        if (pause_ms := allowed_pause_ms(status.get("ram", {}).get("dirty-sync-count", 0))) != allowed_ms:
             allowed_ms = pause_ms
             await monitor.execute("migrate-set-parameters", {"downtime-limit": pause_ms})
 

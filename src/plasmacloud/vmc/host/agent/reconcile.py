@@ -94,11 +94,19 @@ _STATES = {
 
 
 def plan(
-    host: str, incarnation: str, wanted: VmRecords, guest: GuestView | None, said: str = "", *, behind: bool = False
+    host: str,
+    incarnation: str,
+    wanted: VmRecords,
+    guest: GuestView | None,
+    said: str = "",
+    *,
+    behind: bool = False,
+    asked_agent: bool = False,
 ) -> ReconcilePlan:
     """Plan the next step for one VM.
 
     ``said`` is the last log line of an exited QEMU. ``behind`` means that the disk may have moved to another server.
+    ``asked_agent`` means that the guest agent has been asked for a shutdown, whose time is not over.
     """
     owner = wanted.owner
     here = owner is not None and (owner.host, owner.incarnation) == (host, incarnation)
@@ -119,6 +127,12 @@ def plan(
     if guest.arrives and guest.state is GuestState.STARTING and owner.phase in (Phase.FENCING, Phase.STARTING):
         ready = owner.phase is Phase.STARTING and _reachable(owner, wanted)
         return ReconcilePlan(Step.TAKE_OVER if ready else Step.NOTHING)
+    if owner.phase is Phase.STOPPING and (guest.shutting_down or asked_agent) and not _forced(wanted):
+        # A shutdown continues after a disk failover or a lost lease, until its deadline.
+        if behind:
+            return ReconcilePlan(Step.FOLLOW)
+        if guest.state in (GuestState.PAUSED, GuestState.BLOCKED):
+            return ReconcilePlan(Step.RESUME)
     may_follow = owner.phase in (Phase.STARTING, Phase.RUNNING) or (
         owner.phase is Phase.MIGRATING and not _copy_begun(owner, wanted)
     )
@@ -198,9 +212,10 @@ def _copy_begun(owner: Owner, wanted: VmRecords) -> bool:
 def shutdown_timeout_s(wanted: VmRecords, host_timeout_s: float) -> float:
     """Return the time that a guest gets to shut down. The timeout of a request does not apply to a later drain."""
     spec, owner = wanted.spec, wanted.owner
-    if spec is None or owner is None or (spec.running and owner.next_host not in ("", owner.host)):
+    if spec is None or owner is None:
         return host_timeout_s
-    return max(host_timeout_s, spec.shutdown_timeout_s)
+    is_drained = spec.running and owner.next_host not in ("", owner.host)
+    return max(spec.guest_timeout_s(host_timeout_s), 0.0 if is_drained else spec.shutdown_timeout_s)
 
 
 def _forced(wanted: VmRecords) -> bool:
@@ -268,6 +283,7 @@ def report_of(host: str, guest: GuestView, said: str) -> Report:
         pid=guest.pid,
         started_ns=guest.started_ns,
         running_ns=guest.running_ns,
+        qemu=guest.qemu,
         status=status,
         clean=clean,
     )

@@ -33,6 +33,9 @@ from plasmacloud.vmc.model.grants import Instance
 QUIT_WITHIN_S = 2.0
 """How long QEMU gets to flush and exit; with an unreachable disk it would wait forever."""
 
+MAX_HOST_STOP_S = 1200.0
+"""How long a VM can delay the stop of its host. systemd forces a machine's power-off after 30 minutes."""
+
 PRESS_EVERY_S = 5.0
 """The power button is pressed repeatedly, because a booting guest misses it. Repeats do not disturb a shutdown."""
 
@@ -51,6 +54,7 @@ class _Message(msgspec.Struct, frozen=True):
     id: str = ""
     error: Any = None
     value: Any = msgspec.field(default=None, name="return")
+    greeting: dict[str, Any] = msgspec.field(default_factory=dict, name="QMP")
 
 
 _decoder = msgspec.json.Decoder(_Message)
@@ -58,6 +62,7 @@ _decoder = msgspec.json.Decoder(_Message)
 FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
+    *("stop_timeout_s", "_host_stops", "_qemu"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -103,6 +108,9 @@ class Guest:
         self.frozen = False  # its process is stopped by a signal
         self.grant_servers: tuple[str, ...] = ()
         self.should_run = False  # the agent knows no reason for a pause
+        self.stop_timeout_s = 0.0  # its time to shut down if the host stops; 0: the host's
+        self._host_stops = False
+        self._qemu = ""
         self._held_back = False  # it was paused only because it had neither a lease nor grants
         self._migrates = False  # an outgoing migration has begun, and has not failed
         self._started_ns = time.time_ns()
@@ -198,6 +206,8 @@ class Guest:
             console_from=self._order.console_from,
             arrives=self.arrives,
             segment=self.segment,
+            shutting_down=self._quit_at_s is not None and not self._killed,
+            qemu=self._qemu,
         )
 
     @property
@@ -250,12 +260,20 @@ class Guest:
         If the guest is already shutting down, only its deadline changes.
         """
         self._ordered = True
-        if self.state is GuestState.RUNNING and not self.frozen:
-            if self._quit_at_s is None:
-                self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
-            self._quit_at_s = now_s + within_s
-        else:
-            self._quit(now_s)
+        if self._quit_at_s is None:
+            if self.state is not GuestState.RUNNING or self.frozen:
+                self._quit(now_s)
+                return
+            self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
+        self._quit_at_s = now_s + within_s
+
+    def stop_with_host(self, now_s: float, host_timeout_s: float) -> float:
+        """Power the guest down because its host is stopping, and return the time that it gets."""
+        wanted_s = max(self.stop_timeout_s or host_timeout_s, (self._quit_at_s or now_s) - now_s)
+        within_s = min(wanted_s, max(host_timeout_s, MAX_HOST_STOP_S))
+        self._host_stops = True
+        self.power_down(now_s, within_s)
+        return within_s
 
     def wake_at(self) -> float:
         """Return the time at which `tick` next has work."""
@@ -266,11 +284,12 @@ class Guest:
         """End a guest whose time to power down is over, and kill a QEMU that does not quit."""
         if self.frozen:
             self.freeze()  # in case another program has sent SIGCONT
+        is_stuck = self._host_stops and (self.frozen or self.state is not GuestState.RUNNING)  # No agent resumes it.
         if self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = None
             self.kill(ordered=True)
-        elif self._quit_at_s is not None and (now_s >= self._quit_at_s or self.state is not GuestState.RUNNING):
-            self._quit(now_s)  # timed out, or paused and unable to shut down
+        elif self._quit_at_s is not None and (now_s >= self._quit_at_s or is_stuck):
+            self._quit(now_s)
         elif self._press_at_s is not None and now_s >= self._press_at_s:
             self._press_power_button(now_s)
 
@@ -283,6 +302,9 @@ class Guest:
                 continue  # one guest's bad output must not affect the others
             if message.event:
                 self._on_event(message.event, message.data)
+            elif message.greeting:
+                with contextlib.suppress(KeyError, TypeError):
+                    self._qemu = "{major}.{minor}.{micro}".format_map(message.greeting["version"]["qemu"])[:20]
             elif message.id == "qmp_capabilities":
                 self.ready = True
             elif message.id == self._unanswered:
@@ -349,7 +371,8 @@ class Guest:
 
     def _press_power_button(self, now_s: float) -> None:
         self._press_at_s = now_s + PRESS_EVERY_S
-        self._say("system_powerdown")
+        if self.state is GuestState.RUNNING and not self.frozen:  # Commands must not pile up in a stalled QEMU.
+            self._say("system_powerdown")
 
     def _quit(self, now_s: float) -> None:
         self._quit_at_s = self._press_at_s = None

@@ -72,6 +72,7 @@ class Keeper:
         self._selector = selectors.DefaultSelector()
         self._said = b""  # the last view
         self._answers: list[tuple[LineSocket, protocol.Answer]] = []  # answers to this iteration's requests
+        self._slow_guests: list[Guest] = []  # those that may take longer to stop than the host's timeout
         self._stops = 0  # number of stop signals received
 
     def run(self) -> None:
@@ -274,6 +275,7 @@ class Keeper:
             regained_s=self._guard.regained_s,
             lease_ttl_s=self._lease.ttl_s,
             wanted_ttl_s=self._lease.wanted_ttl_s,
+            waits_for_slow_guests=any(guest.view().shutting_down for guest in self._slow_guests),
             guests=tuple(guest.view(on_grants=vm in on_grants) for vm, guest in self._guests.items()),
         )
         said = protocol.encode(view)
@@ -329,6 +331,7 @@ class Keeper:
                 self._thaw(guest)
             case protocol.UseGrants():
                 guest.grant_servers, guest.should_run = order.servers, order.resume
+                guest.stop_timeout_s = order.stop_timeout_s
             case protocol.DisconnectDisk():
                 guest.disconnect_disk(order.keep)
             case protocol.PowerDown():
@@ -447,13 +450,19 @@ class Keeper:
         """
         log.info("stopping", guests=sum(guest.state is not GuestState.ENDED for guest in self._guests.values()))
         self._end_agent()
-        for guest in self._alive():
-            guest.power_down(boottime_s(), self._initial.config.stop_within_s)
+        stopping, host_timeout_s = self._alive(), self._initial.config.stop_within_s
+        for guest in stopping:
+            if (within_s := guest.stop_with_host(boottime_s(), host_timeout_s)) > host_timeout_s:
+                log.info("waiting longer for a guest to shut down", vm=guest.vm, timeout_s=round(within_s))
+                self._slow_guests.append(guest)
         while self._alive():
             if self._stops > 1:
                 for guest in self._alive():
                     guest.kill(ordered=True)
             self._turn()
+        for guest in stopping:
+            if (view := guest.view()).running_ns and view.cause != "guest-shutdown":
+                log.info("guest was powered off, because it did not shut down", vm=guest.vm)
         self._lease.give_back()
         deadline_s = boottime_s() + _LEASE_RETURNS_WITHIN_S
         while not self._lease.gone and boottime_s() < deadline_s:

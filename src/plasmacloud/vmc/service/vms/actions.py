@@ -1,12 +1,12 @@
 """Starts, stops, pauses, migrates and deletes VMs."""
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from plasmacloud.client import Txn
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import MAX_SHUTDOWN_TIMEOUT_S, Owner, Phase, VmSpec
 from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host
 from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
 from plasmacloud.vmc.service.vms.reads import read_inventory
@@ -14,8 +14,6 @@ from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_s
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-
-MAX_SHUTDOWN_TIMEOUT_S: Final = 24 * 3600.0
 
 
 async def start(client: "Client", name: str) -> VmSpec:
@@ -86,7 +84,7 @@ async def stay(client: "Client", name: str) -> VmSpec:
 async def stop(client: "Client", name: str, *, force: bool = False, shutdown_timeout_s: float = 0.0) -> VmSpec:
     """Ask the guest to shut down; with ``force``, cut its power. Raises `VmError`.
 
-    The guest is powered off after ``shutdown_timeout_s`` or the host's timeout, whichever is longer.
+    The guest is powered off after ``shutdown_timeout_s`` or its usual timeout, whichever is longer.
     """
 
     def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:

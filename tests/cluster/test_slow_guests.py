@@ -1,0 +1,37 @@
+"""A stopping machine, and its peers, wait for guests that have a long stop timeout."""
+
+import asyncio
+
+from plasmacloud.cluster.supervisor.machine_state import MachineState
+from plasmacloud.cluster.supervisor.peer_wait import FOR_SLOW_GUESTS, needed_roles
+from plasmacloud.cluster.supervisor.policy import Kill, Stop, Supervision
+from plasmacloud.cluster.supervisor.slow_guests import waits_for_slow_guests
+from plasmacloud.vmc.host import protocol
+
+
+async def test_the_supervisor_speaks_the_protocol_of_the_keeper(tmp_path, monkeypatch):
+    async def keeper(reader, writer):
+        request = protocol.decode_request(await reader.readline())
+        view = protocol.View(incarnation="1", epoch=1, may_run=True, waits_for_slow_guests=True)
+        writer.write(protocol.encode(protocol.Answer(id=request.id)) + protocol.encode(view))
+        writer.close()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("plasmacloud.cluster.supervisor.slow_guests.ANSWER_S", 60.0)
+    assert not await waits_for_slow_guests(tmp_path)
+    async with await asyncio.start_unix_server(keeper, "keeper.sock"):
+        assert await waits_for_slow_guests(tmp_path)
+
+
+def test_a_role_is_killed_only_once_it_no_longer_asks_for_time():
+    supervision = Supervision({"host": 40.0})
+    supervision.started("host", 0.0)
+    supervision.stop()
+    assert supervision.next_step(0.0) == Stop("host")
+    supervision.extend_stop("host", 39.0)
+    assert [supervision.next_step(now) for now in (78.0, 79.0)] == [None, Kill("host")]
+
+
+def test_peers_keep_their_storage_for_slow_guests():
+    state = MachineState(name="n2", supervisor=1, stopping=True, waits_for_slow_guests=True)
+    assert needed_roles([state]) == FOR_SLOW_GUESTS >= {"pool", "store"}
