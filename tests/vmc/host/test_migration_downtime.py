@@ -12,10 +12,11 @@ async def test_slow_passes_do_not_raise_the_downtime_but_many_do(monkeypatch):
 
     async def execute(command, arguments=None):
         if command == "migrate-set-parameters":
-            limits[seen[-1]["ram"]["dirty-sync-count"]] = arguments["downtime-limit"]
+            limits[passes[monitor.migration_status.await_count - 1]["ram"]["dirty-sync-count"]] = arguments[
+                "downtime-limit"
+            ]
         return {"status": "running"}
 
-    monitor.execute, seen = execute, []
-    async for status in migration_source._follow(monitor):
-        seen.append(status)
+    monitor.execute = execute
+    assert [status async for status in migration_source._follow(monitor)][:-1] == passes
     assert limits == {5: 300, 10: 2000}

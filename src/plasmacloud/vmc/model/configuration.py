@@ -29,7 +29,7 @@ _STATE_BYTES: Final = {
     stored.TPM_VOLUME: stored.TPM_BYTES,
 }
 _RESERVED: Final = (ROOT_DISK, CDROM, "disk0", "cloud-init", *_STATE_BYTES)
-_CD_DRIVES: Final = ("cdrom",)
+_CD_DRIVES: Final = ("cdrom", "driver_cdrom")
 
 
 def configuration_of(spec: VmSpec) -> Configuration:

@@ -15,7 +15,7 @@ from msgspec import Meta
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
 from plasmacloud.vmc.model.declarations import Setting, declared_in
-from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, NicModel
+from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, GuestType, NicModel, parse_smbios_uuid
 from plasmacloud.vmc.model.hardware import HardwareVersion
 from plasmacloud.vmc.model.network_names import NetworkName
 from plasmacloud.vmc.model.records import MAX_PRIORITY, MAX_SHUTDOWN_TIMEOUT_S, CloudInit
@@ -156,6 +156,27 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             see="../how-to/check-guest-health.md#add-a-health-check",
         ),
     ] = None
+    guest_type: Annotated[
+        GuestType | None,
+        Setting(
+            "Guest type", "windows adds Hyper-V enlightenments, a local-time clock and a second CD drive.", restart=True
+        ),
+    ] = None
+    driver_cdrom: Annotated[
+        str | None,
+        Setting("Driver CD", "The ISO image in the second CD drive of a Windows guest.", metavar="IMAGE"),
+    ] = None
+    smbios_uuid: Annotated[
+        str | None,
+        Setting(
+            "SMBIOS UUID",
+            "The UUID that the guest sees. Clones do not inherit it.",
+            default_text="the VM's UUID",
+            restart=True,
+            check=parse_smbios_uuid,
+            metavar="UUID",
+        ),
+    ] = None
     stop_timeout_s: Annotated[
         Annotated[float, Meta(ge=0, le=MAX_SHUTDOWN_TIMEOUT_S)] | None,
         Setting(
@@ -253,7 +274,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         str | None,
         Setting(
             "CPU model",
-            "A QEMU CPU model, or host.",
+            "A QEMU CPU model, optionally followed by flags such as ,+md-clear; or host.",
             default_text="the best that all hosts have",
             restart=True,
             metavar="NAME",

@@ -7,6 +7,7 @@ import msgspec
 from plasmacloud.common.authorization.projects import qualify, relative_name
 from plasmacloud.vmc.model.cloud_init import digest
 from plasmacloud.vmc.model.configuration import Configuration, configuration_of, configure
+from plasmacloud.vmc.model.cpu_models import names_model
 from plasmacloud.vmc.model.declarations import DeclaredSetting
 from plasmacloud.vmc.model.network_names import requested_network, stored
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
@@ -40,7 +41,7 @@ class WantedVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True
                 continue
             if wanted is None or (field == "disk_bytes" and (not wanted or 0 <= before - wanted < _SECTOR)):
                 continue
-            if field == "cpu_model" and wanted.lower() in (before.lower(), before.lower().rpartition("-v")[0]):
+            if field == "cpu_model" and names_model(wanted, before):
                 continue
             if before != (wanted := digest(wanted) if isinstance(wanted, CloudInit) else wanted):
                 changes[field] = before, wanted
