@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
 
 _SOURCE_CHECK: Final = "migration-source"
-_MIGRATION_PRIORITY: Final = "NORMAL:-VERS-ALL:+VERS-TLS1.2"
+MIGRATION_PRIORITY: Final = "NORMAL:-VERS-ALL:+VERS-TLS1.2"
 """In TLS 1.3, GnuTLS changes AES keys every 2^24 records, or about 32 GiB of guest memory.
 
 That crashes the source QEMU, whose return path reads in another thread. It is enough that one side insists on TLS 1.2,
@@ -144,7 +144,7 @@ class HostTls:
 
 def _for_migration(credentials: dict[str, object]) -> dict[str, object]:
     """Restrict the TLS version. The ID differs, because QEMU may hold the same certificate without that limit."""
-    return credentials | {"id": f"{credentials['id']}-migration", "priority": _MIGRATION_PRIORITY}
+    return credentials | {"id": f"{credentials['id']}-migration", "priority": MIGRATION_PRIORITY}
 
 
 def open_authority(files: TlsFiles, data_dir: Path) -> GuestAuthority | None:
