@@ -9,7 +9,7 @@ from plasmacloud.cluster.supervisor.slow_guests import waits_for_slow_guests
 from plasmacloud.vmc.host import protocol
 
 
-async def test_the_supervisor_speaks_the_protocol_of_the_keeper(tmp_path, monkeypatch):
+def test_the_supervisor_speaks_the_protocol_of_the_keeper(tmp_path, monkeypatch):
     async def keeper(reader, writer):
         request = protocol.decode_request(await reader.readline())
         view = protocol.View(incarnation="1", epoch=1, may_run=True, waits_for_slow_guests=True)
@@ -18,9 +18,13 @@ async def test_the_supervisor_speaks_the_protocol_of_the_keeper(tmp_path, monkey
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("plasmacloud.cluster.supervisor.slow_guests.ANSWER_S", 60.0)
-    assert not await waits_for_slow_guests(tmp_path)
-    async with await asyncio.start_unix_server(keeper, "keeper.sock"):
-        assert await waits_for_slow_guests(tmp_path)
+
+    async def ask_keeper():
+        async with await asyncio.start_unix_server(keeper, "keeper.sock"):
+            return await waits_for_slow_guests(tmp_path)
+
+    assert not asyncio.run(waits_for_slow_guests(tmp_path))
+    assert asyncio.run(ask_keeper())
 
 
 def test_a_role_is_killed_only_once_it_no_longer_asks_for_time():

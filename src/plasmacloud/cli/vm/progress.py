@@ -158,8 +158,11 @@ def _how_far(inventory: "Inventory", name: str) -> str:
 def _power_off_notice(vm: "Vm | None") -> str:
     from plasmacloud.vmc.model.records import Phase
 
-    is_stopping = vm is not None and vm.owner is not None and vm.owner.phase is Phase.STOPPING
-    return "its host powers it off as soon as its time to shut down is over; " if is_stopping else ""
+    if vm is None or vm.spec is None or vm.owner is None or vm.owner.phase is not Phase.STOPPING:
+        return ""
+    own_s = vm.spec.guest_timeout_s()
+    length = f" of {format_duration(max(own_s, vm.spec.shutdown_timeout_s))}" if own_s else ""
+    return f"its host powers it off when its stop timeout{length} is over; "
 
 
 def _see(name: str) -> str:

@@ -78,7 +78,9 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     ] = None
     disk_bus: Annotated[
         Bus | None,
-        Setting("Disk bus", "Bus of the root disk. sata is for guests without virtio drivers.", restart=True),
+        Setting(
+            "Disk bus", "Bus of the root disk. scsi is virtio-scsi, and sata needs no virtio drivers.", restart=True
+        ),
     ] = None
     disks: Annotated[
         dict[str, WantedDisk] | None,
