@@ -1,11 +1,16 @@
 """Every declared VM setting reaches every interface, with the same meaning."""
 
+import asyncio
 import json
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.cloud.command import CloudSettings
+from plasmacloud.cli.main import cli
 from plasmacloud.cli.vm.launch import launch
 from plasmacloud.cli.vm.update import set_vm
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic, configure
@@ -88,3 +93,21 @@ vm:
 @pytest.mark.parametrize("seconds", [0, 0.25, 10, 100, 600, 86400])
 def test_a_formatted_duration_is_parsed_to_the_same_value(seconds):
     assert Unit.SECONDS.parse(Unit.SECONDS.format(seconds), "key") == seconds
+
+
+def request_of(command, line, monkeypatch):
+    """Run a command against a cloud that refuses everything, and return the body of its request."""
+    cloud = AsyncMock(**{f"{method}.side_effect": ConfigError("refused") for method in ("launch", "patch")})
+    monkeypatch.setattr(CloudSettings, "run", lambda _settings, work: asyncio.run(work(cloud)))
+    result = CliRunner().invoke(cli, ["vm", command, *line.split(), "--no-wait", "--project", "default"])
+    assert cloud.mock_calls, result.output
+    return cloud.mock_calls[0].args[-2]
+
+
+def test_launch_and_set_convert_options_alike_and_send_only_those_given(monkeypatch):
+    line = "--memory 1GB --disk 2GiB --boot cdrom,root --no-tpm --stop-timeout 5m --network lan,model=e1000 --after b"
+    expected = {"memory_mib": 954, "disk_bytes": 2 << 30, "boot": ("cdrom", "root"), "tpm": False, "after": ("b",)}
+    expected |= {"stop_timeout_s": 300.0, "network": "lan", "nic_model": "e1000"}
+    assert request_of("launch", "x a", monkeypatch) == NewVm(name="a", image="x")
+    assert request_of("launch", f"x a {line}", monkeypatch) == NewVm(name="a", image="x", **expected)
+    assert request_of("set", f"a {line} --tag t", monkeypatch) == VmPatch(**expected, add_tags=("t",))
