@@ -5,16 +5,27 @@ write is left with an unknown outcome. So when a call times out and nothing was 
 call began, the connection is *retired*: existing calls may finish, and new calls open another one. Opening waits for
 the server's half of the HTTP/2 handshake, which a frozen server does not send. The next call therefore fails within the
 connect timeout, and is known not to have been executed.
+
+An overloaded server looks the same, and a TLS handshake costs it as much as dozens of calls. If each timeout caused a
+handshake, its clients would keep it overloaded. So a connection that has just replaced another is *probed* instead: new
+calls wait until the server has answered a health check on it. Only if that fails is the connection retired too.
+For the same reason, a handshake continues in the background after the call that started it has given up.
 """
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Final
 
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client.endpoints import Endpoint
 from plasmacloud.rpc.client.channel import Channel, ClientStream
 from plasmacloud.rpc.limits import ChannelOptions
 from plasmacloud.rpc.status import Execution, Metadata, RpcError, StatusCode
+
+_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+_TLS_HANDSHAKE_S: Final = 20.0
+_RECENT_S: Final = 30.0
+"""A connection is probed instead of retired if the endpoint was already silent within this time."""
 
 
 class _Wire:
@@ -24,6 +35,7 @@ class _Wire:
         self.channel = channel
         self.calls = 0
         self.retired = False
+        self.probe: asyncio.Task[None] | None = None
         self.heard_at = float("-inf")  # loop time of the last answer
 
 
@@ -33,18 +45,24 @@ class Link:
     def __init__(self, endpoint: Endpoint, *, connect_timeout: float, tls: ClientTls | None = None) -> None:
         self.endpoint = endpoint
         self._tls = tls
-        self._options = ChannelOptions(connect_timeout_s=connect_timeout)
+        self._options = ChannelOptions(
+            connect_timeout_s=connect_timeout, tls_handshake_timeout_s=max(connect_timeout, _TLS_HANDSHAKE_S)
+        )
         self._wire = self._new_wire()
+        self._silent_at = float("-inf")
         self._closing: set[asyncio.Task[None]] = set()
 
     @property
     def connected(self) -> bool:
-        """Whether the connection is open."""
-        return self._wire.channel.connected
+        """Whether the connection is open, and not suspected of being unresponsive."""
+        return self._wire.channel.connected and self._wire.probe is None
 
     async def call(self, path: str, body: bytes, *, connect_within: float, timeout: float, metadata: Metadata) -> bytes:
         """Make a unary call. Times are in seconds, and ``timeout`` includes connecting. Raises `RpcError`."""
         loop = asyncio.get_running_loop()
+        if self._wire.probe is not None:
+            waited_s = await self._wait_for_probe(self._wire.probe, min(connect_within, timeout))
+            connect_within, timeout = connect_within - waited_s, timeout - waited_s
         began = loop.time()
         wire = self._wire
         wire.calls += 1
@@ -53,11 +71,7 @@ class Link:
                 await wire.channel.connect(min(connect_within, timeout))
                 timeout = began + timeout - loop.time()
                 if timeout <= 0:
-                    raise RpcError(
-                        StatusCode.DEADLINE_EXCEEDED,
-                        f"timed out connecting to {self.endpoint}",
-                        executed=Execution.NOT_EXECUTED,
-                    )
+                    raise self._connect_timeout()
             answer = await wire.channel.unary(path, body, timeout=timeout, metadata=metadata)
             wire.heard_at = loop.time()
             return answer
@@ -65,7 +79,7 @@ class Link:
             if error.executed is Execution.ANSWERED:
                 wire.heard_at = loop.time()
             elif error.executed is Execution.UNKNOWN and wire.heard_at < began:
-                self._retire(wire)
+                self._suspect(wire)
             raise
         finally:
             self._release(wire)
@@ -83,6 +97,8 @@ class Link:
 
     async def open(self, path: str, *, connect_within: float, metadata: Metadata = ()) -> "LinkStream":
         """Open a bidirectional stream, which the caller must close. Raises `RpcError`."""
+        if self._wire.probe is not None:
+            connect_within -= await self._wait_for_probe(self._wire.probe, connect_within)
         wire = self._wire
         wire.calls += 1
         try:
@@ -97,10 +113,50 @@ class Link:
 
     async def close(self) -> None:
         """Close the connection. In-flight calls fail."""
+        if (probe := self._wire.probe) is not None:
+            probe.cancel()
+            await asyncio.wait([probe])
         await asyncio.gather(self._wire.channel.close(), *self._closing)
 
     def _new_wire(self) -> _Wire:
         return _Wire(Channel(self.endpoint.host, self.endpoint.port, options=self._options, tls=self._tls))
+
+    def _connect_timeout(self) -> RpcError:
+        message = f"timed out connecting to {self.endpoint}"
+        return RpcError(StatusCode.DEADLINE_EXCEEDED, message, executed=Execution.NOT_EXECUTED)
+
+    def _suspect(self, wire: _Wire) -> None:
+        """Keep new calls off a connection that has not responded."""
+        if wire.retired or wire.probe is not None:
+            return
+        if wire.channel.connected:
+            before, self._silent_at = self._silent_at, asyncio.get_running_loop().time()
+            if self._silent_at < before + _RECENT_S:
+                wire.probe = asyncio.create_task(self._probe(wire))
+                return
+        self._retire(wire)
+
+    async def _probe(self, wire: _Wire) -> None:
+        """Retire the connection unless the server responds on it. An error response also shows that it runs."""
+        wire.calls += 1
+        try:
+            await wire.channel.unary(_HEALTH_CHECK, b"", timeout=self._options.connect_timeout_s)
+        except RpcError as error:
+            if error.executed is not Execution.ANSWERED:
+                self._retire(wire)
+        finally:
+            wire.probe = None
+            self._release(wire)
+
+    async def _wait_for_probe(self, probe: asyncio.Task[None], within: float) -> float:
+        """Return the seconds for which the caller had to wait. Raises `RpcError` after ``within`` seconds."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        await asyncio.wait([probe], timeout=within)
+        waited_s = loop.time() - began
+        if not probe.done() or probe.cancelled() or waited_s >= within:
+            raise self._connect_timeout()
+        return waited_s
 
     def _retire(self, wire: _Wire) -> None:
         if not wire.retired:
@@ -162,11 +218,11 @@ class LinkStream:
         return self._wire.heard_at
 
     def close(self, *, silent: bool = False) -> None:
-        """End the call. ``silent`` marks the connection as unresponsive, so that new calls open another."""
+        """End the call. ``silent`` marks the connection as unresponsive, so that new calls avoid it."""
         if self._closed:
             return
         self._closed = True
         self._call.cancel()
         if silent:
-            self._link._retire(self._wire)
+            self._link._suspect(self._wire)
         self._link._release(self._wire)

@@ -81,6 +81,11 @@ class ChannelOptions(msgspec.Struct, frozen=True, kw_only=True):
     keepalive_gap_s: float = 5.5
     """Minimum time between PINGs while no call is answered. etcd disconnects clients that ping more often than 5 s."""
     connect_timeout_s: float = 3.0
+    tls_handshake_timeout_s: float | None = None
+    """If set, this replaces the connect timeout once the server's kernel has accepted a TLS connection.
+
+    A busy server also pays for each handshake that its client abandons, so impatient clients can keep it busy forever.
+    """
     backoff_initial_s: float = 0.02
     backoff_max_s: float = 0.5
     backoff_factor: float = 2.0

@@ -8,6 +8,7 @@ is due, so that a client with several endpoints can move on to the next.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import ssl
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from plasmacloud.base.tls_errors import describe_tls_error
 from plasmacloud.rpc.client.addresses import NumericAddress, resolve
 from plasmacloud.rpc.client.call import ClientStreaming, trailing_metadata
 from plasmacloud.rpc.client.connection import ClientConnection
+from plasmacloud.rpc.client.tcp import connect_monitored, stop_monitoring
 from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.grpc_framing import decode_metadata, encode_metadata, format_timeout
 from plasmacloud.rpc.h2.headers import encode_field, encode_fields
@@ -228,10 +230,10 @@ class Channel:
         patience_s = self.options.connect_timeout_s * (2 if self._timed_out else 1)
         self._timed_out = False
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(patience_s) as limit:
                 addresses = await resolve(self.host, self.port)
                 addresses.sort(key=lambda address: address != self._good_address)
-                attempts = [partial(self._dial, address, self._wheel) for address in addresses]
+                attempts = [partial(self._dial, address, self._wheel, limit) for address in addresses]
                 connection = await first_of(attempts, ClientConnection.abort)
         except (OSError, TimeoutError, AllFailed) as error:
             self._last_error = "; ".join(dict.fromkeys(map(_describe, getattr(error, "errors", [error]))))
@@ -246,19 +248,27 @@ class Channel:
         self._connection = connection
         return connection
 
-    async def _dial(self, address: NumericAddress, wheel: DeadlineWheel) -> ClientConnection:
+    async def _dial(self, address: NumericAddress, wheel: DeadlineWheel, limit: asyncio.Timeout) -> ClientConnection:
         """Open an HTTP/2 connection to one address. No socket is leaked on failure or cancellation."""
         connection: ClientConnection | None = None
+        loop, monitored = asyncio.get_running_loop(), None
+        protocol = partial(ClientConnection, self, self.limits, self.options, wheel)
+        context, name = (None, None) if self._tls is None else (self._tls.context, self.host)
         try:
-            _, connection = await asyncio.get_running_loop().create_connection(
-                lambda: ClientConnection(self, self.limits, self.options, wheel),
-                *address,
-                ssl=None if self._tls is None else self._tls.context,
-                server_hostname=None if self._tls is None else self.host,
-            )
+            if context is None or self.options.tls_handshake_timeout_s is None:
+                _, connection = await loop.create_connection(protocol, *address, ssl=context, server_hostname=name)
+            else:
+                monitored = await connect_monitored(address, self.options.connect_timeout_s)
+                with contextlib.suppress(RuntimeError):  # The attempt has just ended, and this task will be cancelled.
+                    limit.reschedule(loop.time() + self.options.tls_handshake_timeout_s)
+                _, connection = await loop.create_connection(
+                    protocol, sock=monitored, ssl=context, server_hostname=name
+                )
             await connection.established
             if not connection.usable:  # closed right after the handshake: count it as a failure, with backoff
                 raise ConnectionError(connection.lost_reason or "the server is going away")
+            if monitored is not None:
+                stop_monitoring(monitored)
         except BaseException as error:
             if connection is not None:
                 connection.abort()

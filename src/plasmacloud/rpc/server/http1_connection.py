@@ -91,7 +91,8 @@ class Http1Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         if not self._refused and not self._waits_long() and (self._task is not None or self._read_queued):
             self._leaving = True
-            return True  # a client that has shut its side still reads the answer
+            # A client that has shut its side still reads the answer, but TLS cannot stay half open.
+            return self._transport.get_extra_info("ssl_object") is None
         return False
 
     def _waits_long(self) -> bool:
