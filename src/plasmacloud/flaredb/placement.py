@@ -5,12 +5,13 @@ It only records the desired state. Each Raft group applies the change through it
 
 import random
 from collections import Counter
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.base.zones import shares_zone, spread_gain, spread_over_zones
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.control.reconciler import Decision, View, Write
 from plasmacloud.flaredb.labels import SLOTS
@@ -67,7 +68,7 @@ class RegionPlacement:
             and (store.id in current or not now.upgraded)
         }
         free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
-        for step in (self._repair, self._resize, self._balance):
+        for step in (self._repair, self._resize, self._spread, self._balance):
             for tenant in now.tenants.values():
                 if (proposal := step(now, tenant, free)) is not None:
                     return Decision((Write(write_tenant(now, tenant, proposal[0]), f"{tenant.name}: {proposal[1]}"),))
@@ -81,8 +82,7 @@ class RegionPlacement:
                 continue  # the membership cannot change until a quorum is back
             for member in region.members:
                 others = {store_of(other) for other in region.members if other != member}
-                target = next((store for store in free if store not in others), None)
-                if target is not None and (why := self._unfit(now, member)):
+                if (why := self._unfit(now, member)) and (target := _best_target(now, free, others)) is not None:
                     return self._moved(now, tenant, region, member, target, why)
         return None
 
@@ -104,7 +104,7 @@ class RegionPlacement:
         ):
             return None
         if not tenant.regions:
-            return _with(tenant, self._founded(tenant, free, 0, SLOTS)), "created the first region"
+            return _with(tenant, self._founded(now, tenant, free, 0, SLOTS)), "created the first region"
         series = sum(leader.series for leader in map(now.leader, tenant.regions) if leader is not None)
         needed = min(MAX_REGIONS, -(-series // SPLIT_SERIES))
         if needed > tenant.region_count:
@@ -112,7 +112,7 @@ class RegionPlacement:
         if len(tenant.regions) < tenant.region_count:
             widest = max(tenant.regions, key=lambda each: each.end - each.first)
             middle = (widest.first + widest.end) // 2
-            halves = replace(widest, end=middle), self._founded(tenant, free, middle, widest.end)
+            halves = replace(widest, end=middle), self._founded(now, tenant, free, middle, widest.end)
             return _with(tenant, *halves), f"region {widest.id} is split"
         if len(tenant.regions) > tenant.region_count:
             left, right = min(pairwise(tenant.regions), key=lambda pair: pair[1].end - pair[0].first)
@@ -120,12 +120,29 @@ class RegionPlacement:
             return _with(tenant, *merged), f"region {right.id} is merged into {left.id}"
         return None
 
+    def _spread(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
+        """Move one replica out of a zone that has more than its share of a region."""
+        if self._away_since or not all(now.is_settled(region) for _, region in now.regions()):
+            return None
+        for region in tenant.regions:
+            if not shares_zone(now.zone_of(store_of(member)) for member in region.members):
+                continue
+            for member in sorted(region.members, key=lambda each: -free.get(store_of(each), 0)):
+                target = _best_target(now, free, {store_of(other) for other in region.members if other != member})
+                if target is not None and _gain(now, region, member, target) > 0:
+                    return self._moved(now, tenant, region, member, target, "its replicas shared a zone")
+        return None
+
     def _balance(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
         if not free or self._away_since or not all(now.is_settled(region) for _, region in now.regions()):
             return None
-        emptiest = next(iter(free))
-        for region in tenant.regions:
-            member = max(region.members, key=lambda each: free.get(store_of(each), 0))
+        emptiest_by_zone: dict[str, int] = {}
+        for store in free:
+            emptiest_by_zone.setdefault(now.zone_of(store), store)
+        for emptiest, region in product(emptiest_by_zone.values(), tenant.regions):
+            # This is never empty: a member can move within its zone, and any member to an unused zone.
+            movable = [member for member in region.members if _gain(now, region, member, emptiest) >= 0]
+            member = max(movable, key=lambda each: free.get(store_of(each), 0))
             if emptiest not in map(store_of, region.members) and free.get(store_of(member), 0) > free[emptiest] + 1:
                 return self._moved(now, tenant, region, member, emptiest, "that store has the fewest regions")
         return None
@@ -135,12 +152,23 @@ class RegionPlacement:
         moved = replace(region, members=members, leaving=(*region.leaving, member), version=region.version + 1)
         return _with(tenant, moved), f"region {region.id} moves to {now.stores[target].name}: {why}"
 
-    def _founded(self, tenant: Tenant, free: dict[int, int], first: int, end: int) -> Region:
-        members = tuple(map(self._member, list(free)[: tenant.copies]))
+    def _founded(self, now: RegionMap, tenant: Tenant, free: dict[int, int], first: int, end: int) -> Region:
+        members = tuple(map(self._member, spread_over_zones(free, now.zone_of)[: tenant.copies]))
         return Region(id=self._rng.randrange(10**8, 10**9), first=first, end=end, founders=members, members=members)
 
     def _member(self, store: int) -> int:
         return self._rng.getrandbits(STORE_BITS) << STORE_BITS | store
+
+
+def _best_target(now: RegionMap, free: dict[int, int], others: set[int]) -> int | None:
+    """Return the best store for a replica of a region whose other replicas are on the stores ``others``."""
+    candidates = (store for store in free if store not in others)
+    return next(iter(spread_over_zones(candidates, now.zone_of, map(now.zone_of, others))), None)
+
+
+def _gain(now: RegionMap, region: Region, member: int, target: int) -> int:
+    staying = (now.zone_of(store_of(other)) for other in region.members if other != member)
+    return spread_gain(now.zone_of(store_of(member)), now.zone_of(target), staying)
 
 
 def _with(tenant: Tenant, *changed: Region) -> Tenant:

@@ -140,6 +140,7 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     places: bool = False
     replicas: dict[int, ReplicaReport] = {}
     format: int = 1
+    zone: str = ""
     problems: tuple[str, ...] = ()
 
 
@@ -183,6 +184,10 @@ class RegionMap:
     def members(self) -> set[int]:
         """Return the members of all regions, including those that are leaving."""
         return {member for _, region in self.regions() for member in (*region.members, *region.leaving)}
+
+    def zone_of(self, store: int) -> str:
+        """Return a store's zone, or an empty string if it has none or is offline."""
+        return self.stores[store].zone if store in self.stores else ""
 
     def last_wins(self, tenant: Tenant) -> bool:
         """Return whether the tenant's last write wins. Stores of release 0.2.0 always keep the larger value."""

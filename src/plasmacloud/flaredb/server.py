@@ -28,6 +28,7 @@ from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.control.loop import reconcile
+from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.api.gateway import MetricsGateway
 from plasmacloud.flaredb.api.request import MetricsBackend
@@ -136,11 +137,13 @@ class _RunningStore:
         self._config = config
         self._store = store
         self._links = store.links
+        self._zone = ""
         self._forwarder = SampleForwarder(client, store, router)
         self._rules: RuleRunner | None = None  # set while this store runs the placement driver
 
     async def run(self) -> None:
         client = self.backend.client
+        await wait_for_store(self._read_zone)
         upkeep = ReplicaMaintenance(client, self._store, self._config.seal_every_s)
         await run_until_first_ends(
             self._store.run(),
@@ -153,7 +156,11 @@ class _RunningStore:
             repeat("rebuilding a replica", upkeep.fetch, 0.25),
             repeat("scrubbing", upkeep.scrub, 86_400),
             repeat("releasing memory", release_memory, 10.0),
+            repeat("reading the zone", self._read_zone, REFRESH_S),
         )
+
+    async def _read_zone(self) -> None:
+        self._zone = await read_zone(self.backend.client, self._config.name)
 
     def collect(self) -> Iterator[Metric]:
         writer, groups, forwarder = self.backend.writer, self._store.groups.members, self._forwarder
@@ -247,6 +254,7 @@ class _RunningStore:
                 full=self._is_full(),
                 places=self._rules is not None,
                 format=records.FORMAT,
+                zone=self._zone,
                 problems=self._problems(),
                 replicas=reports,
             )

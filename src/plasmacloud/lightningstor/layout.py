@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.zones import critical_zones, spread_over_zones
 from plasmacloud.client import KeyValue
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.records import Healing, HealTally, ObjectDisk, ObjectServer, Rebuild, StoreLink
@@ -50,6 +51,7 @@ class DiskLayout:
                 self.accepted_orphans = int(kv.value)
         told = (each for server in self.servers.values() for each in server.free_bytes.items())
         self.free_bytes = {disk: free for disk, free in told if disk in self.disks}
+        self.spans_zones = len({disk.zone for disk in self.disks.values()}) > 1
         self._rankings: dict[int, list[ObjectDisk]] = {}
         if before is not None and before.disks == self.disks:
             self._rankings = before._rankings
@@ -64,6 +66,13 @@ class DiskLayout:
     def writable(self, blob_id: bytes) -> list[ObjectDisk]:
         """Return the disks that accept new pieces, in the blob's order of preference."""
         return [disk for disk in self.ranking(blob_id) if self.free_bytes.get(disk.id) and not disk.leaving]
+
+    def depends_on_a_zone(self, zones: Iterable[str], needed: int) -> bool:
+        """Return whether pieces in these zones, of which a reader needs ``needed``, could be lost with one zone.
+
+        This is false if all disks are in the same zone, because no placement would be better.
+        """
+        return self.spans_zones and bool(critical_zones(zones, needed))
 
     def changed_at(self, key: str) -> int:
         """Return a record's mod revision, or 0 if it does not exist."""
@@ -81,11 +90,11 @@ def partition_of(blob_id: bytes) -> int:
 
 
 def one_of_each_server(disks: Iterable[ObjectDisk]) -> list[ObjectDisk]:
-    """Return the first disk of each server, keeping the order."""
+    """Return the first disk of each server, spread across zones and otherwise in the given order."""
     first: dict[str, ObjectDisk] = {}
     for disk in disks:
         first.setdefault(disk.server, disk)
-    return list(first.values())
+    return spread_over_zones(first.values(), lambda disk: disk.zone)
 
 
 def _distance(partition: int, disk: ObjectDisk) -> float:

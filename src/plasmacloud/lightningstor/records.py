@@ -196,6 +196,7 @@ class ObjectDisk(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     size_bytes: int
     leaving: bool = False
+    zone: str = ""
 
 
 class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
@@ -241,6 +242,7 @@ class HealTally(msgspec.Struct, kw_only=True):
     orphans: int = 0
     cataloged: bool | None = None
     missing: int = 0
+    exposed: dict[str, int] | None = None  # by zone: the stripes that are unreadable without it; None before 0.4.0
 
 
 class Healing(msgspec.Struct, frozen=True, kw_only=True):

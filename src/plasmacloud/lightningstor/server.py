@@ -14,13 +14,14 @@ from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
 from plasmacloud.base.tasks import run_until_first_ends
-from plasmacloud.client import Client, Leadership
+from plasmacloud.client import Client, Leadership, Txn, mod_revision, put
 from plasmacloud.common.audit.writer import open_audit
 from plasmacloud.common.authorization.verifier import open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
+from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
 from plasmacloud.lightningstor.api.proxies import TrustedProxies
@@ -130,6 +131,7 @@ async def _serve_store(stack: contextlib.AsyncExitStack, main: Client, client: C
     stack.push_async_callback(server.blobs.writer.close)
     await wait_for_store(lambda: guard.check(disks_s=30))  # before any other server can use these disks
     await wait_for_store(guard.measure)
+    server.zone = await wait_for_store(lambda: read_zone(main, config.name))
     await mirror.reached(await wait_for_store(server.register), 30)  # or it would call an empty disk healed
     await stack.enter_async_context(
         serve_bulk(bind(config.peer.listen), peers.answer, secret, config.peer.server_tls, peers.memory)
@@ -175,6 +177,7 @@ class _RunningServer:
             for disk in self._disks
         ]
         self._reported = 0
+        self.zone = ""
 
     async def register(self) -> int:
         """Register this server's disks, and return the store revision.
@@ -197,7 +200,9 @@ class _RunningServer:
             known = layout.disks.get(own.id)
             size = own.size_bytes if known is None or known.size_bytes < 0.9 * own.size_bytes else known.size_bytes
             leaving = known is not None and known.leaving
-            wanted[own.id] = ObjectDisk(id=own.id, server=name, path=str(own.path), size_bytes=size, leaving=leaving)
+            wanted[own.id] = ObjectDisk(
+                id=own.id, server=name, path=str(own.path), size_bytes=size, leaving=leaving, zone=self.zone
+            )
         for disk in wanted.values():
             if disk != layout.disks.get(disk.id):
                 await self._client.put(records.DISKS + disk.id, msgspec.json.encode(disk))
@@ -217,6 +222,7 @@ class _RunningServer:
             repeat("requesting healing", self._report_shortfall, 2 * _LOOK_S),
             *(repeat("measuring a disk", disk.measure, _LOOK_S) for disk in self._disks),
             *(repeat("scrubbing", scrubber.step, _LOOK_S) for scrubber in self._scrubbers),
+            repeat("reading the zone", lambda: self._follow_zone(main), REFRESH_S),
             self._end_without_disks(),
         )
 
@@ -249,6 +255,16 @@ class _RunningServer:
                 scrubbed=min((state.order for state in working), default=0),
             )
         )
+
+    async def _follow_zone(self, main: Client) -> None:
+        """Copy the machine's zone into the records of its disks, which starts a healing pass."""
+        self.zone = await read_zone(main, self._config.name)
+        layout = self._peers.layout
+        for disk in layout.disks.values():
+            if disk.server == self._config.name and disk.zone != self.zone:
+                key, record = records.DISKS + disk.id, msgspec.structs.replace(disk, zone=self.zone)
+                unchanged = mod_revision(key) == layout.changed_at(key)
+                await self._client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(record))))
 
     async def _report_shortfall(self) -> None:
         count = (

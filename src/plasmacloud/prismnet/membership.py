@@ -3,6 +3,8 @@
 A host records the server IDs of its new database files there before it serves them, and leaders remove every server
 that is not recorded. A host that has lost its files therefore never votes under its old identity, and needs no manual
 intervention.
+
+A host takes the place of a voter if that spreads the voters better across zones.
 """
 
 import contextlib
@@ -12,8 +14,10 @@ import msgspec
 
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.zones import spread_gain
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.common.network_model import records
+from plasmacloud.common.network_model.health import votes
 from plasmacloud.common.network_model.records import DATABASES, RAFT_PORTS, VOTERS, Central, Voter
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool
@@ -24,6 +28,30 @@ _ELECTION_MS: Final = 200
 """The Raft election timer. ovsdb-server adds a random delay of up to one second."""
 
 log = get_logger("network")
+
+
+def crowded_voters(state: NetworkState, candidate: str) -> list[str]:
+    """Return the voters whose replacement by the host ``candidate`` would improve the spread across zones."""
+    zones = {name: state.hosts[name].zone for name in state.central.voters if name in state.hosts}
+    target = state.hosts[candidate].zone if candidate in state.hosts else ""
+    return [
+        voter
+        for voter, zone in zones.items()
+        if target and spread_gain(zone, target, (zones[other] for other in zones if other != voter)) > 0
+    ]
+
+
+def voter_to_replace(state: NetworkState, candidate: str) -> str:
+    """Return the voter whose place ``candidate`` should take now, preferably a follower, or an empty string.
+
+    All voters must be working, because the two that stay are the quorum until the new one has joined.
+    """
+    for voter in state.central.voters:
+        processes = state.statuses[voter].pieces if voter in state.statuses else {}
+        if not all(name in processes and processes[name].state in ("leader", "follower") for name in DATABASES):
+            return ""
+    leaders = [votes(state, database)[0] for database in DATABASES]
+    return min(crowded_voters(state, candidate), key=leaders.count, default="") if all(leaders) else ""
 
 
 class Membership:
@@ -62,6 +90,10 @@ class Membership:
             self._own = msgspec.structs.replace(self._own, servers={})
             if self._config.name in voters or len(voters) < VOTERS:
                 await self._join(state)
+            elif crowded_voters(state, self._config.name):
+                state = await read_state(self._client, records.CENTRAL, records.HOSTS, records.STATUS)
+                if state.central == self.central and (voter := voter_to_replace(state, self._config.name)):
+                    await self._join(state, replacing=voter)
             return
         self._databases.serve()
         for name, status in leading.items():
@@ -82,9 +114,11 @@ class Membership:
         ids = {name: await run_tool(self._config.directory, "ovsdb-tool", "db-sid", f"{name}.db") for name in DATABASES}
         self._own = msgspec.structs.replace(self._own, servers=ids)
 
-    async def _join(self, state: NetworkState) -> None:
+    async def _join(self, state: NetworkState, replacing: str = "") -> None:
         """Join the database clusters, or create them if this is the first host. The next `step` sees if that worked."""
-        others = {name: voter for name, voter in self.central.voters.items() if name != self._config.name}
+        others = {
+            name: voter for name, voter in self.central.voters.items() if name not in (self._config.name, replacing)
+        }
         for name, title in DATABASES.items():
             addresses = [voter.remote(RAFT_PORTS[name]) for voter in (self._own, *others.values())]
             begin = (f"--election-timer={_ELECTION_MS}", "create-cluster", f"{name}.db", SCHEMAS[name])

@@ -4,6 +4,7 @@ import hashlib
 from ipaddress import IPv4Address
 from typing import Any, Final
 
+from plasmacloud.base.zones import spread_over_zones
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.nics import derived_mac
@@ -54,7 +55,8 @@ def uplink_port(router: str) -> str:
 def gateway_order(state: NetworkState, name: str) -> list[str]:
     """Rank the gateway hosts of a router by hash, so that routers spread out and few move when a host is added."""
     hosts = [each for each, host in state.hosts.items() if state.topology.router[name].uplink in host.uplinks]
-    return sorted(hosts, key=lambda host: hashlib.sha256(f"{name} {host}".encode()).digest())[:_MOST_GATEWAYS]
+    hosts.sort(key=lambda host: hashlib.sha256(f"{name} {host}".encode()).digest())
+    return spread_over_zones(hosts, lambda host: state.hosts[host].zone)[:_MOST_GATEWAYS]
 
 
 class _Builder:

@@ -20,6 +20,7 @@ from plasmacloud.common.network_model.nics import VM_INTERFACE_PREFIX
 from plasmacloud.common.network_model.records import Host, HostStatus, ProcessStatus
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.control.duties import announce, repeat
+from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.prismnet.chassis import Chassis
 from plasmacloud.prismnet.config import HostConfig
 from plasmacloud.prismnet.controller import Controller
@@ -88,6 +89,7 @@ class _Supervisor:
         self._local = self._chassis.conf, self._chassis.vswitchd, self._chassis.controller
         self._central = self._databases.northd, *self._databases.servers.values()
         self._registered: Host | None = None
+        self._zone = ""
         self._incarnation = secrets.token_hex(8)
 
     async def run(self, has_successor: Callable[[], bool] = lambda: False) -> None:
@@ -121,6 +123,7 @@ class _Supervisor:
         await self._enter()
         controller = Controller(self._client, self._databases.clients["nb"], lambda: self._databases.status["nb"])
         await run_until_first_ends(
+            repeat("reading the zone", self._read_zone, REFRESH_S),
             repeat("registering", self._register, _TURN_S),
             repeat("updating the database membership", self._membership.step, _SLOW_TURN_S),
             repeat("writing the northbound database", controller.run, _TURN_S / 2),
@@ -131,15 +134,19 @@ class _Supervisor:
         """Register this host, waiting for the store if necessary. Raises `ConfigError`."""
         while self._registered is None:
             try:
+                await self._read_zone()
                 await self._register()
             except ClientError as error:
                 log.warning("waiting for the store", problem=str(error))
                 await asyncio.sleep(_SLOW_TURN_S)
 
+    async def _read_zone(self) -> None:
+        self._zone = await read_zone(self._client, self._config.name)
+
     async def _register(self) -> None:
         config, key = self._config, records.HOSTS + self._config.name
         uplinks = tuple(name for name, interface in config.uplinks.items() if has_carrier(interface))
-        host = Host(config.address, str(config.tunnel_address.ip), uplinks, projects=True)
+        host = Host(config.address, str(config.tunnel_address.ip), uplinks, projects=True, zone=self._zone)
         if host != self._registered or not self._membership.is_registered:
             state = await read_state(self._client, records.HOSTS, records.CENTRAL)
             check_newcomer(config, state)

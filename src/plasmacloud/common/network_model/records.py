@@ -65,6 +65,7 @@ class Host(msgspec.Struct, frozen=True):
     tunnel_address: str
     uplinks: tuple[str, ...] = ()
     projects: bool = False  # whether its controller keeps projects apart; that of release 0.2.0 does not
+    zone: str = ""
 
 
 class ProcessStatus(msgspec.Struct, frozen=True):

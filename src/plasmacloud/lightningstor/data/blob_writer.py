@@ -5,7 +5,7 @@ from typing import Final
 
 from plasmacloud.lightningstor.data.blob_ids import IdRuns, random_id
 from plasmacloud.lightningstor.data.stripe_writer import StripeWriter
-from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES, SHARDS, STRIPE_BYTES, stripe_name
+from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES, DATA_SHARDS, SHARDS, STRIPE_BYTES, stripe_name
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.layout import DiskLayout, one_of_each_server
 from plasmacloud.lightningstor.records import Blob
@@ -53,7 +53,7 @@ class BlobWriter:
     async def finish(self) -> Blob:
         """Write the rest, and return once a majority of copies or five shards are on disk.
 
-        The blob then survives the loss of any one machine.
+        The blob then survives the loss of any one machine, and of any one zone if another zone is reachable.
         """
         if self._held_bytes:
             await self._write(self._held, self._held_bytes)
@@ -69,7 +69,8 @@ class BlobWriter:
         elif length < CODED_FROM_BYTES:
             self.id = self._runs.join(self.id, length, alone=not self._stripes.is_busy)
         elif self._stripes.copies == 3:
-            self._coded = len(one_of_each_server(self._layout.writable(self.id))) >= SHARDS
+            zones = [disk.zone for disk in one_of_each_server(self._layout.writable(self.id))[:SHARDS]]
+            self._coded = len(zones) == SHARDS and not self._layout.depends_on_a_zone(zones, DATA_SHARDS)
         name = stripe_name(self.id, self._written_bytes // STRIPE_BYTES)
         self._durable = self._stripes.write(name, parts, coded=self._coded)
         parts.clear()

@@ -60,13 +60,16 @@ class CatalogCopies:
         return len({disk.server for disk in self.online()}) >= self.majority
 
     async def write(self, entries: list[Entry]) -> bool:
-        """Write entries to all copies. Return True once a majority has them, or False if that fails."""
+        """Write entries to all copies. Return True once a majority has them, or False if that fails.
+
+        A majority within one zone also waits for the remaining copies.
+        """
         untried = one_of_each_server(self.online())
-        durable, written = asyncio.get_running_loop().create_future(), 0
+        durable, written = asyncio.get_running_loop().create_future(), list[str]()
         unsettled = min(self.copies, len(untried))
 
         async def write_copy(disk: ObjectDisk | None) -> None:
-            nonlocal written, unsettled
+            nonlocal unsettled
             while disk is not None:
                 try:
                     await self.ask(disk, DiskCall.WRITE_ENTRIES, entries)
@@ -74,11 +77,12 @@ class CatalogCopies:
                     self.short_writes += 1
                     disk = untried.pop(0) if untried else None
                 else:
-                    written += 1
+                    written.append(disk.zone)
                     break
             unsettled -= 1
-            if not durable.done() and (written >= self.majority or not unsettled):
-                durable.set_result(written >= self.majority)
+            is_safe = len(written) >= self.majority and not self._peers.layout.depends_on_a_zone(written, 1)
+            if not durable.done() and (is_safe or not unsettled):
+                durable.set_result(len(written) >= self.majority)
 
         for _ in range(unsettled):
             call = asyncio.create_task(write_copy(untried.pop(0)))

@@ -22,7 +22,7 @@ from plasmacloud.client.errors import LeadershipLost
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.heal_pace import HealPace
 from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
-from plasmacloud.lightningstor.data.repair_plan import Holding, RepairPlan, plan_repair, spread
+from plasmacloud.lightningstor.data.repair_plan import Holding, RepairPlan, plan_repair, spread, zones_needed
 from plasmacloud.lightningstor.data.stripes import (
     BLOB_ID_BYTES,
     DATA_SHARDS,
@@ -93,7 +93,7 @@ class Healer:
         disks, order = (layout.disks, has_room, self._awaited(layout)), layout.changed_at(records.HEAL_WANTED)
         if not self._pace.is_due(disks, order, began_s):
             return
-        tally = HealTally(began_ms=now_ms(), revision=await self._publish(None))
+        tally = HealTally(began_ms=now_ms(), revision=await self._publish(None), exposed={})
         self._needed.clear()
         await self._check_catalog(layout, tally)
         start = b""
@@ -177,6 +177,9 @@ class Healer:
                         idle[lies] = condition
                     await asyncio.sleep(0)
                 tally.stripes += 1
+                if tally.exposed is not None and condition is not _Condition.UNREADABLE:
+                    for zone in zones_needed(have, DATA_SHARDS if blob.coded else 1):
+                        tally.exposed[zone] = tally.exposed.get(zone, 0) + 1
                 tally.widest = max(tally.widest, len(shards))
                 tally.degraded += condition is _Condition.DEGRADED
                 tally.misplaced += condition is _Condition.MISPLACED
@@ -225,6 +228,7 @@ class Healer:
                 length, _ = await self._peers.ask(disk, DiskCall.REBUILD, name + bytes([shard]), blob.coded)
                 have.append((disk, shard))
                 tally.copied_bytes += length
+        unfinished = any(holding not in have for holding in plan.make)
         if plan.surplus:
             with contextlib.suppress(PlasmaError):
                 await self._remove_surplus(name, have, plan)
@@ -232,6 +236,8 @@ class Healer:
         if len(spread(shards, have)) < len(shards):
             return _Condition.DEGRADED
         if len(have) > len(shards) or any(disk.leaving for disk, _ in have):
+            return _Condition.MISPLACED
+        if unfinished and zones_needed(have, DATA_SHARDS if blob.coded else 1):
             return _Condition.MISPLACED
         return _Condition.WHOLE
 

@@ -64,3 +64,9 @@ def spread(shards: Sequence[int], held: Collection[Holding]) -> list[Holding]:
     for slot in range(len(shards)):
         place(slot, set())
     return [holding for _, holding in chosen.values()]
+
+
+def zones_needed(held: Collection[Holding], to_read: int) -> list[str]:
+    """Return the zones without which a stripe has fewer than ``to_read`` different shards."""
+    zones = {disk.zone for disk, _ in held if disk.zone}
+    return [zone for zone in zones if len({shard for disk, shard in held if disk.zone != zone}) < to_read]

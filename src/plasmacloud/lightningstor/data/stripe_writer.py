@@ -9,6 +9,7 @@ from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.zones import crowding
 from plasmacloud.lightningstor.data import stripes
 from plasmacloud.lightningstor.data.peers import ANSWER_S, DiskPeers
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, NewPiece
@@ -24,24 +25,32 @@ _CALL_BYTES: Final = 4 << 20
 
 
 class _Stripe:
-    """A stripe being written. ``taken`` holds the servers that have a piece of it or are being sent one."""
+    """A stripe being written.
 
-    __slots__ = ("durable", "needed", "pieces", "taken", "unsettled", "until_s", "untried", "written")
+    ``taken`` maps the servers that have a piece of it, or are being sent one, to their zones. ``written`` has the zone
+    of each piece that is on disk. An acknowledgement takes ``needed`` pieces, and a read takes ``to_read``.
+    """
+
+    __slots__ = ("durable", "needed", "pieces", "taken", "to_read", "unsettled", "until_s", "untried", "written")
 
     def __init__(
-        self, durable: asyncio.Future[S3Error | None], pieces: int, needed: int, disks: list[ObjectDisk]
+        self, durable: asyncio.Future[S3Error | None], pieces: int, needed: int, to_read: int, disks: list[ObjectDisk]
     ) -> None:
         self.durable = durable
-        self.pieces, self.unsettled, self.needed, self.written = pieces, pieces, needed, 0
-        self.untried, self.taken = disks, set[str]()
+        self.pieces, self.unsettled, self.needed, self.to_read = pieces, pieces, needed, to_read
+        self.untried, self.taken, self.written = disks, dict[str, str](), list[str]()
         self.until_s = time.monotonic() + _OTHER_DISKS_S
 
     def next_disk(self) -> ObjectDisk | None:
-        for at, disk in enumerate(self.untried):
-            if disk.server not in self.taken:
-                self.taken.add(disk.server)
-                return self.untried.pop(at)
-        return None
+        candidates = (disk for disk in self.untried if disk.server not in self.taken)
+        best = next(candidates, None)
+        if best is None:
+            return None
+        if crowding(best.zone, self.taken.values()):
+            best = min((best, *candidates), key=lambda disk: crowding(disk.zone, self.taken.values()))
+        self.taken[best.server] = best.zone
+        self.untried.remove(best)
+        return best
 
 
 _Placed = tuple[_Stripe, NewPiece]
@@ -77,7 +86,8 @@ class StripeWriter:
         else:
             pieces = [_piece(name + b"\0", data)] * self.copies
         needed = DATA_SHARDS + 1 if coded else self.copies // 2 + 1
-        stripe = _Stripe(self._loop.create_future(), len(pieces), needed, self._peers.layout.writable(name))
+        to_read = DATA_SHARDS if coded else 1
+        stripe = _Stripe(self._loop.create_future(), len(pieces), needed, to_read, self._peers.layout.writable(name))
         for piece in pieces:
             self._place(stripe, piece, "no other machine is online with free space")
         self._queued_stripes += 1
@@ -123,29 +133,35 @@ class StripeWriter:
             self._place_elsewhere(disk, placed, str(error) or "the write failed")
         timer.cancel()
         for stripe, _ in placed:
-            self._settle(stripe, "")
+            self._settle(stripe, "", disk.zone)
 
     def _place_elsewhere(self, disk: ObjectDisk, placed: list[_Placed], problem: str) -> None:
         """Retry the pieces on other disks while time remains. Clears ``placed``."""
         for stripe, piece in placed:
-            stripe.taken.remove(disk.server)
+            del stripe.taken[disk.server]
             if time.monotonic() < stripe.until_s:
                 self._place(stripe, piece, problem)
             else:
                 self._settle(stripe, problem)
         placed.clear()
 
-    def _settle(self, stripe: _Stripe, problem: str) -> None:
-        """Record that one piece was written, or has failed permanently if ``problem`` is set."""
+    def _settle(self, stripe: _Stripe, problem: str, zone: str = "") -> None:
+        """Record that one piece was written in ``zone``, or has failed permanently if ``problem`` is set.
+
+        The nearest disks answer first, so a majority alone could be lost with one zone. Such a stripe waits for its
+        other pieces. If they fail, it is acknowledged all the same, and the healer is called.
+        """
         stripe.unsettled -= 1
-        stripe.written += not problem
-        if not stripe.unsettled and stripe.needed <= stripe.written < stripe.pieces:
+        if not problem:
+            stripe.written.append(zone)
+        written, exposed = len(stripe.written), self._peers.layout.depends_on_a_zone(stripe.written, stripe.to_read)
+        if not stripe.unsettled and written >= stripe.needed and (written < stripe.pieces or exposed):
             self.short_writes += 1
         if stripe.durable.done():
             return
-        if stripe.written == stripe.needed:
+        if written >= stripe.needed and not (exposed and stripe.unsettled):
             stripe.durable.set_result(None)
-        elif stripe.written + stripe.unsettled < stripe.needed:
+        elif written + stripe.unsettled < stripe.needed:
             code = "ServiceUnavailable" if all(self._peers.layout.free_bytes.values()) else "InsufficientStorage"
             stripe.durable.set_result(S3Error(code, f"written to fewer than {stripe.needed} machines: {problem}"))
 

@@ -26,6 +26,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
             there = taken.get((host.name, host.record.incarnation), [])
             room = HostCapacity(
                 host=host.name,
+                zone=inventory.zones.get(host.name, ""),
                 cpus=host.record.cpus,
                 memory_mib=host.record.memory_mib,
                 cpus_taken=sum(vm.cpus for vm in there),

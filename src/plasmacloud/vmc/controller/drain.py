@@ -24,14 +24,19 @@ _STARTING: Final = (Phase.FENCING, Phase.STARTING)
 
 def plan_failover(inventory: Inventory, host: str) -> Mapping[str, Choice]:
     """Return where each VM of a host would go without that host, by VM name and in placement order."""
-    return _place_elsewhere(inventory, host, stuck={})
+    return plan_joint_failover(inventory, [host])
+
+
+def plan_joint_failover(inventory: Inventory, hosts: Collection[str]) -> Mapping[str, Choice]:
+    """Like `plan_failover`, for several hosts that are lost together."""
+    return _place_elsewhere(inventory, hosts, stuck={})
 
 
 def departures(inventory: Inventory, host: str) -> Mapping[str, Choice]:
     """Like `plan_failover`, but for a drain: live migration is preferred, and a VM that cannot shut down stays."""
     blocked = [vm.name for vm in inventory.vms.values() if _state(vm) is RunState.BLOCKED]
     stuck = dict.fromkeys(blocked, "its disk is unreachable, so the guest cannot shut down")
-    return _place_elsewhere(inventory, host, stuck, prefer_live=True)
+    return _place_elsewhere(inventory, [host], stuck, prefer_live=True)
 
 
 def planned_restarts(inventory: Inventory, choices: Mapping[str, Choice]) -> list[str]:
@@ -99,14 +104,14 @@ def _should_run_on(vm: Vm, host: str) -> bool:
 
 
 def _place_elsewhere(
-    inventory: Inventory, host: str, stuck: Mapping[str, str], *, prefer_live: bool = False
+    inventory: Inventory, hosts: Collection[str], stuck: Mapping[str, str], *, prefer_live: bool = False
 ) -> Mapping[str, Choice]:
-    """Place a host's VMs on the other hosts. ``stuck`` maps the VMs that cannot leave to the reason."""
-    there = [vm for vm in inventory.vms.values() if _should_run_on(vm, host)]
+    """Place the VMs of these hosts on the others. ``stuck`` maps the VMs that cannot leave to the reason."""
+    there = [vm for vm in inventory.vms.values() for host in hosts if _should_run_on(vm, host)]
     going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck}
     if prefer_live:  # A VM that restarts on any drained host will need capacity elsewhere, and has reserved none.
         going |= {vm.name: "" for vm in inventory.vms.values() if _restarts_on_drained_host(vm, inventory)}
-    others = [room for room in host_capacities(inventory, without=going) if room.host != host]
+    others = [room for room in host_capacities(inventory, without=going) if room.host not in hosts]
     requested = [_prefer_live(each, inventory) if prefer_live else each for each in demands(inventory, going)]
     choices = dict(place(requested, others)) if others else {}
     for vm in there:

@@ -2,18 +2,20 @@
 
 VMs are placed in order of priority and then of size, since the largest fit on the fewest hosts. Each goes to the host
 that would be least loaded in memory and CPUs afterwards, so VMs spread out and hosts of different sizes fill evenly.
-VMs of an anti-affinity group (`Demand.spread`) go to the host with the fewest of that group. Ties are broken by host
-name, so the result is deterministic.
+VMs of an anti-affinity group (`Demand.spread`) go to the host with the fewest of that group, and among those
+to the zone with the fewest. Ties are broken by host name, so the result is deterministic.
 
 Memory is never overcommitted. CPUs are, by up to `CPUS_SHARED` vCPUs per CPU, but no VM has more vCPUs than its host
 has CPUs.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
+from plasmacloud.base.zones import crowding
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.model.cpu_models import lacking_cpu
 from plasmacloud.vmc.model.devices import Devices
@@ -44,6 +46,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     cpu_models: tuple[str, ...] = ()
     cpu_flags: tuple[str, ...] = ()
     features: tuple[str, ...] = ()
+    zone: str = ""
 
 
 class Demand(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,12 +101,14 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
     fitting = [room for room in rooms if fits(demand, room)]
     if not fitting:
         return Choice(vm=demand.vm, why=_why_nowhere(demand, rooms))
+    occupied = zones_of_group(demand, rooms)
     fitting.sort(
         key=lambda room: (
             room.host == demand.avoid,
             room.host in demand.needs_restart_on,
             demand.failed_on.count(room.host),
             _of_its_kind(demand, room),
+            crowding(room.zone, occupied),
             fullness(with_demand(room, demand)),
             room.host,
         )
@@ -114,6 +119,11 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
 def _of_its_kind(demand: Demand, room: HostCapacity) -> int:
     """Return how many VMs of the demand's anti-affinity group are on the host."""
     return room.spread.get(demand.spread, 0) if demand.spread else 0
+
+
+def zones_of_group(demand: Demand, hosts: Iterable[HostCapacity]) -> list[str]:
+    """Return the zone of each VM that the demand's anti-affinity group has on these hosts."""
+    return [host.zone for host in hosts if host.zone for _ in range(_of_its_kind(demand, host))]
 
 
 def fits(demand: Demand, room: HostCapacity) -> bool:
@@ -211,6 +221,8 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
         for room in fitting[:_NAMED]
         if _of_its_kind(demand, room)
     ]
+    by_zone = Counter(zones_of_group(demand, rooms))
+    parts += [f"zone {zone} has {count} of that group" for zone, count in sorted(by_zone.items())[:_NAMED]]
     if fitting[0].host not in demand.needs_restart_on:
         parts += [f"{it.host} would need a restart" for it in fitting[:_NAMED] if it.host in demand.needs_restart_on]
     failed_on = set(demand.failed_on) - {demand.avoid}

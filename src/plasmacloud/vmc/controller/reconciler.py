@@ -49,7 +49,7 @@ MANY_MARGIN_S: Final = 30.0
 """The grace period once more hosts are missing than alive.
 
 That indicates a power, network or store outage, after which hosts return one by one. The first to return must not take
-over the VMs of all the others.
+over the VMs of all the others. The loss of a single zone does not count, however many hosts it has.
 """
 RECOVERY_S: Final = 5.0
 """The time that hosts get to regain their leases after an outage of the store."""
@@ -99,7 +99,7 @@ class Controller:
         missing = self._missing.look(_missing_hosts(inventory), now)
         phases = self._phases.look(map(_phase_of, inventory.vms.values()), now)
         settings = failover_settings_in(view)
-        lost_at_s = self._lost_at(missing, _alive(inventory), settings, now)
+        lost_at_s = self._lost_at(missing, inventory, settings, now)
         lost_at_s |= {
             host.name: now.s for host in inventory.hosts.values() if host.confirmed_dead and host.name in missing
         }
@@ -160,12 +160,12 @@ class Controller:
         return rescues, [wait_s for wait_s in left_s.values() if wait_s > 0]
 
     def _lost_at(
-        self, missing: Mapping[str, Moment], alive: int, settings: FailoverSettings, now: Moment
+        self, missing: Mapping[str, Moment], inventory: Inventory, settings: FailoverSettings, now: Moment
     ) -> dict[str, float]:
         """Return, for each missing host, the time from which its VMs may fail over."""
         if settings.suspension:
             return dict.fromkeys(missing, math.inf)
-        many = len(missing) > alive
+        many = len(missing) > _alive(inventory) and not _is_zone_outage(missing, inventory)
         if many and self._many_s is None:
             self._many_s = now.s
         elif not many and self._many_s is not None and now.s >= self._many_s + self._many_margin_s:
@@ -198,6 +198,13 @@ def _phase_of(vm: Vm) -> _PhaseOf:
 
 def _alive(inventory: Inventory) -> int:
     return sum(host.lease is not None for host in inventory.hosts.values())
+
+
+def _is_zone_outage(missing: Collection[str], inventory: Inventory) -> bool:
+    """Return whether all missing hosts are in one zone, while a host outside that zone is alive."""
+    zones = {inventory.zones.get(host, "") for host in missing}
+    alive = {inventory.zones.get(name, "") for name, host in inventory.hosts.items() if host.lease is not None}
+    return len(zones) == 1 and "" not in zones and bool(alive - zones)
 
 
 def _missing_hosts(inventory: Inventory) -> set[str]:

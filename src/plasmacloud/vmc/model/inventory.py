@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from plasmacloud.client.types import KeyValue
+from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.records import (
@@ -130,11 +131,12 @@ def _same(owner: Owner, other: Export | Report) -> bool:
 
 
 class Inventory(msgspec.Struct, frozen=True, kw_only=True):
-    """All hosts, pools and VMs, keyed and sorted by name."""
+    """All hosts, pools and VMs, keyed and sorted by name. ``zones`` has the zone of each machine that has one."""
 
     hosts: dict[str, Host]
     pools: dict[str, PoolRecord]
     vms: dict[str, Vm]
+    zones: dict[str, str] = {}
 
 
 _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
@@ -172,12 +174,15 @@ class InventoryReader:
     def read(self, view: View) -> Inventory:
         before, self._known = self._known, {}
         found: dict[type[Any], dict[str, dict[str, Any]]] = {Host: {}, PoolRecord: {}, Vm: {}}
+        zone_records = []
         for key, kv in view.items():
             known = before.get(key, _NEW)
             if known is _NEW or (known is not None and known.revision != kv.mod_revision):
                 known = _decode(key, kv)
             self._known[key] = known
             if known is None:
+                if key.startswith(ZONES):
+                    zone_records.append(kv)
                 continue
             fields = found[known.of].setdefault(known.name, {})
             if known.record is None:
@@ -189,6 +194,7 @@ class InventoryReader:
             hosts={name: Host(name=name, **fields) for name, fields in sorted(found[Host].items())},
             pools={name: fields["record"] for name, fields in pools if "record" in fields},
             vms={name: Vm(name=name, **fields) for name, fields in sorted(found[Vm].items())},
+            zones=decode_zones(zone_records),
         )
 
 

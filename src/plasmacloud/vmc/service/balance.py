@@ -12,9 +12,10 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.zones import spread_gain
 from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
 from plasmacloud.vmc.controller.migration import guest_incompatibility
-from plasmacloud.vmc.controller.placement import Demand, HostCapacity, fits, fullness, with_demand
+from plasmacloud.vmc.controller.placement import Demand, HostCapacity, fits, fullness, with_demand, zones_of_group
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.protection import vms_without_failover
@@ -78,6 +79,8 @@ def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[Bala
             if target.closed:
                 continue
             for demand in sorted(movable[source.host], key=lambda each: (-each.memory_mib, -each.cpus, each.vm)):
+                if _crowds_a_zone(demand, source, target, there):
+                    continue
                 hosts = inventory.hosts[source.host], inventory.hosts[target.host]
                 if not guest_incompatibility(inventory.vms[demand.vm], *hosts) and _makes_equal(demand, source, target):
                     yield BalanceMove(
@@ -97,6 +100,14 @@ def _can_move(vm: Vm, inventory: Inventory) -> bool:
     host = inventory.hosts.get(owner.host)
     here = host is not None and host.ready and host.lease is not None and host.lease.incarnation == owner.incarnation
     return here and spec.running and not spec.deleted and spec.pool in inventory.pools
+
+
+def _crowds_a_zone(vm: Demand, source: HostCapacity, target: HostCapacity, hosts: Collection[HostCapacity]) -> bool:
+    """Return whether the move would make the VM's anti-affinity group less spread across zones."""
+    staying = zones_of_group(vm, hosts)
+    if source.zone in staying:
+        staying.remove(source.zone)
+    return spread_gain(source.zone, target.zone, staying) < 0
 
 
 def _makes_equal(vm: Demand, source: HostCapacity, target: HostCapacity) -> bool:

@@ -57,6 +57,7 @@ def visible_inventory(inventory: Inventory, actor: Actor, project: str | None = 
         return inventory
     return Inventory(
         hosts=inventory.hosts,
+        zones=inventory.zones,
         pools={name: visible_pool(pool, actor, project) for name, pool in inventory.pools.items()},
         vms={name: vm for name, vm in inventory.vms.items() if in_project(name, project) and sees_vm(actor, name)},
     )

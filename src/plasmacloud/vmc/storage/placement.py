@@ -1,14 +1,18 @@
 """Decides which storage servers hold the replicas of each disk, and which disk moves next. It does no I/O.
 
 Every server of a pool computes the same answers from the same records. Existing replicas stay where they are, unless
-their host is drained, their VM wants a local disk, they share a machine, or a rebalance moves them. Safety does not
-depend on this module: `replication.steps` drops a replica only when its replacement is in sync.
+their host is drained, their VM wants a local disk, they share a machine or needlessly share a zone, or a rebalance
+moves them. Safety does not depend on this module: `replication.steps` drops a replica only when its replacement is in
+sync.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from itertools import groupby
 from typing import Final
 
+from plasmacloud.base.zones import shares_zone, spread_gain, spread_over_zones
+from plasmacloud.control.zone_records import ZONES
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import (
@@ -27,7 +31,7 @@ from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image, was_imported_to
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
 
-PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, *replica_status.PREFIXES)
+PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, ZONES, *replica_status.PREFIXES)
 """The key prefixes that a `Placement` reads."""
 _IN_TRANSITION: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
 
@@ -129,6 +133,7 @@ class Placement:
             return False
         wanted = self.wanted(vm.name)
         special = self._drained or vm.spec.local_disk or copies.pool in self.places.rebalances
+        special = special or shares_zone(map(self.zone_of, held))
         if not special and len({self.machines[name] for name in held}) == len(held) <= wanted:
             return False
         best = self.order(vm.name)[:wanted]
@@ -194,6 +199,15 @@ class Placement:
         """Return whether the disks are being moved off a server's machine."""
         return self.machines[server] in self._drained
 
+    def zone_of(self, server: str) -> str:
+        """Return the zone of a live server's machine, or an empty string."""
+        return self.inventory.zones.get(self.machines.get(server, ""), "")
+
+    def keeps_spread(self, copies: Copies, source: str, target: str) -> bool:
+        """Return whether a disk is at least as well spread across zones after one replica has moved."""
+        staying = (self.zone_of(name) for name in copies.complete if name not in (source, target))
+        return spread_gain(self.zone_of(source), self.zone_of(target), staying) >= 0
+
     def pending_moves(self, pool: str) -> dict[str, ReplicaMove]:
         """Return the moves of the pool's rebalance that are unfinished and still possible, by disk name."""
         plan, found = self.places.rebalances.get(pool), {}
@@ -212,6 +226,8 @@ class Placement:
             return None
         staying = [name for name in copies.complete if name not in (move.source, move.target)]
         if len(staying) >= self.wanted(copies.vm) or self.machines[target.name] in map(self.machines.get, staying):
+            return None
+        if not self.keeps_spread(copies, move.source, move.target):
             return None
         if move.target in copies.complete:  # Unless this is a surplus replica, a repair has put it there.
             return move if len(copies.complete) > self.wanted(copies.vm) else None
@@ -261,19 +277,25 @@ class Placement:
         free = sorted(
             (name for name in servers if name not in held and self.accepts(servers[name], spec)), key=preference
         )
+        short_of_space = {
+            name for name in free if loads.exceeds_limit(servers[name], size) or servers[name].free_bytes < size
+        }
         if copies is None:
-            return self._apart(self._with_creator_first(vm, free, servers, loads))
+            ranked = self._with_creator_first(vm, free, servers, loads)
+            return self._across_zones(self._apart(ranked), short_of_space)
         free = [name for name in free if name not in copies.diverged]
         ranked = [*held, *sorted(free, key=lambda name: name != copies.joining)]
         if move := self._move_of(copies):
             ranked = [move.target if name == move.source else name for name in ranked] + [move.source]
+            short_of_space.discard(move.target)
         ranked = [name for name in ranked if name in servers]
         if spec.local_disk:
             local = [name for name in ranked if self.machines[name] == host and not servers[name].problem]
             if local and copies.server not in local and not self.is_drained(local[0]):
                 # The secondaries stay in sync during a handover, but the old primary would need a resync.
                 ranked = [local[0], *(name for name in ranked if name in copies.synced), *ranked]
-        found = self._apart(sorted(ranked, key=self.is_drained))
+        short_of_space -= {*copies.holders, copies.joining}
+        found = self._across_zones(self._apart(sorted(ranked, key=self.is_drained)), short_of_space)
         return (*found, *(name for name in held if name not in found))
 
     def _with_creator_first(
@@ -299,6 +321,19 @@ class Placement:
         best.sort(key=lambda name: (self.is_drained(name), self.machines[name] != host, loads.primaries[name]))
         first = (best or able or leader)[:1]
         return [*first, *ranked] if first else []
+
+    def _across_zones(self, ranked: tuple[str, ...], short_of_space: Collection[str]) -> tuple[str, ...]:
+        """Keep the primary first, and spread the others. A zone is no reason to use a drained or overfilled server."""
+        if not self.inventory.zones:
+            return ranked
+
+        def tier(name: str) -> tuple[bool, bool]:
+            return self.is_drained(name), name in short_of_space
+
+        order = list(ranked[:1])
+        for _, servers in groupby(sorted(ranked[1:], key=tier), key=tier):
+            order += spread_over_zones(servers, self.zone_of, map(self.zone_of, order))
+        return tuple(order)
 
     def _apart(self, ranked: Iterable[str]) -> tuple[str, ...]:
         """Return the first server of each machine."""

@@ -41,6 +41,7 @@ def plan_rebalance(placement: Placement, pool: str) -> dict[str, ReplicaMove]:
             name
             for name, server in servers.items()
             if name != source and machines[name] not in taken and not placement.is_drained(name)
+            if placement.keeps_spread(copies, source, name)
             if placement.accepts(server, spec) and (not known or promised[name] + size <= capacity[name] * limit)
             if free[name] >= size * _filled(servers[source].total_bytes - free[source], promised[source])
         ]

@@ -6,6 +6,7 @@ import msgspec
 
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.common.authorization.project_limits import ProjectError, keys_of
+from plasmacloud.control.zone_records import ZONES
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
@@ -29,6 +30,7 @@ PREFIXES: Final = (
     records.REPORTS,
     records.ARRIVALS,
     records.DEPARTURES,
+    ZONES,
 )
 """The key prefixes from which an `Inventory` is built."""
 
