@@ -19,11 +19,15 @@ from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
 from plasmacloud.cluster.join.server import call_back
 from plasmacloud.cluster.join.token import JoinToken, decode_token
 from plasmacloud.cluster.join.token_store import make_token
+from plasmacloud.cluster.leave import forget
 from plasmacloud.cluster.machine_api import make_app
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine, keep_certificate, keep_registered
+from plasmacloud.cluster.witness import read_witnesses
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
+from plasmacloud.control.zone_records import read_zones
+from plasmacloud.operations.maintenance.zone_assignment import assign_zone
 from support.store import ChainFire
 from support.wait import wait_until_async
 
@@ -108,6 +112,23 @@ def test_an_interrupted_join_is_finished_by_the_same_command(
             with pytest.raises(Refused, match="already used by n2"):
                 await ask_to_join(token, newcomer(tmp_path, "n3"))
             assert list((tmp_path / "n3").iterdir()) == []
+
+    asyncio.run(story())
+
+
+def test_a_witness_gets_no_ca_key_and_its_zone_lasts_until_it_leaves(store, tmp_path):
+    async def story():
+        async with a_cluster(store, tmp_path) as cluster:
+            machine = newcomer(tmp_path, zone="far", witness=True)
+            answer, _ = await ask_to_join(await cluster.token(), machine)
+            assert (answer.roles, answer.authority_key) == ((STORE,), "")
+            assert await read_witnesses(cluster.client) == {"n2"}
+            with pytest.raises(ConfigError, match="machine 'n9' does not exist"):
+                await assign_zone(cluster.client, "near", ["n1", "n9"])
+            assert await read_zones(cluster.client) == {"n2": "far"}
+            await assign_zone(cluster.client, "near", ["n1", "n1"])
+            await forget(cluster.client, "n2")
+            assert await read_zones(cluster.client) == {"n1": "near"}
 
     asyncio.run(story())
 

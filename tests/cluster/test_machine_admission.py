@@ -62,7 +62,7 @@ def test_a_repeated_join_request_gets_the_same_answer() -> None:
         (request(name="n1"), [machine(1)], NEW, "machine n1 already exists, at 10.0.0.1"),
         (request(address="10.0.0.1"), [machine(1)], NEW, "10.0.0.1 is the address of n1"),
         (request(name="old"), [], NEW, "the store already has a member named old"),
-        (request(protocol=2), [], NEW, "an incompatible PlasmaCloud release"),
+        (request(protocol=3), [], NEW, "an incompatible PlasmaCloud release"),
     ],
 )
 def test_an_invalid_join_request_is_refused_with_its_reason(
@@ -83,3 +83,17 @@ def test_a_join_token_is_one_word_and_detects_corruption() -> None:
         with pytest.raises(ConfigError):
             decode_token(damaged)
     assert len(name_of(token.secret)) == 64
+
+
+@pytest.mark.parametrize(("zone", "roles"), [("a", USUAL_ROLES), ("b", ALL_ROLES), ("", ALL_ROLES)])
+def test_a_zone_gets_only_one_store_member_by_default(zone, roles):
+    known = {"machines": {"n1": machine(1, STORE)}, "members": ["n1"], "zones": {"n1": "a"}}
+    assert decide(request(zone=zone), key="key4", token=NEW, now_s=NOW_S, **known).roles == roles
+
+
+def test_a_witness_runs_no_vms_and_stays_a_witness_when_it_retries():
+    witness = admit(request(witness=True))
+    assert (witness.roles, witness.witness) == ((STORE,), True)
+    assert admit(request(), witness) == witness
+    with pytest.raises(Refused, match="a witness cannot have the roles store,host"):
+        admit(request(witness=True, roles=(STORE, "host")))

@@ -33,11 +33,11 @@ def crowding(zone: str, occupied: Iterable[str]) -> int:
 
 def spread_over_zones(candidates: Iterable[T], zone_of: Callable[[T], str], occupied: Iterable[str] = ()) -> list[T]:
     """Reorder candidates, given best first, so that every prefix of the result is spread as evenly as possible."""
-    zones, ranked = list(occupied), []
+    counts, ranked = Counter(occupied), []
     for candidate in candidates:
         zone = zone_of(candidate)
-        ranked.append((crowding(zone, zones), candidate))
-        zones.append(zone)
+        ranked.append((counts[zone] if zone else 0, candidate))
+        counts[zone] += 1
     return [candidate for _, candidate in sorted(ranked, key=lambda pair: pair[0])]
 
 

@@ -18,6 +18,7 @@ from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.systemd import UNIT, control, runs_here
+from plasmacloud.control.zone_records import ZONES
 
 STOPS_S: Final = 120.0
 _POLL_S: Final = 0.1
@@ -39,7 +40,7 @@ async def leave_store(client: Client, name: str) -> bool:
 
 async def forget(client: Client, name: str) -> None:
     """Delete a machine's records, after which its certificate is no longer renewed or, if closed, accepted."""
-    await client.txn(Txn().then(delete(records.MACHINES + name), delete(records.ALIVE + name)))
+    await client.txn(Txn().then(delete(records.MACHINES + name), delete(records.ALIVE + name), delete(ZONES + name)))
 
 
 async def give_up_authority(client: Client, machine: MachineConfig) -> None:

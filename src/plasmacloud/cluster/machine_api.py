@@ -28,6 +28,7 @@ from plasmacloud.cluster.registration import (
     Machine,
     keep_certificate,
     keep_endpoints,
+    keep_leader_off_witness,
     keep_registered,
     keep_releasing_replicas,
     keep_roster,
@@ -204,6 +205,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
         beside = [
             asyncio.create_task(keep_registered(client, machine)),
             asyncio.create_task(keep_endpoints(client, machine.run_dir / "endpoints")),
+            asyncio.create_task(keep_leader_off_witness(client, machine)),
             asyncio.create_task(keep_roster(client, machine)),
             asyncio.create_task(keep_releasing_replicas(client, machine)),
             asyncio.create_task(keep_certificate(client, machine)),

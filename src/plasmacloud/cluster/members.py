@@ -7,6 +7,7 @@ from plasmacloud.client import Client, RangeResult, Txn, get
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import MachineRecord, MachineStatus
 from plasmacloud.cluster.supervisor.policy import RoleState
+from plasmacloud.control.zone_records import ZONES, decode_zones
 
 
 class ListedMachine(msgspec.Struct, frozen=True, kw_only=True):
@@ -17,17 +18,23 @@ class ListedMachine(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     roles: tuple[str, ...]
     status: MachineStatus | None = None
+    zone: str = ""
+    witness: bool = False
 
 
 async def list_machines(client: Client) -> list[ListedMachine]:
     """List the machines by name, as of one store revision. Raises `ClientError`."""
-    answer = await client.txn(Txn().then(get(records.MACHINES, prefix=True), get(records.ALIVE, prefix=True)))
-    known, alive = (found for found in answer.responses if isinstance(found, RangeResult))
+    answer = await client.txn(
+        Txn().then(get(records.MACHINES, prefix=True), get(records.ALIVE, prefix=True), get(ZONES, prefix=True))
+    )
+    known, alive, zones = (found for found in answer.responses if isinstance(found, RangeResult))
     machines = [records.decode(kv.value, MachineRecord) for kv in known]
-    return merge(machines, [records.decode(kv.value, MachineStatus) for kv in alive])
+    return merge(machines, [records.decode(kv.value, MachineStatus) for kv in alive], decode_zones(zones))
 
 
-def merge(machines: list[MachineRecord], alive: list[MachineStatus]) -> list[ListedMachine]:
+def merge(
+    machines: list[MachineRecord], alive: list[MachineStatus], zones: dict[str, str] | None = None
+) -> list[ListedMachine]:
     """Merge join records and status reports. A manually configured machine has only a status."""
     known = {machine.name: machine for machine in machines}
     there = {status.name: status for status in alive}
@@ -36,7 +43,17 @@ def merge(machines: list[MachineRecord], alive: list[MachineStatus]) -> list[Lis
         status, record = there.get(name), known.get(name)
         address = record.address if record else parse_address(status.url).host if status else ""
         roles = tuple(role.name for role in status.roles) if status else record.roles if record else ()
-        found.append(ListedMachine(name=name, address=address, state=_state(status), roles=roles, status=status))
+        found.append(
+            ListedMachine(
+                name=name,
+                address=address,
+                state=_state(status),
+                roles=roles,
+                status=status,
+                zone=(zones or {}).get(name, ""),
+                witness=record is not None and record.witness,
+            )
+        )
     return found
 
 

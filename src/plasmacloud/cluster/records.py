@@ -31,7 +31,7 @@ SHUTDOWN = PREFIX + "shutdown"
 """Exists from `plasma cluster shutdown` until `start`, and holds the names of the VMs to start again, in order."""
 
 
-class MachineRecord(msgspec.Struct, frozen=True, kw_only=True):
+class MachineRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A machine that has been admitted to the cluster."""
 
     name: str
@@ -42,6 +42,8 @@ class MachineRecord(msgspec.Struct, frozen=True, kw_only=True):
     roles: tuple[str, ...]
     """The roles with which the machine was admitted."""
     since_ns: int = 0
+    witness: bool = False
+    """Whether its store member only breaks ties; see `witness`."""
 
 
 class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):

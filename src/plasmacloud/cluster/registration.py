@@ -27,6 +27,7 @@ from plasmacloud.cluster.join.server import endpoints_of
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
 from plasmacloud.cluster.supervisor.machine_state import read_state
+from plasmacloud.cluster.witness import CHECK_S, LeadershipReturn, read_witnesses
 
 LEASE_S: Final = 10
 _LOOK_S: Final = 2.0
@@ -121,12 +122,19 @@ async def keep_endpoints(client: Client, file: Path) -> None:
     """Rewrite the endpoints file whenever the store's membership changes, until cancelled."""
 
     async def once() -> None:
-        found = endpoints_of((await client.member_list()).members)
+        found = endpoints_of((await client.member_list()).members, await read_witnesses(client))
         if found and list(found) != sorted(read_endpoints(file)):
             write_endpoints(file, found)
             log.info("store endpoints updated", endpoints=",".join(found))
 
     await _persist("cannot list the members of the store", once, _LOOK_S)
+
+
+async def keep_leader_off_witness(client: Client, machine: Machine) -> None:
+    """Take the store's leadership whenever a witness has it needlessly, until cancelled."""
+    await _persist(
+        "cannot check whether a witness leads the store", LeadershipReturn(client, machine.name).check, CHECK_S
+    )
 
 
 async def keep_roster(client: Client, machine: Machine) -> None:

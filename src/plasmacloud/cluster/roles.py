@@ -21,6 +21,7 @@ OBJECTS_PORT, METRICS_PORT = 9000, 7400
 """Client ports of the object and metrics services. Their peer ports are one higher."""
 PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT, IDENTITY_PORT, API_PORT, HOST_PORT, DISK_PORT, IMAGE_PORT)
 """The ports that machines must be able to reach on each other."""
+WITNESS_PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT)
 HOST_KEYS = ("/plasmacloud/vmc/v1/alive/", "/plasmacloud/vmc/v1/hosts/")
 """The store prefixes under which a host registers. They repeat `vmc.model.records`, which `cluster` may not import."""
 POOL_SERVERS = "/plasmacloud/vmc/v1/servers/"

@@ -49,6 +49,6 @@ async def read_zone(client: Client, machine: str) -> str:
     try:
         return decode_zones(await client.get(ZONES + machine)).get(machine, "")
     except RequestRefused as error:
-        if error.code is StatusCode.PERMISSION_DENIED:  # The server's store user is limited to its service's keys.
+        if error.code == StatusCode.PERMISSION_DENIED:  # The server's store user is limited to its service's keys.
             return ""
         raise

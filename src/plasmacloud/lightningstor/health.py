@@ -48,12 +48,18 @@ def object_health(layout: DiskLayout) -> ObjectHealth:
         return ObjectHealth(False, True, "Objects are served, but no machine failure can be tolerated")
     if last is not None and last.degraded:
         return ObjectHealth(False, True, f"{last.degraded} of {last.stripes} stripes of objects lack a copy")
+    if not is_counted(layout):
+        return ObjectHealth(False, True, "Objects are served, and their copies are being counted")
+    return ObjectHealth(True, True, "Every object has all its copies: any one machine may die")
+
+
+def is_counted(layout: DiskLayout) -> bool:
+    """Return whether a healing pass has counted all copies since the last change of a disk or incomplete write."""
+    last = layout.healing.last
     changes = [
         layout.changed_at(key) for key in (records.HEAL_WANTED, *(records.DISKS + each for each in layout.disks))
     ]
-    if last is None or last.revision < max(changes) or last.cataloged is False:
-        return ObjectHealth(False, True, "Objects are served, and their copies are being counted")
-    return ObjectHealth(True, True, "Every object has all its copies: any one machine may die")
+    return last is not None and last.revision >= max(changes) and last.cataloged is not False
 
 
 def describe_healing(layout: DiskLayout) -> str:

@@ -19,7 +19,8 @@ GIB = 1 << 30
 class Pool:
     """The records of a pool whose server ``a`` runs on the host ``ha``, and so on."""
 
-    def __init__(self, names="abc", replicas=2):
+    def __init__(self, names="abc", replicas=2, zones=""):
+        self.zones = {f"h{name}": zone for name, zone in zip(names, zones, strict=False)}
         self.servers, self.vms, self.copies, self.hosts, self.rebalances = {}, {}, {}, {}, {}
         self.pools = {"default": PoolRecord(name="default", address="a:1", replicas=replicas)}
         for name in names:
@@ -46,7 +47,7 @@ class Pool:
 
     @property
     def now(self):
-        inventory = Inventory(hosts=self.hosts, pools=self.pools, vms=self.vms)
+        inventory = Inventory(hosts=self.hosts, pools=self.pools, vms=self.vms, zones=self.zones)
         return Placement(inventory, ReplicaStatus(self.servers, self.copies, self.rebalances))
 
     def best(self, name):
@@ -212,3 +213,41 @@ def test_moves_always_end_with_enough_replicas_on_separate_machines(data):
     pool.settle()
     assert all(now >= then for now, then in zip(machines(), before, strict=True))
     assert all(len(copies.complete) == pool.now.wanted(copies.vm) for copies in pool.copies.values())
+
+
+def test_a_new_disk_has_a_local_primary_and_a_replica_in_the_other_zone():
+    pool = Pool("abc", zones="xxy")
+    for number in range(4):
+        pool.vm(f"v{number}", host="hb")
+    assert {pool.best(name) for name in pool.vms} == {"bc"}
+
+
+def test_a_disk_is_repaired_within_its_zone_and_spread_again_when_the_other_returns():
+    pool = Pool("abc", zones="xxy")
+    pool.vm("v", on="a")
+    del pool.servers["c"]
+    assert pool.best("v") == "ab"
+    pool.put("v", "ab")
+    assert pool.settle() == 0
+    pool.server("c", free_bytes=GIB // 2)
+    assert pool.settle() == 0, "a server without enough space is not filled for the sake of zones"
+    pool.server("c")
+    pool.settle()
+    assert pool.now.copies_of("v").complete == ("a", "c")
+    pool.drain("hc")
+    pool.settle()
+    assert pool.now.copies_of("v").complete == ("a", "b")
+
+
+@settings(max_examples=30, deadline=None)
+@given(st.text("xyz", min_size=5, max_size=5), st.integers(2, 3), st.lists(st.permutations("abcde"), max_size=5))
+def test_moves_end_with_all_disks_spread_and_a_rebalance_keeps_them_so(zones, replicas, disks):
+    pool = Pool("abcde", replicas, zones)
+    for number, servers in enumerate(disks):
+        pool.vm(f"v{number}", on="".join(servers[:replicas]))
+    for _ in range(2):
+        pool.settle()
+        assert not pool.now.pending_moves("default")
+        for copies in pool.copies.values():
+            assert len(set(map(pool.now.zone_of, copies.complete))) == min(replicas, len(set(zones)))
+        pool.rebalances["default"] = Rebalance(pool="default", moves=plan_rebalance(pool.now, "default"))

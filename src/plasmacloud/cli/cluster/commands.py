@@ -13,6 +13,7 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "join": Lazy("plasmacloud.cli.cluster.join:join", "Join this machine to a cluster."),
         "token": Lazy("plasmacloud.cli.cluster.token:token", "Create a single-use join token."),
         "members": Lazy("plasmacloud.cli.cluster.members:members", "List the machines and their roles."),
+        "zone": Lazy("plasmacloud.cli.cluster.zone:zone", "Assign machines to racks or rooms."),
         "close": Lazy("plasmacloud.cli.cluster.close:close", "Require credentials on every port of an older cluster."),
         "monitoring": Lazy("plasmacloud.cli.cluster.monitoring:monitoring", "Write files for Prometheus and Grafana."),
         "failover": Lazy(

@@ -8,7 +8,15 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY
 from plasmacloud.cli.cluster.administrator import FirstAdministrator, administrator_options
-from plasmacloud.cli.cluster.startup import check_machine, connect, machine_options, own_name, parse_roles, start
+from plasmacloud.cli.cluster.startup import (
+    check_machine,
+    connect,
+    machine_options,
+    own_name,
+    parse_roles,
+    start,
+    zone_option,
+)
 from plasmacloud.cli.common.lazy import examples
 
 if TYPE_CHECKING:
@@ -26,6 +34,7 @@ _LIFETIME_S = 86_400.0
     )
 )
 @machine_options
+@zone_option
 @administrator_options
 @click.option(
     "--insecure",
@@ -61,6 +70,7 @@ def init(
     disks_lost: bool,
     key_file: Path | None,
     s3_credentials: Path | None,
+    zone: str = "",
 ) -> None:
     """Create a cluster with this machine as its first member, and start it.
 
@@ -84,6 +94,7 @@ def init(
     from plasmacloud.cluster.machine_config import MachineConfig, read_machine
     from plasmacloud.cluster.roles import STORE_PORT
     from plasmacloud.cluster.supervisor.machine_state import running_supervisor
+    from plasmacloud.control.zone_records import ZONES, encode_zone
 
     if from_backup is None and (disks_lost or backup_name):
         raise click.UsageError("--disks-lost and --backup need --from-backup")
@@ -135,6 +146,8 @@ def init(
         async with connect(machine) as client:
             await forget_other_machines(client, machine)
             finish_restore(machine)
+            if zone:
+                await client.put(ZONES + machine.name, encode_zone(zone))
             await register(client, machine, chosen)
             disable_bootstrap(machine, config)
             created = await administrator.create(client) if machine.closed else []
@@ -142,6 +155,8 @@ def init(
         for line in (*created, *_ways_to_sign_in(machine, chosen, admin if created else "NAME")):
             click.echo(line)
         await _invite(machine, systemd=systemd)
+        if zone:
+            click.echo("Add --zone ZONE to each join command, or --witness on a machine that only breaks ties.")
 
     start(config, when_ready, systemd=systemd)
 

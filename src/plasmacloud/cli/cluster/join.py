@@ -8,7 +8,8 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY
-from plasmacloud.cli.cluster.startup import check_machine, machine_options, own_name, parse_roles, start
+from plasmacloud.cli.cluster.startup import check_machine, machine_options, own_name, parse_roles, start, zone_option
+from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 
 if TYPE_CHECKING:
@@ -20,10 +21,18 @@ if TYPE_CHECKING:
         "plasma cluster join TOKEN --systemd",
         "plasma cluster join TOKEN --name n2 --address 10.0.0.2    # in the foreground, until Ctrl-C",
         "plasma cluster join TOKEN --roles host                    # for guests only",
+        "plasma cluster join TOKEN --zone room-b",
+        "plasma cluster join TOKEN --witness                       # the third vote for two rooms",
     )
 )
 @click.argument("token")
 @machine_options
+@zone_option
+@click.option(
+    "--witness",
+    is_flag=True,
+    help="Only break ties between two servers or rooms. Needs no QEMU and gets no CA key. The default zone is witness.",
+)
 @click.option("--from-backup", metavar="PLACE", help="Restore this machine's roles and settings from its backup.")
 @KEY
 @CREDENTIALS
@@ -39,24 +48,31 @@ def join(
     from_backup: str | None,
     key_file: Path | None,
     s3_credentials: Path | None,
+    zone: str = "",
+    witness: bool = False,
 ) -> None:
     """Join this machine to the cluster that issued TOKEN, and start it.
 
     The first three machines run the store; later ones run guests and store disks. If a join is interrupted, run the
     same command again to finish it. A rejected join leaves nothing behind.
+
+    With zones, the store runs on the first machine in each of the first three zones.
     """
     from plasmacloud.base import pki
     from plasmacloud.cluster.closing import with_sign_in
+    from plasmacloud.cluster.join.admission import STORE, STORES, check_witness_roles
     from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
     from plasmacloud.cluster.join.token import decode_token
     from plasmacloud.cluster.machine_config import MachineConfig
     from plasmacloud.cluster.machine_file import render, write_machine
-    from plasmacloud.cluster.roles import PORTS
+    from plasmacloud.cluster.roles import PORTS, WITNESS_PORTS
 
     known, directory = decode_token(token), config.absolute().parent / "pki"
     if config.exists():
         if pki.fingerprint((directory / "ca.crt").read_bytes()) != known.authority:
             raise ConfigError("this machine belongs to another cluster", hint="first run: plasma cluster leave")
+        if zone or witness:
+            say("this machine has already joined, so its zone and roles stay; see: plasma cluster zone --help")
     else:
         if (data_dir / "store").exists():
             raise ConfigError(
@@ -71,8 +87,13 @@ def join(
                 raise ConfigError(f"{from_backup} has no backup of {own}", hint="check --name, or omit --from-backup")
             settings, tables = saved_settings(files)
             wanted = wanted or tuple(tables)
+        if witness:
+            wanted, zone = wanted or (STORE,), zone or "witness"
+            check_witness_roles(wanted)
         check_machine(wanted, (config.parent, data_dir), systemd=systemd)
-        newcomer = JoiningMachine(own, address or "", PORTS, directory, wanted)
+        newcomer = JoiningMachine(
+            own, address or "", WITNESS_PORTS if witness else PORTS, directory, wanted, zone, witness
+        )
         answer, found = asyncio.run(ask_to_join(known, newcomer))
         machine = MachineConfig(
             name=own,
@@ -82,6 +103,8 @@ def join(
             endpoints=answer.endpoints,
             **settings | {"insecure": answer.insecure},
         )
+        if zone and not wanted and STORE not in answer.roles:
+            say(f"{own} runs no store member: the store gets one in each of {STORES} zones, unless you pass --roles")
         joins = {"store": {"join": answer.endpoints}}
         if files:
             write_files(config, files, authority=False)

@@ -26,14 +26,22 @@ def members(settings: Settings) -> None:
     RUNS         the roles, with restart counts in brackets
     PROGRAM      the PlasmaCloud release
     CERTIFICATE  the expiry date; certificates are renewed automatically well before it
+    ZONE         the machine's zone, if any machine has one
     """
     from plasmacloud.cluster.members import list_machines
 
     machines = settings.run(list_machines)
-    if settings.output == "table":
-        table(("NAME", "ADDRESS", "STATE", "RUNS", "PROGRAM", "CERTIFICATE"), map(_cells, machines))
+    columns = ("NAME", "ADDRESS", "STATE", "RUNS", "PROGRAM", "CERTIFICATE")
+    if settings.output == "table" and any(machine.zone for machine in machines):
+        table((*columns, "ZONE"), ((*_cells(machine), _zone_cell(machine)) for machine in machines))
+    elif settings.output == "table":
+        table(columns, map(_cells, machines))
     else:
         emit([msgspec.to_builtins(machine) for machine in machines], settings.output)
+
+
+def _zone_cell(machine: "ListedMachine") -> str:
+    return (machine.zone or "-") + (" (witness)" if machine.witness and machine.zone != "witness" else "")
 
 
 def _cells(machine: "ListedMachine") -> tuple[str, ...]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.zones import check_zone_name
 from plasmacloud.cli.cluster.server import make_supervisor, prepare
 from plasmacloud.cluster.systemd import check_systemd, install_unit, machine_unit_text
 
@@ -21,6 +22,17 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 _READY_S = 180.0
 _LOOK_S = 0.3
+
+
+def _checked_zone(_context: click.Context, _option: click.Parameter, zone: str | None) -> str:
+    if zone is not None:
+        check_zone_name(zone)
+    return zone or ""
+
+
+zone_option = click.option(
+    "--zone", metavar="ZONE", callback=_checked_zone, help="Rack or room of this machine. Replicas spread across zones."
+)
 
 
 def machine_options(command: Command) -> Command:

@@ -10,6 +10,7 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.host.zone_loss import show_zone_loss
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
@@ -17,17 +18,29 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.what_if import Outlook
 
 
-@click.command(epilog=examples("plasma host what-if", "plasma host what-if h1", "plasma host what-if -o json"))
+@click.command(
+    epilog=examples(
+        "plasma host what-if", "plasma host what-if h1", "plasma host what-if --zones", "plasma host what-if -o json"
+    )
+)
 @click.argument("name", required=False, shell_complete=completion.hosts)
+@click.option("--zone", metavar="ZONE", help="Simulate the loss of all machines in this zone.")
+@click.option("--zones", "all_zones", is_flag=True, help="Simulate the loss of each zone in turn.")
 @cloud_command
-def what_if(settings: CloudSettings, name: str | None) -> int:
+def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, all_zones: bool = False) -> int:
     """Show what would happen if the host NAME, or any one host, died now.
 
     Uses the same placement as a real failover. The whole machine counts: the exit code is 1 if a VM could not
     restart, if the only copy of a disk or an image would be lost, or if the store would lose quorum.
+
+    For a zone, objects, metrics and networks count as well.
     """
     import msgspec
 
+    if (name is not None) + (zone is not None) + all_zones > 1:
+        raise click.UsageError("pass only one of NAME, --zone and --zones")
+    if zone is not None or all_zones:
+        return show_zone_loss(settings, zone)
     outlook = settings.run(lambda cloud: cloud.what_if(name))
     code = ExitCode.OK if outlook.may_die else ExitCode.FAILED
     if settings.output != "table":

@@ -37,6 +37,9 @@ def status(settings: CloudSettings, watch: bool) -> int:
 
     The exit code is 0 only if any single host, storage server or store member may fail. A user who has roles in
     some projects only gets the status of their VMs.
+
+    If machines have zones, it also shows whether any one zone may fail. For an exit code that depends on that, use
+    `plasma host what-if --zones`.
     """
     if watch:
         settings.run(lambda cloud: _watch(cloud, settings.output))
@@ -86,6 +89,7 @@ async def _watch(cloud: "Cloud", output: str) -> None:
     from plasmacloud.cli.status.screen import screen
     from plasmacloud.operations.api.status import cluster_report
     from plasmacloud.operations.health.overview import build_overview
+    from plasmacloud.operations.health.zones import zone_sentence
 
     if not (await cloud.state("replicas")).complete:
         return await _watch_projects(cloud, output)
@@ -98,7 +102,7 @@ async def _watch(cloud: "Cloud", output: str) -> None:
             now = build_overview(follower.current())
             if drawn:
                 draw(screen(now))
-            elif (news := (now.verdict.headline, now.verdict.why)) != said:
+            elif (news := (now.verdict.headline, now.verdict.why, zone_sentence(now.zones))) != said:
                 said = news
                 _tell(cluster_report(now), output)
             await follower.changed(_CLOCK_S if now.verdict.since_ns and drawn else _CALM_S)
@@ -111,9 +115,11 @@ def draw(lines: list[str]) -> None:
 
 def _tell(report: "StatusReport", output: str) -> None:
     from plasmacloud.cli.vm.progress import safe
+    from plasmacloud.operations.health.zones import zone_sentence
 
     if output == "table":
-        click.echo(f"{datetime.now():%H:%M:%S}  {report.level.sign} {safe(report.sentence)}")
+        zones = f". {zone_sentence(report.zones)}" if report.zones else ""
+        click.echo(f"{datetime.now():%H:%M:%S}  {report.level.sign} {safe(report.sentence + zones)}")
     elif output == "json":
         click.echo(json_text(_plain(report)))
     else:

@@ -14,6 +14,7 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import steps
 from plasmacloud.operations.health.overview import HostLine, Overview
 from plasmacloud.operations.health.verdict import Level, format_elapsed
+from plasmacloud.operations.health.zones import zone_sentence
 
 COLUMNS: Final = 80
 _COLOURS: Final = {Level.PASS: "green", Level.WARN: "yellow", Level.FAIL: "red"}
@@ -25,7 +26,7 @@ def screen(now: Overview) -> list[str]:
     tried = [
         line for what, when in now.last_tried.items() for line in _wrapped(safe(f"last {what}: {when}"), indent="  ")
     ]
-    parts = [list(_verdict(now)), list(_hosts(now)), tried, list(advice_lines(now.advice))]
+    parts = [list(_verdict(now)), list(_hosts(now)), list(_zones(now)), tried, list(advice_lines(now.advice))]
     lines: list[str] = []
     for part in filter(None, parts):
         lines += [*([""] if lines else []), *part]
@@ -69,6 +70,16 @@ def _hosts(now: Overview) -> Iterator[str]:
         room = COLUMNS - len(left) - len(word) - 2
         says = textwrap.shorten(safe(line.says), max(room, 12), placeholder=" …")
         yield f"{left}{_styled(word, colour)}  {says}".rstrip()
+
+
+def _zones(now: Overview) -> Iterator[str]:
+    if not now.zones:
+        return
+    level = Level.PASS if all(zone.alive and zone.may_die for zone in now.zones) else Level.WARN
+    for line in _wrapped(f"{level.sign} {safe(zone_sentence(now.zones))}", indent="  "):
+        yield _styled(line, _COLOURS[level], bold=True)
+    for zone in now.zones:
+        yield from _wrapped(safe(f"  {zone.name}: {', '.join(zone.machines)}"), indent="    ")
 
 
 def _memory(line: HostLine) -> str:

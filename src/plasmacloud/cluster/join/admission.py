@@ -11,9 +11,12 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration
+from plasmacloud.base.zones import crowding
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
 
 PROTOCOL = 1
+ZONE_PROTOCOL = 2
+"""Sent with a zone or by a witness. Older releases refuse it, rather than ignore that and hand out the CA key."""
 MAX_CLOCK_S = 60.0
 """The maximum clock skew of a joining machine. Certificates are backdated by five minutes."""
 STORE = "store"
@@ -22,6 +25,8 @@ STORES = 3
 USUAL_ROLES = ("pool", "host", "api", "identity", "console")
 ALL_ROLES = (STORE, *USUAL_ROLES, "backup")
 """The default roles of a machine that runs a store member."""
+WITNESS_ROLES = (STORE, "network", "metrics")
+"""The roles that a witness may have: those that need a majority."""
 
 
 class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,13 +42,15 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     request: str  # certificate signing request
     roles: tuple[str, ...] = ()
     can_close: bool = False  # whether its release supports closed clusters
+    zone: str = ""
+    witness: bool = False
 
     def __repr__(self) -> str:
         return f"JoinRequest({self.name} at {self.address})"
 
 
 class JoinAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The response to an accepted join. ``authority_key`` is empty unless the machine runs a store member."""
+    """The response to an accepted join. ``authority_key`` goes to store members, except witnesses."""
 
     certificate: str
     authority: str
@@ -70,12 +77,14 @@ def decide(
     members: Sequence[str],
     now_s: float,
     closed: bool = False,
+    zones: Mapping[str, str] | None = None,
 ) -> MachineRecord:
     """Return the record for a machine that may join, or raise `Refused`.
 
     ``key`` identifies the public key in its signing request. ``members`` are the names of the store's members.
+    ``zones`` has the recorded zone of each machine.
     """
-    if asked.protocol != PROTOCOL or (closed and not asked.can_close):
+    if asked.protocol not in (PROTOCOL, ZONE_PROTOCOL) or (closed and not asked.can_close):
         raise Refused("this machine runs an incompatible PlasmaCloud release", hint="install the cluster's release")
     if token is None:
         raise Refused("join token has expired or is unknown", hint="create a new one with: plasma cluster token")
@@ -101,13 +110,30 @@ def decide(
             raise Refused(
                 f"{asked.address} is the address of {other.name}", hint="pass this machine's own address as --address"
             )
-    roles = asked.roles or (before.roles if before else _usual(machines))
+    zones = zones or {}
+    witness = asked.witness or (before is not None and before.witness)
+    default = (STORE,) if witness else _usual(machines, asked.zone or zones.get(asked.name, ""), zones)
+    roles = asked.roles or (before.roles if before else default)
+    if witness:
+        check_witness_roles(roles)
     if before is None and STORE in roles and asked.name in members:
         raise Refused(f"the store already has a member named {asked.name}", hint="choose another --name")
     since_ns = before.since_ns if before else int(now_s * 1e9)
-    return MachineRecord(name=asked.name, address=asked.address, key=key, roles=roles, since_ns=since_ns)
+    return MachineRecord(
+        name=asked.name, address=asked.address, key=key, roles=roles, since_ns=since_ns, witness=witness
+    )
 
 
-def _usual(machines: Mapping[str, MachineRecord]) -> tuple[str, ...]:
-    keep = sum(STORE in machine.roles for machine in machines.values())
-    return ALL_ROLES if keep < STORES else USUAL_ROLES
+def check_witness_roles(roles: Sequence[str]) -> None:
+    """Raise `Refused` unless a witness may have these roles."""
+    if STORE not in roles or not set(roles) <= set(WITNESS_ROLES):
+        raise Refused(
+            f"a witness cannot have the roles {','.join(roles)}",
+            hint="it needs the store role, and may also have network and metrics",
+        )
+
+
+def _usual(machines: Mapping[str, MachineRecord], zone: str, zones: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the default roles. A zone gets one store member, because two of three would be the quorum."""
+    occupied = [zones.get(name, "") for name, machine in machines.items() if STORE in machine.roles]
+    return ALL_ROLES if len(occupied) < STORES and not crowding(zone, occupied) else USUAL_ROLES

@@ -23,7 +23,7 @@ from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.cluster.closing import save_roster
-from plasmacloud.cluster.join.admission import PROTOCOL, JoinAnswer, JoinRequest, Refused
+from plasmacloud.cluster.join.admission import PROTOCOL, ZONE_PROTOCOL, JoinAnswer, JoinRequest, Refused
 from plasmacloud.cluster.join.token import JoinToken
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
 
@@ -43,6 +43,8 @@ class JoiningMachine(NamedTuple):
     ports: tuple[int, ...]
     pki: Path
     roles: tuple[str, ...]
+    zone: str = ""
+    witness: bool = False
 
 
 async def ask_to_join(token: JoinToken, newcomer: JoiningMachine) -> tuple[JoinAnswer, str]:
@@ -82,7 +84,7 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
     trusted = pki.install(newcomer.pki, "ca", authority).path
     proof = secrets.token_hex(16)
     asked = JoinRequest(
-        protocol=PROTOCOL,
+        protocol=ZONE_PROTOCOL if newcomer.zone or newcomer.witness else PROTOCOL,
         secret=token.secret.hex(),
         name=newcomer.name,
         address=newcomer.address,
@@ -92,6 +94,8 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
         request=request.decode(),
         roles=newcomer.roles,
         can_close=True,
+        zone=newcomer.zone,
+        witness=newcomer.witness,
     )
     async with _answering(newcomer, proof):
         url, body = parse_url(f"https://{place}/v1/join"), msgspec.json.encode(asked)

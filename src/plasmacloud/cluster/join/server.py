@@ -4,19 +4,21 @@ Nothing changes before the one transaction that registers the machine, and every
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.zones import check_zone_name
 from plasmacloud.client import Client, Member, RangeResult, Txn, get, put
 from plasmacloud.client.ops import mod_revision
 from plasmacloud.cluster import records
 from plasmacloud.cluster.join.admission import STORE, JoinAnswer, JoinRequest, Refused, decide
 from plasmacloud.cluster.join.token import name_of
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
+from plasmacloud.control.zone_records import ZONES, encode_zone, read_zones
 
 CALL_BACK_S: Final = 3.0
 _ATTEMPTS: Final = 20
@@ -43,6 +45,8 @@ class JoinService:
         requested = pki.read_request(request)
         if requested.name != asked.name:
             raise Refused(f"the certificate signing request is for {requested.name!r}, not for {asked.name!r}")
+        if asked.zone:
+            check_zone_name(asked.zone)
         token_key = records.TOKENS + name_of(bytes.fromhex(asked.secret))
         members = (await self._client.member_list()).members
         closed = (await self._client.get(records.CLOSED)).first is not None
@@ -60,6 +64,7 @@ class JoinService:
                 members=[member.name for member in members],
                 now_s=now_s,
                 closed=closed,
+                zones=await read_zones(self._client),
             )
             if not called_back:
                 await call_back(asked)
@@ -74,11 +79,13 @@ class JoinService:
             written = (
                 put(token_key, used, ignore_lease=True),
                 put(records.MACHINES + machine.name, records.encode(machine)),
+                *([put(ZONES + machine.name, encode_zone(asked.zone))] if asked.zone else []),
             )
             if (await self._client.txn(Txn().when(*unchanged).then(*written))).succeeded:
                 log.info("machine joined", machine=machine.name, address=machine.address, roles=",".join(machine.roles))
                 roster = {each.key: each.name for each in (*known.values(), machine)} if closed else None
-                return self._answer(machine, certificate, endpoints_of(members), roster)
+                witnesses = [each.name for each in known.values() if each.witness]
+                return self._answer(machine, certificate, endpoints_of(members, witnesses), roster)
         raise Refused("the join conflicted with concurrent joins", hint="try again")
 
     async def renew(self, request: bytes, name: str, replaces: bytes | None = None) -> bytes:
@@ -100,7 +107,7 @@ class JoinService:
         return JoinAnswer(
             certificate=certificate.decode(),
             authority=authority.read_text(),
-            authority_key=key.read_text() if STORE in machine.roles else "",
+            authority_key=key.read_text() if STORE in machine.roles and not machine.witness else "",
             endpoints=endpoints,
             roles=machine.roles,
             insecure=self._insecure,
@@ -113,11 +120,11 @@ def hosts_of(machine: MachineRecord) -> list[str]:
     return [machine.address, *([machine.name] if "_" not in machine.name else [])]
 
 
-def endpoints_of(members: Sequence[Member]) -> tuple[str, ...]:
-    """Return the client endpoints of the store's voting members."""
-    return tuple(
-        sorted(url.partition("://")[2] for member in members if not member.is_learner for url in member.client_urls)
-    )
+def endpoints_of(members: Sequence[Member], witnesses: Collection[str] = ()) -> tuple[str, ...]:
+    """Return the client endpoints of the store's voting members, without the witnesses if there are others."""
+    voters = [member for member in members if not member.is_learner]
+    serving = [member for member in voters if member.name not in witnesses] or voters
+    return tuple(sorted(url.partition("://")[2] for member in serving for url in member.client_urls))
 
 
 async def call_back(asked: JoinRequest) -> None:

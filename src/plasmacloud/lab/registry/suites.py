@@ -45,6 +45,7 @@ from plasmacloud.lab.targets.vmc.scenarios import (
     VmSecondCopy,
 )
 from plasmacloud.lab.targets.vmc.store_outage import VmStoreLost
+from plasmacloud.lab.targets.vmc.zones.scenarios import ZONE_SUITES
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
@@ -74,6 +75,7 @@ _ALL: tuple[Suite, ...] = (
     VmLifecycle(),
     VmStorageLost(),
     *STORAGE_SUITES,
+    *ZONE_SUITES,
     ServiceRestart(),
     VmSecondCopy(),
     *NETWORK_SUITES,

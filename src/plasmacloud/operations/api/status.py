@@ -9,6 +9,7 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.risks import Risk
 from plasmacloud.operations.health.verdict import Figure, Level, is_down
+from plasmacloud.operations.health.zones import ZoneOutlook
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.store_health import StoreHealth
@@ -28,6 +29,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether any one machine may fail, and what to do if not.
 
     For a caller who sees only some projects, the report covers the VMs of those projects and omits the machines.
+    ``zones`` says the same about each whole zone, and has no effect on ``may_die``.
     """
 
     time: str
@@ -42,6 +44,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     advice: tuple[Advice, ...] = ()
     hosts: tuple[HostVerdict, ...] = ()
     store: StoreHealth | None = None
+    zones: tuple[ZoneOutlook, ...] = ()
 
 
 def cluster_report(now: Overview) -> StatusReport:
@@ -63,6 +66,7 @@ def cluster_report(now: Overview) -> StatusReport:
             for line in now.hosts
         ),
         store=now.store,
+        zones=now.zones,
     )
 
 

@@ -11,6 +11,7 @@ from plasmacloud.operations.health.incidents import Incident, RecoveryState, fin
 from plasmacloud.operations.health.risks import Risk, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import Verdict, format_elapsed, is_down, judge
+from plasmacloud.operations.health.zones import ZoneOutlook, judge_zones, zone_advice
 from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
@@ -52,14 +53,17 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     now_ns: int
     last_tried: dict[str, str] = {}
     """Descriptions of the last drill and the last verified backup. A key is missing if there has been none."""
+    zones: tuple[ZoneOutlook, ...] = ()
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
     dangers, incidents, protections = find_risks(snapshot), find_incidents(snapshot), _protections(snapshot)
+    zones = judge_zones(snapshot)
     return Overview(
         verdict=judge(snapshot, dangers, incidents, protections),
         hosts=_host_lines(snapshot, dangers, incidents),
-        advice=tuple(advise(snapshot, dangers, incidents)),
+        advice=(*advise(snapshot, dangers, incidents), *zone_advice(zones)),
+        zones=zones,
         dangers=tuple(dangers),
         incidents=tuple(incidents),
         store=snapshot.store,

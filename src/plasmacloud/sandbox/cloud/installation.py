@@ -72,6 +72,7 @@ def store_records(cloud: CloudPlan) -> dict[str, str]:
             "key": _key(machine) if cloud.tls else "",
             "roles": [role for role in machine.roles if role != "cluster"],
             "since_ns": time.time_ns(),
+            **({"witness": True} if machine.witness else {}),
         }
         for machine in cloud.machines
     }
@@ -105,7 +106,7 @@ def _issue_certificates(cloud: CloudPlan) -> None:
             continue
         request = pki.request_certificate(machine.pki, machine.name)
         if machine is not cloud.founder:
-            for name in ("ca.crt", "ca.key") if "store" in machine.roles else ("ca.crt",):
+            for name in ("ca.crt", "ca.key") if "store" in machine.roles and not machine.witness else ("ca.crt",):
                 shutil.copy(authority / name, machine.pki)
         certificate = pki.sign_request(authority, request, [machine.address, machine.name, LOOPBACK])
         pki.install(machine.pki, machine.name, certificate)

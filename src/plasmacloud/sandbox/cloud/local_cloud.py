@@ -109,7 +109,7 @@ class LocalCloud:
             return [problem for server in servers for problem in server.problems()] or [
                 f"{server.plan.name} does not know all store members"
                 for server in servers
-                if len(server.store_endpoints()) < len(self.plan.store_machines)
+                if len(server.store_endpoints()) < sum(not machine.witness for machine in self.plan.store_machines)
             ]
 
         await self._wait(servers, problems)

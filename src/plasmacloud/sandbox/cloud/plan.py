@@ -42,6 +42,7 @@ class MachinePlan:
     settings: Mapping[str, Any] = field(default_factory=dict)
     environment: Mapping[str, str] = field(default_factory=dict)
     python: str = sys.executable
+    witness: bool = False
 
     @property
     def config(self) -> Path:

@@ -212,6 +212,9 @@ class Machines(NamespaceNetwork):
         while not self._first[host].ready():  # noqa: ASYNC110 - readiness shows only in its log
             await asyncio.sleep(_POLL_S)
         await asyncio.to_thread(self._connect, host)
+        if self.impaired:
+            async with self._changing:
+                await self._tell_relay()
 
     # -- freezing ----------------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ Each line on standard input is a `RelayConfig` message with all impaired links, 
 process exits when the lab closes its standard input.
 """
 
+import errno
 import heapq
 import itertools
 import os
@@ -65,8 +66,11 @@ class Relay:
             self._deliver()
 
     def _set(self, wanted: RelayConfig) -> None:
+        existing = {name for _, name in socket.if_nameindex()}
         for number, port in wanted.ports.items():
-            if number not in self._sockets:
+            if number in self._sockets and self._sockets[number].getsockname()[0] != port:
+                self._sockets.pop(number).close()  # A power cut deletes the port, and the next boot creates a new one.
+            if number not in self._sockets and port in existing:
                 self._sockets[number] = _open(port)
         ways = {(int(name.split(">")[0]), int(name.split(">")[1])): each for name, each in wanted.ways.items()}
         self._lines = impaired_links(ways, self._lines, self._rng)
@@ -79,8 +83,10 @@ class Relay:
         for _ in range(_AT_ONCE):
             try:
                 data, (_, _, kind, _, _) = port.recvfrom(_FRAME_BYTES)
-            except BlockingIOError:
-                return
+            except OSError as error:
+                if error.errno in (errno.EAGAIN, errno.ENETDOWN):
+                    return
+                raise
             if kind == socket.PACKET_OUTGOING:  # the switch has sent it to this host
                 continue
             now_s = time.monotonic()
@@ -92,6 +98,8 @@ class Relay:
     def _deliver(self) -> None:
         while self._due and self._due[0][0] <= time.monotonic():
             _, _, dst, data = heapq.heappop(self._due)
+            if dst not in self._sockets:
+                continue
             try:
                 self._sockets[dst].send(data)
             except OSError:

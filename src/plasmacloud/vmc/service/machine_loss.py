@@ -7,14 +7,14 @@ address; otherwise it is a machine of its own.
 
 import functools
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from enum import Enum
 from typing import Final
 
 import msgspec
 
 from plasmacloud.guests import linux
-from plasmacloud.vmc.controller.drain import plan_failover
+from plasmacloud.vmc.controller.drain import plan_failover, plan_joint_failover
 from plasmacloud.vmc.controller.placement import Choice
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, ip_of
@@ -89,13 +89,38 @@ class MachineLosses:
         plan = self.failover(machine)
         if plan and self.suspended:
             found.append(Risk(kind=Kind.SUSPENDED, machine=machine, vms=tuple(plan), why=_SUSPENDED))
-        if stuck := [vm for vm, choice in plan.items() if choice.host and self._cannot_reach(vm, machine, choice.host)]:
+        if stuck := [
+            vm for vm, choice in plan.items() if choice.host and self._cannot_reach(vm, {machine}, choice.host)
+        ]:
             why = f"{join_names(stuck)} could not reach a complete replica from another host"
             found.append(Risk(kind=Kind.DISKS, machine=machine, vms=tuple(stuck), why=why))
         if homeless := [vm for vm, choice in plan.items() if not choice.host]:
             why = f"{join_names(homeless)} would not fit on another host"
             found.append(Risk(kind=Kind.HOST, machine=machine, vms=tuple(homeless), why=why))
         return found
+
+    def joint_loss(self, lost: Set[str]) -> tuple[Mapping[str, Choice], list[str]]:
+        """Return where the VMs of several machines would go if all died at once, and why they must not."""
+        plan, problems = plan_joint_failover(self.inventory, lost), []
+        if self.store is not None:
+            left = sum(votes for machine, votes in self._votes.items() if machine not in lost)
+            if left <= len(self.store.members) // 2:
+                problems.append(f"the store would lose its quorum, with {left} of {len(self.store.members)} votes left")
+        if vms := [vm for vm, machines in self._sources.items() if machines.keys() <= lost]:
+            problems.append(f"no complete disk replica of {join_names(vms)} is online elsewhere")
+        if images := [image for image, machines in self._image_holders if machines <= lost]:
+            problems.append(
+                f"it has the only copies of the {'image' if len(images) == 1 else 'images'} {join_names(images)}"
+            )
+        if plan and self.suspended:
+            problems.append(_SUSPENDED)
+        if stuck := [
+            vm for vm, to in plan.items() if to.host and vm not in vms and self._cannot_reach(vm, lost, to.host)
+        ]:
+            problems.append(f"{join_names(stuck)} could not reach a complete replica from another host")
+        if homeless := [vm for vm, choice in plan.items() if not choice.host]:
+            problems.append(f"{join_names(homeless)} would not fit on the remaining hosts")
+        return plan, problems
 
     def failover(self, machine: str) -> Mapping[str, Choice]:
         """Return where each VM of this machine would be placed, by the same rules as in a real failover."""
@@ -112,7 +137,7 @@ class MachineLosses:
             return choice.why if choice is not None else "its records are inconsistent"
         if vm in self._only_copies.get(machine, ()):
             return f"the only complete copy of its disk is also on {machine}"
-        if self._cannot_reach(vm, machine, choice.host):
+        if self._cannot_reach(vm, {machine}, choice.host):
             return f"no complete copy of its disk is reachable from {choice.host}"
         if not self.store_problem(machine) or self.store is None:
             return ""
@@ -166,7 +191,16 @@ class MachineLosses:
 
     @functools.cached_property
     def _only_images(self) -> dict[str, list[str]]:
-        holders, found = defaultdict(set), defaultdict(list)
+        images = defaultdict(list)
+        for image, machines in self._image_holders:
+            if len(machines) == 1:
+                images[min(machines)].append(image)
+        return images
+
+    @functools.cached_property
+    def _image_holders(self) -> list[tuple[str, set[str]]]:
+        """Each image that cannot be generated again, with the machines that have it."""
+        holders = defaultdict(set)
         unreported = {
             server.pool for server in self.disks.servers.values() if server.protocol < 2 and not server.stands_in_for
         }
@@ -174,17 +208,15 @@ class MachineLosses:
             owner = self.disks.servers.get(server.stands_in_for, server)
             for image in owner.images if server.pool not in unreported else ():
                 holders[server.pool, image].add(self.machine_of[name])
-        for (_, image), machines in sorted(holders.items()):
-            if len(machines) == 1 and image not in (*BUILT_IN, linux.IMAGE, BLANK):
-                found[machines.pop()].append(image)
-        return found
+        generated = (*BUILT_IN, linux.IMAGE, BLANK)
+        return [(image, machines) for (_, image), machines in sorted(holders.items()) if image not in generated]
 
-    def _cannot_reach(self, vm: str, lost: str, host: str) -> bool:
+    def _cannot_reach(self, vm: str, lost: Set[str], host: str) -> bool:
         """Return whether a VM on ``host`` would reach no replica. An only copy on ``lost`` is another risk."""
         machines, record = self._sources.get(vm), self.inventory.hosts[host].record
-        if machines is None or machines.keys() == {lost}:
+        if machines is None or (machines and machines.keys() <= lost):
             return False
-        left = [address for machine, addresses in machines.items() if machine != lost for address in addresses]
+        left = [address for machine, addresses in machines.items() if machine not in lost for address in addresses]
         return not any(record is None or record.reaches.get(address, True) for address in left)
 
 

@@ -192,7 +192,7 @@ def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = F
     for now in evidence.situations:
         end_ns = closed.get(now.trial)
         for vm, before in now.vms.items():
-            if (before.host == now.host and not everywhere) or end_ns is None:
+            if (now.hits(before.host) and not everywhere) or end_ns is None:
                 continue
             seen += 1
             last = [tick for tick in evidence.ticks.get(vm, []) if now.at_ns < tick.return_ns <= end_ns]
@@ -214,7 +214,7 @@ def tick_gaps_ms(case: Case, evidence: Evidence, *, everywhere: bool = False) ->
     for now in evidence.situations:
         end_ns = ends.get(now.trial)
         for vm, before in now.vms.items():
-            if (everywhere or before.host == now.host) and end_ns is not None:
+            if (everywhere or now.hits(before.host)) and end_ns is not None:
                 seen = [op.return_ns for op in evidence.ticks.get(vm, []) if now.at_ns < op.return_ns <= end_ns]
                 moments = [now.at_ns, *seen, end_ns]
                 gaps.append((now.trial, max(later - earlier for earlier, later in pairwise(moments)) / 1e6))

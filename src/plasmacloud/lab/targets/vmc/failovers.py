@@ -134,7 +134,7 @@ def failovers(case: Case, evidence: Evidence) -> list[Failover]:
             continue
         end_ns = trial.closed_ns or case.end_ns
         for vm, before in now.vms.items():
-            if before.host == now.host:
+            if now.hits(before.host):
                 found.append(_failover(evidence, now, vm, trial.fault.at_ns, end_ns))
     return found
 

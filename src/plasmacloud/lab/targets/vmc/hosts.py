@@ -52,7 +52,7 @@ class Hosts:
         self.data = data.absolute()
         self.scenarios: list[str] = []
         """The scenarios that have run on this cloud."""
-        self.ports = dict(zip(names.HOSTS, free_ports(len(names.HOSTS)), strict=True))
+        self.ports = dict(zip(layout.members, free_ports(len(layout.members)), strict=True))
         """The loopback port that forwards to each host's store member."""
         self.http_ports = dict(zip(HTTP_PORTS, free_ports(len(HTTP_PORTS)), strict=True)) if layout.http_roles else {}
         """The loopback port that forwards to each HTTP role of the first host."""
@@ -80,7 +80,7 @@ class Hosts:
         if self.layout.tracks_writes:
             self._power_cuts.enable(socket_path=self.data / "disks.socket")
         for name, server in self.cloud.servers.items():
-            if name in names.HOSTS:
+            if name in self.layout.members:
                 etcd = etcd_wrapper(self.cloud.plan, server.plan) if self.layout.etcd else ()
                 server.wrappers[STORE] = (*self._power_cuts.inside(name, server.plan.directory / STORE), *etcd)
             if name in self.storages and not self.layout.shared:

@@ -25,7 +25,7 @@ _CAPACITY: Final = {"cpus": 8, "memory": "2GiB"}
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
-    """A closed cluster with TLS, in which each of three hosts runs at least a store member and the host role."""
+    """A closed cluster with TLS, three hosts and three store members, which by default run on the hosts."""
 
     storages: tuple[str, ...] = (names.STORAGE,)
     """The machines that run a storage server: hosts, or machines of their own."""
@@ -49,11 +49,18 @@ class Layout:
     """
     etcd: bool = False
     """Whether etcd takes the place of ChainFire."""
+    witness: bool = False
+    """Whether the third store member runs on `names.WITNESS` instead of the third host."""
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The machines that run a store member."""
+        return (*names.HOSTS[:2], names.WITNESS) if self.witness else names.HOSTS
 
     @property
     def servers(self) -> tuple[str, ...]:
         """The machines that run `plasma server`."""
-        return tuple(dict.fromkeys((*names.HOSTS, *self.storages)))
+        return tuple(dict.fromkeys((*names.HOSTS, *self.storages, *self.members)))
 
     def pool_directory(self, data: Path, machine: str) -> Path:
         return data / "shared-pool" if self.shared else data / machine / POOL
@@ -73,8 +80,12 @@ class Layout:
                 if self.etcd:
                     peers = (f"{host}=https://{address_of(host)}:{PEER_PORT}" for host in names.HOSTS)
                     tables[STORE] = {"initial-cluster": ",".join(peers)}
+            if name in self.members:
+                tables.setdefault(STORE, {})
+            else:
+                tables.pop(STORE, None)
             if name in self.storages:
                 sharing = {"shared": True, "data-dir": self.pool_directory(data, name)} if self.shared else {}
                 tables[POOL] = {"replicas": self.replicas, **sharing, **self.pool_settings}
-            machines.append(MachinePlan(name, address_of(name), data / name, tables))
+            machines.append(MachinePlan(name, address_of(name), data / name, tables, witness=name == names.WITNESS))
         return CloudPlan(tuple(machines))

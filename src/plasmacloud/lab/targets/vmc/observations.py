@@ -29,6 +29,12 @@ class ClusterState(msgspec.Struct, frozen=True):
     controller: str
     """The host of the active controller."""
     vms: dict[str, VmBefore]
+    also_hit: tuple[str, ...] = ()
+    """The other hosts that the fault will hit, if it hits a whole zone."""
+
+    def hits(self, host: str) -> bool:
+        """Return whether the fault will hit this host."""
+        return host == self.host or host in self.also_hit
 
 
 class GuestProcess(msgspec.Struct, frozen=True):

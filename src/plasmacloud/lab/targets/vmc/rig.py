@@ -225,7 +225,7 @@ class VmRig(BaseRig):
         text = leader.value.decode(errors="replace") if leader is not None else ""
         return next((host for host in names.HOSTS if host in text), text)
 
-    async def situation(self, host: str) -> ClusterState:
+    async def situation(self, host: str, *also_hit: str) -> ClusterState:
         """Record and return the cluster's state before a fault on ``host``."""
         store_leader, controller = await self.store_leader(), await self.controller()
         vms = {}
@@ -234,7 +234,9 @@ class VmRig(BaseRig):
             if owner is not None:
                 primary = next(iter(self.replicas(vm)), "")
                 vms[vm] = VmBefore(owner.host, owner.generation, tick.boot, tick.counter, primary)
-        found = ClusterState(self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms)
+        found = ClusterState(
+            self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms, also_hit
+        )
         self.observe(names.SITUATIONS, found)
         return found
 

@@ -1,0 +1,52 @@
+"""`plasma cluster zone`: assign machines to zones."""
+
+import click
+
+from plasmacloud.base.zones import check_zone_name
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+
+@click.group(epilog=examples("plasma cluster zone set room-a n1 n2", "plasma host what-if --zones"))
+def zone() -> None:
+    """Assign machines to racks or rooms.
+
+    A zone is a set of machines that can fail together. `plasma cluster members` shows each machine's zone.
+    """
+
+
+@zone.command("set", epilog=examples("plasma cluster zone set room-a n1 n2"))
+@click.argument("name", metavar="ZONE")
+@click.argument("machines", metavar="MACHINE...", nargs=-1, required=True)
+@cluster_command
+def set_zone(settings: Settings, name: str, machines: tuple[str, ...]) -> None:
+    """Put machines into a zone.
+
+    Nothing restarts. Replicas of disks, objects, metrics and OVN's databases move in the background until they are
+    spread across the zones. Running VMs and store members stay where they are.
+
+    Erasure coding cannot survive a zone that has more than two of its six shards. Where that would happen, new objects
+    get three copies instead, which take twice the space.
+    """
+    check_zone_name(name)
+    _assign(settings, name, machines)
+
+
+@zone.command(epilog=examples("plasma cluster zone unset n1 n2"))
+@click.argument("machines", metavar="MACHINE...", nargs=-1, required=True)
+@cluster_command
+def unset(settings: Settings, machines: tuple[str, ...]) -> None:
+    """Remove machines from their zones."""
+    _assign(settings, "", machines)
+
+
+def _assign(settings: Settings, name: str, machines: tuple[str, ...]) -> None:
+    from plasmacloud.operations.maintenance.zone_assignment import assign_zone
+
+    settings.run(lambda client: assign_zone(client, name, machines))
+    if settings.output != "table":
+        emit({"zone": name, "machines": list(machines)}, settings.output)
+        return
+    for machine in dict.fromkeys(machines):
+        click.echo(f"{machine} is in zone {name}" if name else f"{machine} has no zone")

@@ -1,0 +1,1 @@
+"""The VM suites for two rooms and a distant witness."""

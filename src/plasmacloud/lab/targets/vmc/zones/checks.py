@@ -1,0 +1,35 @@
+"""The checks that only the zone suites have, as pure functions of the evidence."""
+
+from collections.abc import Sequence
+
+from plasmacloud.lab.engine.checks import bad_if
+from plasmacloud.lab.targets.vmc.zones.sites import ROOM_A, ROOM_B, ZonesSeen
+from plasmacloud.verify.checks import Check, Verdict
+
+
+def check_zones(trials: Sequence[ZonesSeen]) -> list[Check]:
+    """Check the placement of replicas, the cluster's own assessment during the fault, and the proof of the delay."""
+    unspread = [
+        f"trial {seen.trial}: {vm} had in-sync replicas in {', '.join(zones) or 'no zone'}"
+        for seen in trials
+        for vm, zones in seen.replica_zones.items()
+        if set(zones) != {ROOM_A, ROOM_B}
+    ]
+    promised = [f"trial {seen.trial}: what-if said that {zone} may die" for seen in trials for zone in seen.dispensable]
+    undelayed = [
+        f"trial {seen.trial}: no frame between {pair} was delayed"
+        for seen in trials
+        for pair, frames in seen.delayed_frames.items()
+        if not frames
+    ]
+
+    def check(name: str, expected: str, problems: list[str], bad: Verdict) -> Check:
+        verdict, findings = bad_if(problems, bad)
+        measured = f"{len(problems)} exceptions in {len(trials)} trials"
+        return Check(name, verdict if trials else Verdict.INCONCLUSIVE, measured, expected, findings)
+
+    return [
+        check("zone-spread", "a replica in each room", unspread, Verdict.FAIL),
+        check("zone-warning", "no further zone may die", promised, Verdict.FAIL),
+        check("site-delay", "all sites are delayed", undelayed, Verdict.INCONCLUSIVE),
+    ]
