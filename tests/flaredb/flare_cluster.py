@@ -1,6 +1,7 @@
 """FlareDB, and remote write as Google's protobuf reads and writes it."""
 
 import json
+import secrets
 from urllib.parse import urlencode
 
 import cramjam
@@ -8,6 +9,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from plasmacloud.flaredb.storage.native import load_kernels
 from served_cluster import ServedCluster, http
+from support.wait import wait_until
 
 MESSAGES = {
     "Label": "bytes name 1, bytes value 2",
@@ -81,3 +83,35 @@ class FlareCluster(ServedCluster):
             for each in found
             for at, value in each["values"]
         }
+
+
+class SiteTenant:
+    """A new tenant that stands for a site. Its samples are a dictionary from the label ``n`` and the time to values."""
+
+    def __init__(self, cluster, name=None):
+        self.cluster, self.name = cluster, name or f"t{secrets.token_hex(4)}"
+        if name != "default":
+            self.run("create")
+        wait_until(lambda: self.write({}) == 204, "the tenant has a region")
+
+    def run(self, verb, *arguments, code=0):
+        return self.cluster.run("flaredb", "tenant", verb, self.name, *arguments, code=code).output
+
+    def ask(self, verb, *arguments):
+        return self.cluster.ask("tenant", verb, self.name, *arguments, code=None)
+
+    def write(self, samples):
+        rows = [({"__name__": "load", "n": n}, at_ms, value) for (n, at_ms), value in samples.items()]
+        return self.cluster.write(rows, tenant=self.name)[0]
+
+    def samples(self):
+        return self.cluster.samples("load", tenant=self.name)
+
+    def record(self):
+        return next(each for each in self.cluster.status()["tenants"] if each["name"] == self.name)
+
+    def forward_to(self, other):
+        self.run("forward", f"{other.cluster.url()}/api/v1/write", "--as", other.name)
+
+    def wait_for(self, field, text):
+        wait_until(lambda: text in str(self.ask("replication")[field]), f"the {field} of {self.name} shows {text}")

@@ -27,6 +27,12 @@ class NoSuchTenant(MetricsError):
         super().__init__(f"tenant {name!r} does not exist", hint="list the tenants with: plasma flaredb tenant list")
 
 
+class SenderFenced(MetricsError):
+    """A site has forwarded samples although another site was promoted."""
+
+    status, kind = 412, "fenced"
+
+
 class TooManySamples(MetricsError):
     """The query exceeds the limit on the number of samples."""
 

@@ -3,7 +3,8 @@
 from typing import Final, NamedTuple
 
 from plasmacloud.base.units import format_size
-from plasmacloud.flaredb.records import Region, RegionMap, ReplicaReport, store_of
+from plasmacloud.flaredb.records import Region, RegionMap, ReplicaReport, Tenant, store_of
+from plasmacloud.flaredb.sites.roles import Role, SiteRecord
 
 WELL: Final = "well"
 
@@ -60,6 +61,13 @@ def region_state(now: RegionMap, region: Region) -> str:
     return "a replica is behind" if leader.lagging else "merging" if region.first == region.end else WELL
 
 
+def _forwarding_state(now: RegionMap, tenant: Tenant) -> str:
+    if (role := now.sites.get(tenant.name, SiteRecord()).role(tenant.identity)) is not Role.PRIMARY:
+        return f", {role}"
+    lag_s = max((leader.forward_lag_s for leader in map(now.leader, tenant.regions) if leader), default=0)
+    return f", forwarding lag {lag_s} s" if tenant.forward else ""
+
+
 def region_rows(now: RegionMap) -> list[list[str]]:
     """Return the status table rows: tenant, region, stores (leader starred), series, replica size and state."""
 
@@ -70,6 +78,6 @@ def region_rows(now: RegionMap) -> list[list[str]]:
     rows = []
     for tenant, region in now.regions():
         leader, stores = now.leader(region) or ReplicaReport(), " ".join(sorted(map(name, region.members)))
-        state = region_state(now, region) + (f", forwarding lag {leader.forward_lag_s} s" if tenant.forward else "")
+        state = region_state(now, region) + _forwarding_state(now, tenant)
         rows.append([tenant.name, str(region.id), stores, str(leader.series), format_size(leader.size_bytes), state])
     return rows

@@ -49,7 +49,8 @@ async def delete_tenant(client: Client, name: str) -> None:
     regions, copies = now.tenants[name].regions, now.tenants.pop(name).copies
     _check_rollups(now.tenants)
     retired = [put(f"{records.RETIRED}{member}") for each in regions for member in (*each.members, *each.leaving)]
-    gone = [delete(prefix + name) for prefix in (TENANTS, records.REMOTES, records.RULES, records.RULE_STATES)]
+    prefixes = TENANTS, records.REMOTES, records.FORWARDING, records.SITES, records.RULES, records.RULE_STATES
+    gone = [delete(prefix + name) for prefix in prefixes]
     txn = Txn().when(mod_revision(key) == now.view[key].mod_revision)
     if not (
         await client.txn(txn.then(*gone, *retired, *rewinds, delete(f"{records.CURSORS}{name}/", prefix=True)))

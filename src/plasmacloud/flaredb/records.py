@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import KeyValue
+from plasmacloud.flaredb.sites.roles import SiteRecord
 
 PREFIX: Final = "/plasmacloud/flaredb/v1/"
 TENANTS: Final = PREFIX + "tenants/"
@@ -16,6 +17,10 @@ DRAINED: Final = PREFIX + "drained/"
 """Key prefix of the names of drained stores."""
 KNOWN: Final = PREFIX + "known/"
 """Key prefix of the `KnownStore` records, by store name."""
+SITES: Final = PREFIX + "sites/"
+"""Key prefix of the `SiteRecord` of each tenant that has taken part in a promotion."""
+PAUSED: Final = PREFIX + "paused/"
+"""Key prefix of the tenants whose writes are paused for a failback. The keys have leases."""
 UPGRADED: Final = PREFIX + "format"
 """The key that the placement driver writes once all stores understand `FORMAT`."""
 FORMAT: Final = 2
@@ -26,6 +31,8 @@ SECRET: Final = PRIVATE + "secret"
 ELECTION: Final = PRIVATE + "placement"
 REMOTES: Final = PRIVATE + "remotes/"
 CURSORS: Final = PRIVATE + "cursors/"
+FORWARDING: Final = PRIVATE + "forwarding/"
+"""Key prefix of each tenant's `ForwardState`. Unlike the cursors, it is kept by a restore, which it helps to detect."""
 RULES: Final = PRIVATE + "rules/"
 RULE_STATES: Final = PRIVATE + "rule-states/"
 """Key prefix of the rule states that release 0.2.0 reads and writes."""
@@ -91,6 +98,11 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     replica_labels: tuple[str, ...] = ("__replica__", "prometheus_replica")
     regions: tuple[Region, ...] = ()
 
+    @property
+    def identity(self) -> int:
+        """A random number that survives splits, merges and moves, but not the loss of the tenant's samples."""
+        return self.regions[0].founders[0] if self.regions else 0
+
 
 class RemoteAccount(msgspec.Struct, frozen=True):
     """A remote write endpoint, with its ``authorization`` header and the PEM certificate of its ``ca``."""
@@ -142,6 +154,8 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     format: int = 1
     zone: str = ""
     problems: tuple[str, ...] = ()
+    site_revision: int | None = None
+    """The store's `WriteGate.revision`. Stores before release 0.4.0 have none."""
 
 
 class KnownStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -174,6 +188,9 @@ class RegionMap:
         self.drained = set(below(DRAINED))
         self.known = {name: msgspec.json.decode(value, type=KnownStore) for name, value in below(KNOWN).items()}
         self.replaced = {store for each in self.known.values() for store in each.replaces}
+        self.sites = {name: msgspec.json.decode(value, type=SiteRecord) for name, value in below(SITES).items()}
+        self.paused = set(below(PAUSED))
+        self.site_revision = max([0, *(kv.mod_revision for key, kv in view.items() if key.startswith((SITES, PAUSED)))])
         self.upgraded = UPGRADED in view
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
 

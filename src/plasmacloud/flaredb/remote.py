@@ -5,7 +5,7 @@ import contextlib
 import ssl
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 import aiohttp
 import msgspec
@@ -23,13 +23,14 @@ from plasmacloud.flaredb.storage.samples import SeriesSet
 if TYPE_CHECKING:
     import pyarrow as pa
 
+T = TypeVar("T")
 WRITE: Final = "/api/v1/write"
 Parameters = Sequence[tuple[str, str]]
 _SAMPLES: Final = 20_000
 _BYTES: Final = 4 << 20
 _SERIES: Final = 2000
 _PAUSES_S: Final = (0.25, 0.5, 1, 2, 4)
-_PROTOCOL: Final = {
+PROTOCOL_HEADERS: Final = {
     "Content-Type": "application/x-protobuf",
     "Content-Encoding": "snappy",
     "X-Prometheus-Remote-Write-Version": "0.1.0",
@@ -59,6 +60,9 @@ class MetricsRemote:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
         await self._session.close()
 
     async def write(self, samples: SeriesSet) -> None:
@@ -66,7 +70,9 @@ class MetricsRemote:
         body = await asyncio.to_thread(lambda: snap(write_series(samples)))
         for pause_s in (*_PAUSES_S, 0):
             try:
-                async with self._post(self._url, data=body, headers=_PROTOCOL, timeout=aiohttp.ClientTimeout(30)):
+                async with self._post(
+                    self._url, data=body, headers=PROTOCOL_HEADERS, timeout=aiohttp.ClientTimeout(30)
+                ):
                     return
             except RegionUnavailable:
                 if not pause_s:
@@ -78,6 +84,12 @@ class MetricsRemote:
         async with self._post(self._url.replace(WRITE, f"/api/v1/{what}"), data=parameters) as answer:
             return msgspec.json.decode(await answer.read() or b"null")
 
+    async def call(self, what: str, request: object, answer_type: type[T]) -> T:
+        """POST MessagePack to ``/api/v1/WHAT`` and return the decoded response."""
+        url = self._url.replace(WRITE, f"/api/v1/{what}")
+        async with self._post(url, data=msgspec.msgpack.encode(request)) as answer:
+            return msgspec.msgpack.decode(await answer.read(), type=answer_type)
+
     async def export(self, parameters: Parameters) -> AsyncIterator["pa.Table"]:
         """Yield the exported samples as Arrow tables. A truncated export raises an error."""
         import pyarrow as pa
@@ -88,14 +100,24 @@ class MetricsRemote:
 
     @contextlib.asynccontextmanager
     async def _post(self, url: str, **options: Any) -> AsyncIterator[aiohttp.ClientResponse]:
+        async with self._request("POST", url, **options) as answer:
+            await self._check(answer)
+            yield answer
+
+    async def _check(self, answer: aiohttp.ClientResponse) -> None:
+        if (status := answer.status) >= 300:
+            message = (await answer.content.read(4000)).decode(errors="replace").strip()
+            with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError):
+                message = msgspec.json.decode(message)["error"]
+            kind = BadData if status in (400, 409) else RegionUnavailable if status >= 429 else MetricsError
+            raise kind(message or f"{answer.url} returned HTTP status {status}")
+
+    @contextlib.asynccontextmanager
+    async def _request(self, method: str, url: str, **options: Any) -> AsyncIterator[aiohttp.ClientResponse]:
         try:
-            async with self._session.post(url, allow_redirects=False, proxy=self._proxy, **options) as answer:
-                if (status := answer.status) >= 300:
-                    said = (await answer.content.read(4000)).decode(errors="replace").strip()
-                    with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError):
-                        said = msgspec.json.decode(said)["error"]
-                    kind = BadData if status in (400, 409) else RegionUnavailable if status >= 429 else MetricsError
-                    raise kind(said or f"{url} returned HTTP status {status}")
+            async with self._session.request(
+                method, url, allow_redirects=False, proxy=self._proxy, **options
+            ) as answer:
                 yield answer
         except (aiohttp.ClientError, TimeoutError, EOFError, msgspec.MsgspecError) as error:
             raise RegionUnavailable(f"{url}: {str(error) or 'timed out'}") from error

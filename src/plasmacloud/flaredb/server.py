@@ -52,6 +52,7 @@ from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import MetricsStore, RegionMap, ReplicaReport, Tenant
 from plasmacloud.flaredb.rules.reports import RuleQuery
 from plasmacloud.flaredb.rules.runner import RuleRunner
+from plasmacloud.flaredb.sites.write_gate import WriteGate
 from plasmacloud.flaredb.storage.native import load_kernels
 from plasmacloud.rpc.bulk import serve_bulk
 
@@ -133,12 +134,12 @@ async def _found(client: Client, copies: int) -> bytes:
 class _RunningStore:
     def __init__(self, client: Client, config: FlareConfig, store: RegionStore) -> None:
         router = RegionRouter(client, store)
-        self.backend = MetricsBackend(client, router, SampleWriter(client, router), Querier(router))
+        self.backend = MetricsBackend(client, router, SampleWriter(client, router), Querier(router), WriteGate(router))
         self._config = config
         self._store = store
         self._links = store.links
         self._zone = ""
-        self._forwarder = SampleForwarder(client, store, router)
+        self._forwarder = SampleForwarder(store, router)
         self._rules: RuleRunner | None = None  # set while this store runs the placement driver
 
     async def run(self) -> None:
@@ -177,8 +178,8 @@ class _RunningStore:
             ("sleeping", "Idle replicas that send no heartbeats.", sum(each.asleep for each in groups.values())),
             (
                 "forward_lag_seconds",
-                "Largest forwarding lag among the regions led by this store.",
-                max(map(forwarder.lag_s, groups), default=0),
+                "Largest forwarding lag among the tenants that this store forwards.",
+                max(forwarder.lags_s().values(), default=0),
             ),
         ):
             yield GaugeMetricFamily(f"plasma_flaredb_{name}", about, value)
@@ -213,6 +214,7 @@ class _RunningStore:
 
     def _problems(self) -> tuple[str, ...]:
         now, problems = self._links.map, [] if self._rules is None else self._rules.problems()
+        problems += [problem for status in self._forwarder.statuses() for problem in status.problems()]
         if unclaimed := self._store.replicas.keys() - now.members() - now.retired:
             problems.append(
                 f"store {self._config.name} keeps {len(unclaimed)} replicas that no tenant refers to; "
@@ -229,7 +231,8 @@ class _RunningStore:
         store, config = self._store, self._config
         active_ms = int(time.time()) // 60 * 60_000 - records.ACTIVE_MS
         reports = dict.fromkeys(store.damaged, ReplicaReport(damaged=True))
-        for _, region in self._links.map.regions():
+        lags_s = self._forwarder.lags_s()
+        for tenant, region in self._links.map.regions():
             for member in store.replicas.keys() & {*region.members, *region.leaving}:
                 replica = store.replicas[member]
                 series, active = (replica.data.series.count(region.first, region.end, each) for each in (0, active_ms))
@@ -242,7 +245,7 @@ class _RunningStore:
                     ended=series - active,
                     size_bytes=sum(file.size for file in replica.saved.files()),
                     fetched=replica.fetched,
-                    forward_lag_s=int(self._forwarder.lag_s(member)),
+                    forward_lag_s=int(lags_s.get(tenant.name, 0)),
                 )
         return msgspec.json.encode(
             MetricsStore(
@@ -256,12 +259,13 @@ class _RunningStore:
                 format=records.FORMAT,
                 zone=self._zone,
                 problems=self._problems(),
+                site_revision=self.backend.gate.revision,
                 replicas=reports,
             )
         )
 
     async def _lead(self, leadership: Leadership) -> None:
-        (client, router, writer, _), config = self.backend, self._config
+        (client, router, writer, *_), config = self.backend, self._config
         own, feed = config.monitoring, SeriesFeed(writer)
         rules = RuleRunner(client, router, writer, own.rules if own else "", config.alert_urls)
 

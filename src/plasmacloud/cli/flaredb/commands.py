@@ -161,7 +161,8 @@ def _monitoring(settings: Settings) -> "Monitoring":
 def status(settings: Settings) -> None:
     """Show the regions and their stores. A star marks each region's leader.
 
-    The exit code is 0 only if FlareDB can survive the loss of any one machine and no rule is failing or late.
+    The exit code is 0 only if FlareDB can survive the loss of any one machine, no rule is failing or late, and
+    forwarding has no problem.
     """
     import msgspec
 

@@ -9,7 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.units import parse_duration
-from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
@@ -20,7 +20,16 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @click.group(
-    cls=LazyGroup, epilog=examples("plasma flaredb tenant set default --retention 90d", "plasma flaredb tenant list")
+    cls=LazyGroup,
+    lazy={
+        "replication": Lazy(
+            "plasmacloud.cli.flaredb.sites:replication", "Show a tenant's role, forwarding lag and refused samples."
+        ),
+        "compare": Lazy("plasmacloud.cli.flaredb.sites:compare", "Compare a tenant with its destination."),
+        "promote": Lazy("plasmacloud.cli.flaredb.sites:promote", "Make this site the primary of a tenant."),
+        "failback": Lazy("plasmacloud.cli.flaredb.sites:failback", "Hand a tenant back to the other site."),
+    },
+    epilog=examples("plasma flaredb tenant set default --retention 90d", "plasma flaredb tenant list"),
 )
 def tenant() -> None:
     """Manage tenants: retention, limits and rules.
@@ -194,7 +203,8 @@ def forward(
 ) -> None:
     """Forward a tenant's existing and new samples to a Prometheus remote write endpoint.
 
-    Forwarding is asynchronous and never delays local writes.
+    Forwarding is asynchronous and never delays local writes. The history is sent first, in time order. Repeating the
+    command sends all samples again.
     """
     from base64 import b64encode
 
@@ -219,7 +229,9 @@ def forward(
 
     settings.run(work)
     click.echo(
-        f"stopped forwarding {name}" if stop else f"forwarding {name} to {url}; `plasma flaredb status` shows the lag"
+        f"stopped forwarding {name}"
+        if stop
+        else f"forwarding {name} to {url}; for the lag, run: plasma flaredb tenant replication {name}"
     )
 
 

@@ -12,7 +12,7 @@ from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
-from plasmacloud.flaredb.api import influx, queries, tabular, writes
+from plasmacloud.flaredb.api import influx, queries, sites, tabular, writes
 from plasmacloud.flaredb.api.auth import admit, admit_scraper
 from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
@@ -56,6 +56,8 @@ _ROUTES: Final[dict[str, tuple[str, Handler]]] = {
     "/api/v1/status/buildinfo": (_READ, _always({"version": "3.0.0", "application": f"FlareDB {__version__}"})),
     "/api/v1/sql": ("metrics.sql", tabular.sql),
     "/api/v1/export": (_READ, tabular.export),
+    "/api/v1/site": (_READ, sites.site),
+    "/api/v1/site/samples": (_READ, sites.samples),
 }
 
 

@@ -22,6 +22,7 @@ from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.promql.syntax import matchers_of, parse, read_duration
 from plasmacloud.flaredb.records import DEFAULT_TENANT
+from plasmacloud.flaredb.sites.write_gate import WriteGate
 from plasmacloud.flaredb.storage.commands import Selection
 
 LAST_MS: Final = 2**48
@@ -36,6 +37,7 @@ class MetricsBackend(NamedTuple):
     router: RegionRouter
     writer: SampleWriter
     querier: Querier
+    gate: WriteGate
 
 
 class MetricsRequest:

@@ -13,8 +13,10 @@ from plasmacloud.flaredb.formats.protobuf import unsnap
 from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.formats.remote_write import read_remote_write, with_histograms
 from plasmacloud.flaredb.node.deletion import delete_samples
+from plasmacloud.flaredb.node.sample_writer import WriteOutcome
 from plasmacloud.flaredb.rollup_state import Deletion
-from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch
+from plasmacloud.flaredb.sites.roles import TERM_HEADER
+from plasmacloud.flaredb.storage.samples import PackedBatch, SampleBatch, make_batch
 
 _VERSIONS = {"": False, "proto=prometheus.WriteRequest": False, "proto=io.prometheus.write.v2.Request": True}
 _MAX_BYTES = 256 << 20
@@ -32,7 +34,7 @@ async def remote_write(request: MetricsRequest) -> web.Response:
         return web.Response(status=415, text="remote write must be version 1 or 2, as snappy application/x-protobuf\n")
     decoded = read_remote_write(unsnap(await request.body()), second=_VERSIONS[message])
     batch, not_kept, _ = await asyncio.to_thread(with_histograms, decoded) if decoded.histograms else decoded
-    written, refusal, histograms, merged = await request.backend.writer.write(request.tenant, batch)
+    written, refusal, histograms, merged = await _write(request, batch)
     invalid = len(decoded.batch.run.ids) + len(decoded.histograms) - len(batch.run.ids)
     refusal = refusal or not_kept
     counts = {"Samples": written - histograms, "Histograms": histograms, "Exemplars": 0}
@@ -51,7 +53,7 @@ async def write_lines(request: MetricsRequest) -> web.Response:
     batch = await _collect(
         read_lines(text, request.text("precision", "ns"), request.now_ms, rejections := Rejections())
     )
-    outcome = await request.backend.writer.write(request.tenant, batch)
+    outcome = await _write(request, batch)
     losses = _report_losses(request, outcome.merged, invalid=rejections.count, text=rejections.text_fields)
     if problems := "; ".join(filter(None, (str(rejections), outcome.refusal))):
         if outcome.merged or rejections.text_fields:
@@ -67,7 +69,7 @@ async def write_otlp(request: MetricsRequest) -> web.Response:
     as_json = request.http.content_type == "application/json"
     export = await asyncio.to_thread(OtlpExport, await request.body(), as_json=as_json)
     batch = await _collect(export.samples())
-    written, refusal, _, merged = await request.backend.writer.write(request.tenant, batch)
+    written, refusal, _, merged = await _write(request, batch)
     kind = "application/json" if as_json else "application/x-protobuf"
     losses = _report_losses(request, merged, invalid=export.refused)
     return web.Response(
@@ -83,6 +85,11 @@ async def delete_series(request: MetricsRequest) -> web.Response:
     deletion = Deletion(meant.selectors, meant.start, meant.end)
     await delete_samples(request.backend.client, request.backend.router, request.tenant, deletion)
     return web.Response(status=204)
+
+
+async def _write(request: MetricsRequest, batch: SampleBatch | PackedBatch) -> WriteOutcome:
+    async with request.backend.gate.admit(request.tenant, request.http.headers.get(TERM_HEADER)):
+        return await request.backend.writer.write(request.tenant, batch)
 
 
 def _report_losses(request: MetricsRequest, merged: int, *, invalid: int, text: int = 0) -> dict[str, str]:

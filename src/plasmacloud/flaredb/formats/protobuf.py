@@ -3,8 +3,9 @@
 The fast remote write decoder is `remote_write`.
 """
 
+import functools
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import cramjam
@@ -63,12 +64,22 @@ def read_queries(data: bytes) -> Iterator[tuple[list[LabelMatcher], int, int]]:
         yield matchers, times.get(8, 0), times.get(0x10, 0)
 
 
+def write_queries(selectors: Iterable[Iterable[LabelMatcher]], start: int, end: int) -> bytes:
+    """Encode a ReadRequest with one query for each selector."""
+
+    def encode(matcher: LabelMatcher) -> bytes:
+        texts = nested(2, matcher.name.encode()) + nested(3, matcher.value.encode())
+        return nested(3, b"\x08%c%b" % (_OPS.index(matcher.op), texts))
+
+    times = b"\x08%b\x10%b" % (_varint(start), _varint(end))
+    return b"".join(nested(1, times + b"".join(map(encode, selector))) for selector in selectors)
+
+
 def write_series(found: SeriesSet) -> bytes:
     """Encode series as a WriteRequest, which is also a valid QueryResult."""
     pieces = []
     for key, times, values in found.each():
-        pairs = (pair.partition(b"\xff") for pair in key.split(b"\xfd")[1:])
-        labels = [nested(1, nested(1, name) + nested(2, value)) for name, _, value in pairs]
+        labels = [*map(_label, key.split(b"\xfd")[1:])]
         if found.histograms and (marked := is_reference(values)).any():
             points = zip(times[marked].tolist(), referenced(values[marked]).tolist(), strict=True)
             labels += [nested(4, b"%b\x78%b" % (found.histograms[each], _varint(at_ms))) for at_ms, each in points]
@@ -77,6 +88,12 @@ def write_series(found: SeriesSet) -> bytes:
         encoded = [nested(2, struct.pack("<BqB", 9, bits, 0x10) + _varint(at_ms)) for at_ms, bits in samples]
         pieces.append(nested(1, b"".join(labels + encoded)))
     return b"".join(pieces)
+
+
+@functools.lru_cache(maxsize=8192)
+def _label(pair: bytes) -> bytes:
+    name, _, value = pair.partition(b"\xff")
+    return nested(1, nested(1, name) + nested(2, value))
 
 
 def nested(number: int, data: bytes) -> bytes:

@@ -31,6 +31,7 @@ class StoreCall(IntEnum):
     CHECKPOINT = 5  # -> the member's last checkpoint
     FILE = 6  # name, offset -> the body is the next part
     RULES = 7  # a `RuleQuery`, for the placement leader -> the body is JSON
+    CHANGES = 8  # member, log index -> the body is a `RegionChanges`
 
 
 class SelectedKeys(msgspec.Struct):

@@ -18,6 +18,7 @@ from plasmacloud.flaredb.groups.group_member import GroupMember, Outcome
 from plasmacloud.flaredb.groups.multi_raft import MultiRaft
 from plasmacloud.flaredb.node.peers import SelectedKeys, StoreCall, StoreLinks
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
+from plasmacloud.flaredb.sites.changes import RegionChanges, read_changes
 from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.blocks import DamagedReplica
 from plasmacloud.flaredb.storage.checkpoints import RegionCheckpoint
@@ -125,6 +126,12 @@ class RegionStore:
                 self.note_damage(member, error)
             raise
 
+    async def changes(self, member: int, since: int) -> RegionChanges:
+        """Return what was written after a log index, with a linearizable read."""
+        await self._wait(self._replica(member).group.read)
+        replica = self._replica(member)
+        return await read_changes(replica.data, replica.group.log, since, replica.group.raft.applied)
+
     def _recover(self) -> None:
         found = {}
         for member in (member for member, has in self.directory.label.members.items() if has):
@@ -212,6 +219,8 @@ class RegionStore:
                     return b"", b""
                 keys = SelectedKeys(found.keys, [*found.histograms]) if found.histograms else found.keys
                 return encode(keys), b"".join([found.offsets.data, found.times.data, found.values.data])
+            case StoreCall.CHANGES:
+                return b"", encode(await self.changes(*msgspec.msgpack.decode(head, type=tuple[int, int])))
             case StoreCall.CHECKPOINT:
                 return encode(self._replica(msgspec.msgpack.decode(head)[0]).saved), b""
             case StoreCall.FILE:

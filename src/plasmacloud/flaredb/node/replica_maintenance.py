@@ -28,6 +28,8 @@ from plasmacloud.flaredb.storage.compaction import due_blocks
 _HEAD_SAMPLES: Final = 2_000_000
 _HEAD_ENTRIES: Final = 100_000
 _KEPT_BYTES: Final = 2 << 20
+_KEPT_FORWARDED_BYTES: Final = 16 << 20
+"""A longer log spares a forwarder that is briefly behind from sending a whole block again."""
 _WAIT_S: Final = 30.0
 _SCRUB_BYTES_PER_S: Final = 20 << 20
 
@@ -157,7 +159,8 @@ class ReplicaMaintenance:
         else:
             replica.saved_changes, replica.saved_s = changes, time.monotonic()
             sealing.finish(replica.saved)
-            replica.group.saved(state, _KEPT_BYTES)
+            forwarded = any(tenant.forward and member in region.members for tenant, region in self._links.map.regions())
+            replica.group.saved(state, _KEPT_FORWARDED_BYTES if forwarded else _KEPT_BYTES)
         await asyncio.to_thread(checkpoints.remove_unreferenced, path)
 
     async def _fetch(self, member: int, replica: HostedReplica, leader: int) -> None:

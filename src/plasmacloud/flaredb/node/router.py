@@ -16,6 +16,7 @@ from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node.peers import SelectedKeys, StoreCall
 from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
 from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
+from plasmacloud.flaredb.sites.changes import RegionChanges
 from plasmacloud.flaredb.storage.commands import OUTDATED, DeleteSamples, RegionCommand, Selection, encode
 from plasmacloud.flaredb.storage.samples import FOREVER, SeriesSet, union
 
@@ -127,6 +128,16 @@ class RegionRouter:
             else:
                 if page.keys:
                     yield page
+
+    async def changes(self, name: str, region: Region, since: int) -> RegionChanges:
+        """Return the next samples that were written to a region after a log index."""
+
+        async def ask(member: int) -> RegionChanges:
+            head = encode([member, since])
+            _, body = await self.links.call(store_of(member), StoreCall.CHANGES, head, timeout_s=_SELECT_S)
+            return msgspec.msgpack.decode(body, type=RegionChanges)
+
+        return await self._persist(name, region.id, ask, lambda member: store_of(member) == self.links.own)
 
     async def delete(self, name: str, selectors: list[list[LabelMatcher]], start: int, end: int) -> None:
         """Delete the matching samples. This is refused during a merge, whose copy would bring them back."""

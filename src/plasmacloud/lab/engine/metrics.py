@@ -5,6 +5,10 @@ from collections.abc import Iterable
 _WORDS = {
     "rto_ms": "outage (RTO)",
     "rpo_ms": "age of the VM's backup (RPO)",
+    "metrics_rto_ms": "outage of metrics (RTO)",
+    "metrics_rpo_ms": "unreplicated metrics (RPO)",
+    "objects_rto_ms": "outage of objects (RTO)",
+    "objects_rpo_ms": "unreplicated objects (RPO)",
     "running_ms": "VM running again",
     "detect_ms": "detected",
     "fence_ms": "fenced",

@@ -17,6 +17,7 @@ from plasmacloud.lab.targets.kubernetes.scenarios import KubernetesEtcdSuite, Ku
 from plasmacloud.lab.targets.patroni.scenarios import PatroniEtcdSuite, PatroniSuite
 from plasmacloud.lab.targets.prismnet.migration import NetworkMigration
 from plasmacloud.lab.targets.prismnet.scenarios import NETWORK_SUITES
+from plasmacloud.lab.targets.sites.scenario import SiteLoss
 from plasmacloud.lab.targets.vmc.disk_scenarios import (
     VmSharedDirectory,
     VmStoragelessMigration,
@@ -82,6 +83,7 @@ _ALL: tuple[Suite, ...] = (
     NetworkMigration(),
     *CLUSTER_SUITES,
     ClusterStorm(),
+    SiteLoss(),
     IamFailover(),
     IamAskingService(),
     Val13(),

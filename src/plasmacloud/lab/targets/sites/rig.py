@@ -74,7 +74,7 @@ class Site:
         await asyncio.to_thread(shutil.rmtree, self.directory)
 
     def keep_logs(self) -> None:
-        (directory := self._logs / f"site-{self.name}-boot-{self._boots}").mkdir(exist_ok=True)
+        (directory := self._logs / f"site-{self.name}" / f"boot-{self._boots}").mkdir(exist_ok=True)
         self.cloud.copy_role_logs(directory)
 
 
@@ -103,7 +103,8 @@ class SitesRig(OperatorRig):
             )
             for host in HOSTS[name]
         )
-        cloud = LocalCloud(CloudPlan(machines), self._logs, self.machines, timeout_s=2 * self.plan.recovery_deadline_s)
+        (logs := self._logs / f"site-{name}").mkdir()
+        cloud = LocalCloud(CloudPlan(machines), logs, self.machines, timeout_s=2 * self.plan.recovery_deadline_s)
         self.metrics_token_file(name).touch(0o600)
         self.metrics_token_file(name).write_text(secrets.token_hex(16))
         return Site(name, cloud, ports, self._logs)

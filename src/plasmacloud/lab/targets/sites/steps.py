@@ -19,8 +19,7 @@ _NEWER, _OUTDATED = 1_000_001, 1_000_002
 async def drive_site_loss(rig: SitesRig, services: Sequence[SiteService]) -> None:
     first, second, loads = rig.first, rig.second, [SiteLoad(service) for service in services]
     rig.progress.doing = "starting both sites"
-    await first.start()
-    await second.start()
+    await _together([first.start(), second.start()])
     await rig.delay_links()
     await _together(service.prepare(site) for service in services for site in (first, second))
     async with _writing(loads, first):
@@ -30,9 +29,6 @@ async def drive_site_loss(rig: SitesRig, services: Sequence[SiteService]) -> Non
 
     rig.progress.doing = "promoting the second site"
     await _together(_fail_over(rig, load, lost_s) for load in loads)
-    for name in ("rpo", "rto"):
-        worst_ms = max(rig.workload.times[f"{service.name}_{name}_ms"][0] for service in services)
-        rig.workload.times[f"{name}_ms"] = [worst_ms]
 
     rig.progress.doing = "starting the first site with its old data"
     await first.start()

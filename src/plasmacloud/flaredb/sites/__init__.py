@@ -1,0 +1,1 @@
+"""Replication to a second site: forwarding, comparison, promotion and failback."""
