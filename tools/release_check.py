@@ -26,7 +26,7 @@ PARTS = {
     "versions": "the lowest allowed versions of the dependencies, and the newest Python",
     "compiled": "the complete mypyc build, and clusters that run it",
     "third-party": "long runs with other systems, OpenTofu and Ansible",
-    "nested-kvm": "boot, migration and failover under KVM, inside an emulated machine",
+    "nested-kvm": "KVM, vhost-net, VLANs and OVN's kernel datapath, on Debian's kernel in an emulated machine",
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
     "lab": "every scenario of the lab, with its time limits (needs an idle machine)",
 }

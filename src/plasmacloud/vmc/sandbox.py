@@ -45,7 +45,7 @@ _DENIED_X86_64 = (
     *(165, 272, 308, 321, 248, 250),  # mount, unshare, setns, bpf, add_key, keyctl
 )
 _SO_ATTACH_FILTER, _SO_LOCK_FILTER = 26, 44
-_TUNSETIFF, _IFF_TAP_NO_PI, _IFF_VNET_HDR = 0x400454CA, 0x1002, 0x4000
+_TUNSETIFF, _IFF_TAP_NO_PI, _IFF_VNET_HDR, _IFF_MULTI_QUEUE = 0x400454CA, 0x1002, 0x4000, 0x100
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -59,6 +59,7 @@ def sandbox_command(
     owner_access: bool = False,
     offline: bool = False,
     taps: "tuple[tuple[int, str, bool], ...]" = (),
+    vhosts: "tuple[int, ...]" = (),
     pairs: "tuple[tuple[int, bytes], ...]" = (),
 ) -> list[str]:
     """Return a command line that runs ``argv`` confined.
@@ -66,11 +67,13 @@ def sandbox_command(
     ``read`` and ``write`` list files and directories; those that do not exist are ignored. A writable directory cannot
     be listed and cannot get symbolic links. ``user`` is a user ID followed by group IDs. With ``owner_access``, the new
     user can open the listed files although they are private to root. Each of ``taps`` is a descriptor number, the name
-    of the TAP interface to open under it, and whether frames have a virtio header. Each of ``pairs`` is a
-    descriptor number and a filter; the ends of `open_filtered_pair` get that number and the next.
+    of the TAP interface to open under it, and whether frames have a virtio header. An interface that is listed several
+    times has that many queues. ``vhosts`` are descriptor numbers for vhost-net. Each of ``pairs`` is a descriptor
+    number and a filter; the ends of `open_filtered_pair` get that number and the next.
     """
     options = [f"read={path}" for path in read] + [f"write={path}" for path in write]
     options += [f"tap={number}:{int(header)}:{name}" for number, name, header in taps]
+    options += [f"vhost={number}" for number in vhosts]
     options += [f"pair={number}:{program.hex()}" for number, program in pairs]
     options += [f"user={':'.join(map(str, user))}"] if user else []
     options += ["owner-access="] * owner_access + ["offline="] * offline
@@ -97,16 +100,21 @@ def can_become(number: int) -> bool:
     return effective & needed == needed
 
 
-def open_tap(name: str, *, vnet_header: bool) -> int:
+def open_tap(name: str, *, vnet_header: bool, multiqueue: bool = False) -> int:
     """Open a TAP interface in the way that QEMU would. Raises `OSError`."""
     tap = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
     try:
-        flags = _IFF_TAP_NO_PI | (_IFF_VNET_HDR if vnet_header else 0)
+        flags = _IFF_TAP_NO_PI | (_IFF_VNET_HDR if vnet_header else 0) | (_IFF_MULTI_QUEUE if multiqueue else 0)
         fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), flags))
     except OSError as error:
         os.close(tap)
         raise OSError(error.errno, error.strerror, name) from None
     return tap
+
+
+def open_vhost() -> int:
+    """Open an instance of vhost-net, which serves one queue. Raises `OSError`."""
+    return os.open("/dev/vhost-net", os.O_RDWR | os.O_CLOEXEC)
 
 
 def open_filtered_pair(program: bytes) -> "tuple[_socket.socket, _socket.socket]":
@@ -200,9 +208,12 @@ def _launch(options: list[str], argv: list[str]) -> None:
 
     parent, death_signal = os.getppid(), ctypes.c_int()
     _prctl(_PR_GET_PDEATHSIG, ctypes.byref(death_signal))
-    for tap in values("tap"):
-        number, header, name = tap.split(":", 2)
-        os.dup2(open_tap(name, vnet_header=header == "1"), int(number))
+    taps = [tap.split(":", 2) for tap in values("tap")]
+    names = [name for _, _, name in taps]
+    for number, header, name in taps:
+        os.dup2(open_tap(name, vnet_header=header == "1", multiqueue=names.count(name) > 1), int(number))
+    for number in values("vhost"):
+        os.dup2(open_vhost(), int(number))
     for pair in values("pair"):
         number, program = pair.split(":")
         for offset, end in enumerate(open_filtered_pair(bytes.fromhex(program))):

@@ -78,3 +78,8 @@ def test_a_schedule_says_how_old_a_backup_may_be() -> None:
     by_hand = changed(BACKUP, every_s=0.0, proven_ns=at(-6))
     assert said(backups=(hourly,))
     assert said(backups=(by_hand,)) == []
+
+
+def test_a_host_that_has_fallen_back_to_emulation_is_reported() -> None:
+    findings = run_checks(DoctorInputs(now_s=0, hosts_without_kvm=("h2",)))
+    assert [it.subject for it in findings if "cannot use KVM" in it.says] == ["h2"]

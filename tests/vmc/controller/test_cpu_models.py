@@ -24,6 +24,18 @@ def test_the_default_is_the_best_model_that_all_hosts_provide() -> None:
     assert default_model([SKYLAKE, OLD]) == default_model([]) == ""
 
 
+def test_the_default_has_the_shared_flags_that_its_model_lacks_and_ignores_emulating_hosts() -> None:
+    older = msgspec.structs.replace(HASWELL, cpu_flags=("aes", "md-clear", "ssbd"), cpu_implied_flags=("aes",))
+    newer = msgspec.structs.replace(SKYLAKE, cpu_flags=("aes", "avx512f", "md-clear"))
+    emulating = msgspec.structs.replace(OLD, accelerator="tcg", cpu_models=("Nehalem-v1",))
+    assert default_model([emulating, newer, older]) == "Haswell-v4,+md-clear"
+    assert default_model([newer, older], with_flags=False) == default_model([newer, HASWELL]) == "Haswell-v4"
+    assert default_model([emulating]) == "Nehalem-v1"
+    assert check_model("haswell,+ssbd,+md-clear", [newer, older]) == "Haswell-v4,+md-clear,+ssbd"
+    with pytest.raises(ConfigError, match="provides the CPU flag vmx"):
+        check_model("Haswell,+vmx", [older])
+
+
 def test_a_requested_model_is_checked() -> None:
     assert check_model("skylake-server", [HASWELL, SKYLAKE]) == "Skylake-Server-v4"
     assert check_model("Host", []) == "host"
@@ -38,6 +50,7 @@ def test_a_requested_model_is_checked() -> None:
     [
         (SKYLAKE, HASWELL, "Haswell-v4", ""),
         (SKYLAKE, HASWELL, "Skylake-Server-v4", "does not provide the CPU model Skylake-Server-v4"),
+        (SKYLAKE, HASWELL, "Haswell-v4,+md-clear", "does not provide the CPU flag md-clear"),
         (SKYLAKE, HASWELL, "host", "has a different CPU model than a"),
         (SKYLAKE, msgspec.structs.replace(HASWELL, cpu="Gold"), "", "has a different CPU model than a"),
         (SKYLAKE, EPYC, "Nehalem-v1", "has a CPU of AuthenticAMD, a one of GenuineIntel"),

@@ -41,7 +41,7 @@ while true; do PS1= sh; done
 """,
     modules=(
         *("virtio_pci", "virtio_blk", "virtio_net", "virtio_console", "ahci", "crct10dif_generic", "sd_mod", "sr_mod"),
-        *("e1000", "i6300esb", "efivarfs", "crc32c_generic", "ext4"),
+        *("e1000", "i6300esb", "efivarfs", "crc32c_generic", "ext4", "virtio_scsi", "virtio_rng", "virtio_balloon"),
     ),
     programs=("qemu-ga",),
 )

@@ -106,7 +106,7 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
 def db(cloud: Cloud) -> Iterator[str]:
     """A running guest. The last test that uses it stops it."""
     options = ("--memory", MEMORY, "--network", "lan", "--health-check", "agent,timeout=6s")
-    cloud.plasma("vm", "launch", "shell", "db", *options)
+    cloud.plasma("vm", "launch", "shell", "db", *options, "--guest-type", "windows", "--firmware", "bios")
     cloud.wait_for_boot("db", 1)
     yield "db"
     cloud.plasma("vm", "delete", "db", "--force")
@@ -128,22 +128,34 @@ def test_devices_are_plugged_in_grown_migrated_and_removed(cloud: Cloud, db: str
     lease = "udhcpc -i eth1 -q -n -t 20 -T 1 -s /bin/true"
     assert "lease of 10.1.2.3 obtained" in cloud.shell(db, lease)
     cloud.plasma("vm", "cdrom", "insert", db, "installer")
-    label = "dd if=/dev/sr0 bs=2048 skip=16 count=1 iflag=direct 2>/dev/null | grep -o CD001"
+    # Linux probes the two SATA controllers in parallel, so the drives have no fixed names.
+    drive = "/dev/$(ls /sys/bus/pci/devices/*:1f.2/ata*/host*/target*/*/block)"
+    label = f"dd if={drive} bs=2048 skip=16 count=1 iflag=direct 2>/dev/null | grep -o CD001"
     cloud.shell(db, f"until {label}; do sleep 0.5; done")  # A drive first reports that its medium has changed.
+
+    cloud.plasma("vm", "set", db, "--driver-cdrom", "installer")
+    drivers = label.replace("1f.2", "19.0")
+    cloud.shell(db, f"until {drivers}; do sleep 0.5; done")
+    cloud.plasma("vm", "disk", "add", db, "8MiB", "--name", "log", "--bus", "scsi")
+    cloud.shell(db, "until [ -b /dev/sda ]; do sleep 0.2; done; echo scsi | dd of=/dev/sda conv=fsync")
+    cloud.plasma("vm", "disk", "grow", db, "log", "16MiB")
+    cloud.shell(db, f"until [ $(blockdev --getsize64 /dev/sda) = {16 << 20} ]; do sleep 0.2; done")
 
     cloud.plasma("vm", "migrate", db, "--within", "120s")
     primary = cloud.kill_primary(db)
     cloud.shell(db, "echo two >>/mnt/file && umount /mnt")
     primary.start()
-    assert cloud.shell(db, label) == "CD001"
+    assert cloud.shell(db, f"{label} && {drivers}").split() == ["CD001", "CD001"]
+    assert cloud.shell(db, "dd if=/dev/sda count=1 iflag=direct 2>/dev/null | head -n 1") == "scsi"
     assert "lease of 10.1.2.3 obtained" in cloud.shell(db, lease)
     assert cloud.shell(db, "dd if=/dev/vda bs=1M skip=99 iflag=direct 2>/dev/null | head -n 1") == "grown"
 
     assert "is attached" in cloud.plasma("vm", "disk", "delete", db, "data", exit_code=3)
     cloud.plasma("vm", "disk", "detach", db, "data")
+    cloud.plasma("vm", "disk", "detach", db, "log")
     cloud.plasma("vm", "nic", "remove", db, "nic1")
     cloud.plasma("vm", "cdrom", "eject", db)
-    cloud.shell(db, f"[ ! -e {data} ] && [ ! -e /sys/class/net/eth1 ] && ! ({label})")
+    cloud.shell(db, f"[ ! -e {data} ] && [ ! -e /dev/sda ] && [ ! -e /sys/class/net/eth1 ] && ! ({label})")
     cloud.plasma("vm", "disk", "attach", db, "data")
     assert cloud.shell(db, f"mount -t ext4 {cloud.disk(db, 'data')} /mnt && cat /mnt/file").split() == ["one", "two"]
     assert cloud.console(db).count(READY) == 1, "the guest was never restarted"

@@ -179,3 +179,16 @@ def test_the_api(upgraded: RunningPlane, api: Api) -> None:
     paths = ("disks/a", "disks/b", "disks/b", "nics/nic2", "cdrom")
     assert [api.curl("DELETE", f"/v1/vms/db/{path}").status for path in paths] == [409, 200, 404, 200, 200]
     assert [disk["name"] for disk in api.curl("GET", "/v1/vms/db/disks").body] == ["root", "a"]
+
+
+def test_a_windows_guest_needs_version_4_on_all_hosts_and_gets_its_defaults(upgraded: RunningPlane, plasma: Plasma):
+    launch = "launch ticker win --guest-type windows --no-wait"
+    assert "needs a newer release on the hosts" in plasma("vm", *launch.split()).output
+    for host in upgraded.do(lambda it: read_inventory(it.client)).hosts.values():
+        changes = {"hardware": 4, "features": ("devices", "uefi-secure", "tpm"), "memory_mib": 8192}
+        put(upgraded, records.HOSTS + host.name, encode_record(msgspec.structs.replace(host.record, **changes)))
+    ok(plasma, launch)
+    spec = spec_of(upgraded, "win")
+    assert (spec.hardware, spec.devices.firmware, spec.devices.tpm, spec.memory_mib) == (4, "uefi-secure", True, 4096)
+    assert "needs hardware version 4" in plasma("vm", "set", "win", "--hardware", "3").output
+    assert "only Windows guests" in plasma("vm", "launch", "ticker", "web", "--driver-cdrom", "ticker").output

@@ -85,6 +85,7 @@ def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store,
             await set_owner(first, "web", 2, running=False)
             done = await plasma(first, "vm", "snapshot", "rollback", "web", "one")
             assert done.stdout.startswith("web is rolled back to one and stopped"), done.stderr
+            assert (await operations.read_spec(client, "web"))[0].last_rollback, "the generation ID changes"
             await set_owner(first, "web", 3, running=True)
             async with guest(first, generation=3) as volumes:
                 assert [int.from_bytes((await volume.read(9000))[:8]) for volume in volumes] == [root, data]

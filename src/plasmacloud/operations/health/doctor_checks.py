@@ -55,6 +55,7 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     coverage: Coverage = Coverage()
     shut_down: bool = False
     unscoped_keys: tuple[str, ...] = ()
+    hosts_without_kvm: tuple[str, ...] = ()
 
 
 def run_checks(facts: DoctorInputs) -> list[Advice]:
@@ -65,6 +66,7 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_coverage(facts),
         *_of_space(facts),
         *_of_machines(facts),
+        *_of_emulation(facts),
         *_of_clocks(facts),
         *_of_certificates(facts),
         *_of_releases(facts),
@@ -161,6 +163,12 @@ def _of_machines(facts: DoctorInputs) -> Iterator[Advice]:
                 yield Advice(
                     subject=machine.name, says=says, command="plasma cluster members", runbook="plasmarolerestarts"
                 )
+
+
+def _of_emulation(facts: DoctorInputs) -> Iterator[Advice]:
+    for name in facts.hosts_without_kvm:
+        says = "cannot use KVM, so its guests are emulated and many times slower: enable virtualization in its firmware"
+        yield Advice(subject=name, says=says, command=f"plasma host show {name}", runbook="host-without-kvm")
 
 
 def _of_clocks(facts: DoctorInputs) -> Iterator[Advice]:

@@ -18,7 +18,7 @@ from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.backup.inventory import read_coverage, read_sources
 from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
-from plasmacloud.vmc.model.records import SERVERS, DiskServer
+from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer, HostRecord
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -45,6 +45,7 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
         unscoped_keys=await _unscoped_keys(client, tls),
+        hosts_without_kvm=tuple(host.name for host in await _read(client, HOSTS, HostRecord) if host.kvm_unusable),
     )
 
 

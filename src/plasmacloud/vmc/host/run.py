@@ -27,7 +27,7 @@ from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.priority import protect_this_process
 from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, find_accelerator
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
-from plasmacloud.vmc.host.qemu.cpu_probe import usable_models
+from plasmacloud.vmc.host.qemu.cpu_probe import probe_cpu
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
@@ -54,7 +54,7 @@ def _run_keeper(config: HostConfig, listen: Address) -> None:
     data_dir.clear()
     qemu = find_qemu()
     accelerator = find_accelerator(qemu, data_dir.path / "accelerator.json", os.environ.get(VARIABLE, ""))
-    usable_models(qemu, accelerator, data_dir.path / "cpu-models.json")  # The agent must not be silent for this long.
+    probe_cpu(qemu, accelerator, data_dir.path / "cpu-models.json")  # The agent must not be silent for this long.
     for gap in GuestSandbox(qemu, data_dir.path, accelerator).gaps():
         log.warning("guests are only partly confined", why=gap)
     before = data_dir.exchange_incarnation(incarnation)

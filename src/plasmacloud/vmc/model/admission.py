@@ -6,8 +6,9 @@ from typing import Final, NamedTuple
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import short_name, usable_from
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
-from plasmacloud.vmc.model.devices import BASE_FEATURE, Devices
-from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, has_hot_plug
+from plasmacloud.vmc.model.cpu_models import split_model
+from plasmacloud.vmc.model.devices import BASE_FEATURE, CD_PREFIX, Devices
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_WITH_HOT_PLUG, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, nics_of
 from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord, VmSpec
@@ -37,6 +38,11 @@ def hosts_that_count(inventory: Inventory) -> list[HostRecord]:
     return [host.record for host in [it for it in hosts if it.lease is not None] or hosts if host.record is not None]
 
 
+def hosts_before_version_4(inventory: Inventory) -> list[str]:
+    """Return the hosts that may misread newer settings. One that is down counts, since it may return as controller."""
+    return [it.name for it in inventory.hosts.values() if it.record and it.record.hardware < FIRST_FOR_SERVERS]
+
+
 def refusals(
     before: VmSpec | None, spec: VmSpec, inventory: Inventory, servers: Iterable[DiskServer], *, new_seed: bool = False
 ) -> Iterator[Refusal]:
@@ -44,7 +50,7 @@ def refusals(
 
     ``new_seed`` means that the change uses cloud-init features that hosts of release 0.2.0 lack.
     """
-    hosts, name = hosts_that_count(inventory), spec.name
+    hosts, name, servers = hosts_that_count(inventory), spec.name, list(servers)
     old = before or VmSpec(name=name, uuid=spec.uuid, image=spec.image, disk_bytes=spec.disk_bytes, memory_mib=1 << 30)
     new_devices = spec.devices not in (old.devices, Devices()) or spec.health_check not in (old.health_check, "")
     new_volumes = bool(set(spec.volumes) - set(old.volumes)) or spec.disk_bytes != old.disk_bytes
@@ -61,6 +67,7 @@ def refusals(
             yield Refusal(f"VMs in projects need a newer release on the hosts {', '.join(lacking)}", _UPGRADE)
         if old_servers:
             yield Refusal(f"VMs in projects need a newer release on the storage servers {old_servers}", _UPGRADE)
+    yield from _version_4_refusals(old, spec, inventory, servers)
     downgraded = spec.hardware != old.hardware and (spec.devices != Devices() or spec.health_check)
     if (new_devices or downgraded) and not has_hot_plug(spec.hardware):
         upgrade = f"run `plasma vm set {name} --hardware {FIRST_WITH_HOT_PLUG}` and restart it"
@@ -78,6 +85,26 @@ def refusals(
     if (pool := inventory.pools.get(spec.pool)) is not None:
         yield from _image_refusals(old, spec, pool)
     yield from _mac_refusals(old, spec, inventory)
+
+
+def _version_4_refusals(
+    old: VmSpec, spec: VmSpec, inventory: Inventory, servers: Iterable[DiskServer]
+) -> Iterator[Refusal]:
+    settings = spec.devices.server_settings
+    added = [setting for setting in settings if setting not in old.devices.server_settings]
+    if added and (outdated := ", ".join(it.name for it in servers if not it.histories)):
+        yield Refusal(f"{added[0]} needs a newer release on the storage servers {outdated}", _UPGRADE)
+    if spec.cpu_model != old.cpu_model and split_model(spec.cpu_model)[1]:
+        added.append("a CPU model with flags")
+    if added and (outdated := ", ".join(hosts_before_version_4(inventory))):
+        yield Refusal(f"{added[0]} needs a newer release on the hosts {outdated}", _UPGRADE)
+    if settings and spec.hardware < FIRST_FOR_SERVERS:
+        yield Refusal(
+            f"{settings[0]} needs hardware version {FIRST_FOR_SERVERS}, but {spec.name} would have {spec.hardware}",
+            f"choose the version with --hardware {FIRST_FOR_SERVERS}; a running VM gets it at its next start",
+        )
+    if spec.devices.driver_cdrom and spec.devices.guest_type != "windows":
+        yield Refusal("only Windows guests have a drive for a driver CD", "use the first CD drive instead")
 
 
 def bound_refusals(before: VmSpec | None, spec: VmSpec) -> Iterator[Refusal]:
@@ -131,7 +158,7 @@ def _image_refusals(old: VmSpec, spec: VmSpec, pool: PoolRecord) -> Iterator[Ref
     for volume in spec.volumes:
         from_image = volume.image and not volume.deleted and ":" not in volume.image  # Clones name a snapshot.
         if from_image and (volume.name, volume.image) not in known and pool.images and volume.image not in pool.images:
-            choices = usable_images(pool.isos if volume.name == spec.devices.cdrom else pool.images, spec.project)
+            choices = usable_images(pool.isos if volume.name.startswith(CD_PREFIX) else pool.images, spec.project)
             hint = f"available: {', '.join(choices)}" if choices else "import it with `plasma image import`"
             yield Refusal(f"the pool {pool.name!r} has no image {volume.image!r}", hint)
     if spec.memory_mib < min(old.memory_mib, needed := pool.min_memory_mib.get(spec.image, 0)):

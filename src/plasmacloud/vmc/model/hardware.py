@@ -24,10 +24,13 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
     """Each disk has a serial number, from which Linux makes its name in ``/dev/disk/by-id``."""
     hot_plug: bool = False
     """The VM has a bridge for further disks and NICs, a CD drive and a guest agent channel. See `devices`."""
+    for_servers: bool = False
+    """The VM has fixed PCI addresses, SCSI disks, multiqueue NICs, and the devices of `qemu.platform_options`."""
 
     def __str__(self) -> str:
         devices = {"display adapter": self.display_adapter, "disk serial numbers": self.disk_serials}
         devices["hot-plug, CD drive, guest agent channel"] = self.hot_plug
+        devices["fixed PCI addresses, SCSI, multiqueue, generation ID"] = self.for_servers
         return ", ".join([self.machine, *(name for name, present in devices.items() if present)])
 
 
@@ -35,11 +38,12 @@ VERSIONS: Final = {
     1: Hardware(machine="pc-q35-7.2"),
     2: Hardware(machine="pc-q35-7.2", display_adapter=True, disk_serials=True),
     3: Hardware(machine="pc-q35-7.2", display_adapter=True, disk_serials=True, hot_plug=True),
+    4: Hardware(machine="pc-q35-7.2", display_adapter=True, disk_serials=True, hot_plug=True, for_servers=True),
 }
 OLDEST: Final = min(VERSIONS)
 NEWEST: Final = max(VERSIONS)
 FIRST_WITH_HOT_PLUG: Final = min(version for version, hardware in VERSIONS.items() if hardware.hot_plug)
-FIRST_FOR_SERVERS: Final = 4
+FIRST_FOR_SERVERS: Final = min(version for version, hardware in VERSIONS.items() if hardware.for_servers)
 """The first version with SCSI disks, guest types and a configurable SMBIOS UUID."""
 
 HardwareVersion = Annotated[int, msgspec.Meta(ge=OLDEST, le=NEWEST)]

@@ -127,6 +127,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A random ID for each run of the keeper. The VMs of an earlier incarnation are dead."""
     boot_id: str
     accelerator: str  # "kvm" or "tcg", verified by booting a guest
+    kvm_unusable: bool = False  # it emulates although its operator has not chosen that
     cpu: str = ""  # CPU model; live migration requires equal models
     qemu: str  # version
     cpus: int
@@ -264,6 +265,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...] = ()
     rollback: str = ""
     """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start."""
+    last_rollback: str = ""
+    """The latest ``rollback``, which stays after the pool has cleared that. The generation ID depends on it."""
     original_name: str = ""
     """If the VM has been renamed: the name that it was created with, which its disk keeps."""
     created_ns: int = 0

@@ -161,7 +161,10 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     guest_type: Annotated[
         GuestType | None,
         Setting(
-            "Guest type", "windows adds Hyper-V enlightenments, a local-time clock and a second CD drive.", restart=True
+            "Guest type",
+            "windows adds Hyper-V enlightenments, a local-time clock and a second CD drive.",
+            restart=True,
+            see="../how-to/run-windows.md",
         ),
     ] = None
     driver_cdrom: Annotated[

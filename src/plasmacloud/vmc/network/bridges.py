@@ -5,6 +5,7 @@ VLANs is done with the ioctls of netdevice(7) and the Linux tun driver.
 """
 
 import ctypes
+import errno
 import fcntl
 import functools
 import json
@@ -23,6 +24,8 @@ from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE
 _TUN: Final = "/dev/net/tun"
 _TUNSETIFF, _TUNSETPERSIST = 0x400454CA, 0x400454CB
 _TAP: Final = 0x0002 | 0x1000  # IFF_TAP, IFF_NO_PI
+_IFF_MULTI_QUEUE: Final = 0x0100
+_SIOCSIFHWADDR, _ARPHRD_ETHER = 0x8924, 1
 _SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 0x1
 _SIOCGIFMTU, _SIOCSIFMTU = 0x8921, 0x8922
 _SIOCBRADDIF: Final = 0x89A2
@@ -32,12 +35,13 @@ _IPROUTE_S: Final = 10.0
 
 _FLAGS = struct.Struct("16sH22x")  # struct ifreq with what the calls use of it
 _NUMBER = struct.Struct("16si20x")
+_ADDRESS = struct.Struct("16sH6s16x")
 
 
 def usable_bridges() -> tuple[str, ...]:
     """Return the bridges to which this process can attach VMs."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
-        found = tuple(sorted(name for _, name in socket.if_nameindex() if _is_bridge(control, name)))
+        found = tuple(sorted(name for _, name in socket.if_nameindex() if _driver(control, name) == "bridge"))
     return found if found and _may_make_taps() else ()
 
 
@@ -46,14 +50,20 @@ def has_ovn() -> bool:
     return INTEGRATION_BRIDGE in interfaces() and _may_make_taps()
 
 
-def _is_bridge(control: socket.socket, name: str) -> bool:
+def has_kernel_datapath() -> bool:
+    """Return whether OVN's integration bridge is in the kernel. With the userspace datapath it is a TAP interface."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
+        return _driver(control, INTEGRATION_BRIDGE) == "openvswitch"
+
+
+def _driver(control: socket.socket, name: str) -> str:
     info = ctypes.create_string_buffer(_ETHTOOL_GDRVINFO.to_bytes(4, "little"), _DRIVER_INFO_BYTES)
     request = struct.pack("16sP16x", name.encode(), ctypes.addressof(info))
     try:
         fcntl.ioctl(control, _SIOCETHTOOL, request)
     except OSError:
-        return False
-    return info.raw[4:36].rstrip(b"\0") == b"bridge"
+        return ""
+    return info.raw[4:36].rstrip(b"\0").decode(errors="replace")
 
 
 @functools.cache
@@ -66,11 +76,11 @@ def _may_make_taps() -> bool:
     return True
 
 
-def open_tap(name: str) -> int:
+def open_tap(name: str, *, multiqueue: bool = False) -> int:
     """Open or create a TAP interface. Unless made persistent, it disappears when the descriptor is closed."""
     tap = os.open(_TUN, os.O_RDWR | os.O_CLOEXEC)
     try:
-        fcntl.ioctl(tap, _TUNSETIFF, _FLAGS.pack(name.encode(), _TAP))
+        fcntl.ioctl(tap, _TUNSETIFF, _FLAGS.pack(name.encode(), _TAP | (_IFF_MULTI_QUEUE if multiqueue else 0)))
     except OSError:
         os.close(tap)
         raise
@@ -82,14 +92,16 @@ def set_up(control: socket.socket, name: str) -> None:
     fcntl.ioctl(control, _SIOCSIFFLAGS, _FLAGS.pack(name.encode(), flags | _IFF_UP))
 
 
-def add_tap(name: str, bridge: str) -> None:
+def add_tap(name: str, bridge: str, *, multiqueue: bool = False) -> None:
     """Create a persistent TAP interface on ``bridge``. Without one, PrismNet attaches it. Raises `ConfigError`."""
     try:
         remove_tap(name)  # it may be on another bridge
-        tap = open_tap(name)
+        tap = open_tap(name, multiqueue=multiqueue)
         try:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
                 if bridge:
+                    # A bridge without an address of its own takes the lowest of its ports', which must stay the host's.
+                    fcntl.ioctl(control, _SIOCSIFHWADDR, _ADDRESS.pack(name.encode(), _ARPHRD_ETHER, _high_address()))
                     frame_bytes = _NUMBER.unpack(fcntl.ioctl(control, _SIOCGIFMTU, _NUMBER.pack(bridge.encode(), 0)))[1]
                     fcntl.ioctl(control, _SIOCSIFMTU, _NUMBER.pack(name.encode(), frame_bytes))
                     fcntl.ioctl(control, _SIOCBRADDIF, _NUMBER.pack(bridge.encode(), socket.if_nametoindex(name)))
@@ -105,7 +117,11 @@ def add_tap(name: str, bridge: str) -> None:
         ) from error
 
 
-def add_vlan_tap(tap: str, bridge: str, vlan: int) -> None:
+def _high_address() -> bytes:
+    return b"\xfe\xff" + os.urandom(4)
+
+
+def add_vlan_tap(tap: str, bridge: str, vlan: int, *, multiqueue: bool = False) -> None:
     """Create a TAP interface as an access port of one VLAN on ``bridge``. Raises `ConfigError`."""
     (link,) = json.loads(_iproute("ip", "-json", "-details", "link", "show", "dev", bridge))
     settings = link["linkinfo"]["info_data"]
@@ -113,7 +129,7 @@ def add_vlan_tap(tap: str, bridge: str, vlan: int) -> None:
         raise ConfigError(
             f"VLAN {vlan} needs a VLAN-aware bridge; enable it with `ip link set {bridge} type bridge vlan_filtering 1`"
         )
-    add_tap(tap, bridge)
+    add_tap(tap, bridge, multiqueue=multiqueue)
     if default := settings.get("vlan_default_pvid"):
         _iproute("bridge", "vlan", "del", "dev", tap, "vid", str(default))
     _iproute("bridge", "vlan", "add", "dev", tap, "vid", str(vlan), "pvid", "untagged")
@@ -134,9 +150,17 @@ def _iproute(program: str, *arguments: str) -> str:
 
 def remove_tap(name: str) -> None:
     """Remove a TAP interface if it exists. Raises `OSError` while QEMU has it open."""
-    if name in (there for _, there in socket.if_nameindex()):
+    if name not in interfaces():
+        return
+    try:
         tap = open_tap(name)
-        try:
-            fcntl.ioctl(tap, _TUNSETPERSIST, 0)
-        finally:
-            os.close(tap)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        tap = open_tap(name, multiqueue=True)
+    try:
+        fcntl.ioctl(tap, _TUNSETPERSIST, 0)
+    finally:
+        os.close(tap)
+    if name in interfaces():  # A multiqueue interface can be opened while it is in use, and goes with its last queue.
+        raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), name)

@@ -100,9 +100,9 @@ def needs_restart(vm: Vm) -> list[str]:
     if running is None or spec is None:
         return []
     if has_hot_plug(vm.running_hardware or OLDEST):
-        running = hot_plugged(running, spec.devices, spec.devices.drive_volumes)
+        running = hot_plugged(running, spec.devices, spec.devices.drive_volumes, vm.running_hardware or OLDEST)
     differing = (name for name in running.__struct_fields__ if getattr(running, name) != getattr(spec.devices, name))
-    return [name.replace("_", "-") for name in differing]
+    return [name.replace("_", "-") for name in differing if name != "nic_address"]  # That is not a setting.
 
 
 def device_problem(vm: Vm) -> str:

@@ -99,11 +99,12 @@ class DiskFollower:
         for drive in stale:
             await nbd_connection.attach(monitor, drive, wanted[drive])
         now = await nbd_connection.node_sizes(monitor) if stale else nodes
-        sizes = {drive.volume: now[drive.node] for drive in wanted}
-        for drive in wanted:
+        tops = {drive: nbd_connection.top_node(drive, now) for drive in wanted}
+        sizes = {drive.volume: now[node] for drive, node in tops.items()}
+        for drive, node in tops.items():
             if not drive.read_only and plugged.sizes.get(drive.volume, nodes.get(drive.node)) != sizes[drive.volume]:
                 # The node has this size already, but only this command notifies the guest.
-                await monitor.execute("block_resize", {"node-name": drive.node, "size": sizes[drive.volume]})
+                await monitor.execute("block_resize", {"node-name": node, "size": sizes[drive.volume]})
         self._plugged.update(guest, sizes=sizes)
 
 

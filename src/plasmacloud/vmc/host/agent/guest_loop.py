@@ -20,7 +20,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn, mod_revision, put
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent import console_log
-from plasmacloud.vmc.host.agent.bridge_nics import create_tap, remove_unused_taps
+from plasmacloud.vmc.host.agent.bridge_nics import create_tap, migrated_tap_features, remove_unused_taps, tap_features
 from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
 from plasmacloud.vmc.host.agent.guest_watch import GuestWatches, Situation, TcpProbe
 from plasmacloud.vmc.host.agent.hot_plug import HotPlug
@@ -59,7 +59,7 @@ from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.host.qemu.user_net import without_hub_warnings
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
+from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged, TapFeatures
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.records import (
     ARRIVALS,
@@ -396,10 +396,11 @@ class GuestLoop:
                 return
             spec = msgspec.structs.replace(spec, devices=devices)
             credentials = self._tls.for_disk(Run(vm, spec.uuid, wanted.owner.generation), wanted.export)
-            argv = qemu_command(self._program, spec, wanted.export, credentials=credentials)
-            create_tap(self._data_dir.vms, spec)
+            taps = tap_features(spec, self._program.accelerator)
+            argv = qemu_command(self._program, spec, wanted.export, credentials=credentials, taps=taps)
+            create_tap(self._data_dir.vms, spec, taps)
             await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
-            self._provide_devices(spec, wanted.owner.generation, wanted.export.volumes, wanted.export)
+            self._provide_devices(spec, wanted.owner.generation, wanted.export.volumes, taps, wanted.export)
         except (UnusableSpecError, ConfigError) as error:
             log.error("cannot start VM", vm=vm, problem=str(error))
             await self._report(vm, never_ran(self._host, wanted.owner, str(error)), owner)
@@ -419,12 +420,14 @@ class GuestLoop:
             raise UnusableSpecError(f"{spec.name} does not start without all its volumes: {why}")
         return devices
 
-    def _provide_devices(self, spec: VmSpec, generation: int, sizes: Mapping[str, int], export: Export | None) -> None:
+    def _provide_devices(
+        self, spec: VmSpec, generation: int, sizes: Mapping[str, int], taps: TapFeatures, export: Export | None
+    ) -> None:
         """Record the devices of a guest that is about to be started, and serve its firmware's state."""
         stem = run_stem(spec.name, spec.uuid, generation)
         used = {volume: sizes[volume] for volume in (ROOT, *spec.devices.drive_volumes) if volume in sizes}
         try:
-            self._plugged.record(stem, Plugged(devices=spec.devices, sizes=used))
+            self._plugged.record(stem, Plugged(devices=spec.devices, sizes=used, taps=taps))
         except OSError as error:
             raise UnusableSpecError(f"cannot write to the host's data directory: {error.strerror}") from error
         self._firmware.start(stem, spec.devices, export)
@@ -455,11 +458,12 @@ class GuestLoop:
             assert wanted.export is not None
             own_address(self._listen_host, parse_address(wanted.export.address))
             none = Export(uuid=now.uuid, generation=now.next_generation, name="")
-            sizes = wanted.report.plugged.sizes if wanted.report and wanted.report.plugged else {}
-            argv = qemu_command(self._program, spec, none, arrives=True, sizes=sizes)
-            create_tap(self._data_dir.vms, spec)
+            source = wanted.report.plugged if wanted.report and wanted.report.plugged else Plugged()
+            sizes, taps = source.sizes, migrated_tap_features(source.taps)
+            argv = qemu_command(self._program, spec, none, arrives=True, sizes=sizes, taps=taps)
+            create_tap(self._data_dir.vms, spec, taps)
             await prepare_seed(self._client, self._data_dir.vms, spec, now.next_generation)
-            self._provide_devices(spec, now.next_generation, sizes, None)
+            self._provide_devices(spec, now.next_generation, sizes, taps, None)
         except (UnusableSpecError, ConfigError, MonitorError) as error:
             await self._say(ARRIVALS + vm, cannot_arrive(self._host, now, str(error)), owner)
             return

@@ -1,4 +1,4 @@
-"""Adds and removes the disks, NICs and CD of running guests.
+"""Adds and removes the disks, NICs and CDs of running guests.
 
 Each pass compares what QEMU has with what the guest should have, so it is safe to interrupt and repeat. Removing a PCI
 device needs the guest's cooperation, and is requested again until the guest releases it.
@@ -22,9 +22,18 @@ from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu import device_options, nbd_connection, user_net
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError, check_devices
 from plasmacloud.vmc.host.qemu.confinement import pass_tap
-from plasmacloud.vmc.host.qemu.device_options import CD_DRIVE, DISK_PREFIX, Drive, cd_drive, disk_drive
+from plasmacloud.vmc.host.qemu.device_options import (
+    CD_DRIVE,
+    CONTROLLER_PREFIX,
+    DISK_PREFIX,
+    DRIVER_CD_DRIVE,
+    Drive,
+    cd_drive,
+    disk_drive,
+)
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
+from plasmacloud.vmc.host.qemu.nic_options import TapMode, nic_device, tap_mode
 from plasmacloud.vmc.model.devices import NIC_SLOTS, Devices, Disk, Nic, hot_plugged, in_order
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
@@ -67,7 +76,7 @@ class HotPlug:
             return False
         if not export.name or export.moving or export.generation != guest.generation:
             return False
-        target = hot_plugged(self._plugged.of(guest).devices, spec.devices, export.volumes)
+        target = hot_plugged(self._plugged.of(guest).devices, spec.devices, export.volumes, running_hardware(guest))
         attempt = self._attempts.get(guest.vm)
         if attempt is None or (attempt.stem, attempt.target) != (stem_of(guest), target):
             attempt = self._attempts[guest.vm] = _Attempt(stem_of(guest), target, time.monotonic())
@@ -131,7 +140,8 @@ class _Pass:
         self._present = {
             each["name"] for each in await self._monitor.execute("qom-list", {"path": "/machine/peripheral"})
         }
-        volumes = {name.removeprefix(DISK_PREFIX) for name in self._present if name.startswith(DISK_PREFIX)}
+        names = {name.removeprefix(CONTROLLER_PREFIX) for name in self._present}
+        volumes = {name.removeprefix(DISK_PREFIX) for name in names if name.startswith(DISK_PREFIX)}
         disks = {disk.volume: disk for disk in target.disks}
         nics = {nic.slot: nic for nic in target.nics}
         steps = [
@@ -140,7 +150,8 @@ class _Pass:
                 for volume in sorted({*volumes, *disks, *(disk.volume for disk in self._devices.disks)})
             ),
             *((f"nic{slot}", self._nic(slot, nics.get(slot))) for slot in NIC_SLOTS),
-            ("the CD drive", self._cd(target.cdrom)),
+            ("the CD drive", self._cd(CD_DRIVE, "cdrom", target.cdrom)),
+            ("the driver CD drive", self._cd(DRIVER_CD_DRIVE, "driver_cdrom", target.driver_cdrom)),
         ]
         for what, step in steps:
             try:
@@ -151,6 +162,10 @@ class _Pass:
     async def _disk(self, volume: str, wanted: Disk | None) -> None:
         drive = Drive(volume, DISK_PREFIX + volume, "virtio")
         others = [disk for disk in self._devices.disks if disk.volume != volume]
+        if drive.controller in self._present and (wanted is None or drive.device not in self._present):
+            # The disk leaves with its controller. A controller without a disk is left from an interrupted pass.
+            await self._request_release(drive.controller, f"disk {volume}")
+            return
         if drive.device in self._present:
             if wanted is None:
                 await self._request_release(drive.device, f"disk {volume}")
@@ -163,7 +178,8 @@ class _Pass:
             await self._record(disks=in_order(others))
         if wanted is not None:
             await self._open(disk_drive(wanted))
-            await self._monitor.execute("device_add", device_options.disk_device(self._devices, wanted))
+            for device in device_options.disk_devices(self._devices, wanted):
+                await self._monitor.execute("device_add", device)
             log.info("plugged in a disk", vm=self._guest.vm, disk=volume)
             await self._record(disks=in_order([*others, wanted]))
 
@@ -183,36 +199,39 @@ class _Pass:
         remove_nic_tap(self._vms, guest.vm, guest.uuid, slot)
         await self._record(nics=others)
         if wanted is not None:
-            create_nic_tap(self._vms, guest.vm, guest.uuid, wanted)
-            await self._monitor.execute("netdev_add", {"id": f"net{slot}", **await self._backend(wanted)})
-            await self._monitor.execute("device_add", device_options.nic_device(wanted, guest.uuid))
+            cpus = len(await self._monitor.execute("query-cpus-fast"))
+            mode = tap_mode(wanted, running_hardware(guest), cpus, self._plugged.of(guest).taps)
+            create_nic_tap(self._vms, guest.vm, guest.uuid, wanted, mode)
+            await self._monitor.execute("netdev_add", {"id": f"net{slot}", **await self._backend(wanted, mode)})
+            await self._monitor.execute("device_add", nic_device(wanted, guest.uuid, mode))
             log.info("plugged in a NIC", vm=guest.vm, nic=name, network=wanted.network)
             await self._record(nics=tuple(sorted([*others, wanted], key=lambda nic: nic.slot)))
 
-    async def _backend(self, nic: Nic) -> dict[str, object]:
+    async def _backend(self, nic: Nic, mode: TapMode) -> dict[str, object]:
         if bridge_of(nic.network):
             tap = tap_name(self._guest.uuid, nic.network, nic.slot)
-            return {"type": "tap", "fd": await pass_tap(self._monitor, tap)}
+            return {"type": "tap", **await pass_tap(self._monitor, tap, mode)}
         if not uses_switch(nic):
             return await user_net.add_user_network(self._monitor, nic.slot, device_options.user_subnet(nic))
         path = device_options.link_path(f"vms/{stem_of(self._guest)}", nic)
         ends = {"local": f"{path}.nic", "remote": f"{path}.port"}
         return {"type": "dgram", **{end: {"type": "unix", "path": file} for end, file in ends.items()}}
 
-    async def _cd(self, wanted: str) -> None:
-        before = self._devices.cdrom
+    async def _cd(self, device: str, field: str, wanted: str) -> None:
+        """Change the medium of a CD drive, which the ``field`` of `Devices` records."""
+        before = getattr(self._devices, field)
         if before == wanted:
             return
-        await self._monitor.execute("blockdev-open-tray", {"id": CD_DRIVE, "force": True})
-        await self._monitor.execute("blockdev-remove-medium", {"id": CD_DRIVE})
+        await self._monitor.execute("blockdev-open-tray", {"id": device, "force": True})
+        await self._monitor.execute("blockdev-remove-medium", {"id": device})
         if before:
             await nbd_connection.close_drive(self._monitor, cd_drive(before))
-            await self._record(cdrom="")
+            await self._record(**{field: ""})
         if wanted:
             await self._open(cd_drive(wanted))
-            await self._monitor.execute("blockdev-insert-medium", {"id": CD_DRIVE, "node-name": cd_drive(wanted).node})
-        await self._monitor.execute("blockdev-close-tray", {"id": CD_DRIVE})
-        await self._record(cdrom=wanted)
+            await self._monitor.execute("blockdev-insert-medium", {"id": device, "node-name": cd_drive(wanted).node})
+        await self._monitor.execute("blockdev-close-tray", {"id": device})
+        await self._record(**{field: wanted})
 
     async def _open(self, drive: Drive) -> None:
         node = nbd_connection.nbd_node(self._export, drive, self._credentials)
@@ -228,6 +247,6 @@ class _Pass:
         devices = msgspec.structs.replace(self._devices, **changes)
         if devices != self._devices:
             nodes, told = await nbd_connection.node_sizes(self._monitor), self._plugged.of(self._guest).sizes
-            drives = [drive for drive in device_options.drives(devices) if drive.node in nodes]
-            sizes = {drive.volume: told.get(drive.volume, nodes[drive.node]) for drive in drives}
+            tops = {drive.volume: nbd_connection.top_node(drive, nodes) for drive in device_options.drives(devices)}
+            sizes = {volume: told.get(volume, nodes[node]) for volume, node in tops.items() if node}
             self._plugged.update(self._guest, devices=devices, sizes=sizes)

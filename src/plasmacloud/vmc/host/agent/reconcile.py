@@ -258,11 +258,12 @@ def startable_devices(devices: Devices, export: Export, created: Collection[str]
     a VM from failing over. It is plugged in later.
     """
     missing = {*devices.drive_volumes, *devices.state_volumes} - export.volumes.keys()
-    pluggable = {devices.cdrom, *(disk.volume for disk in devices.disks if disk.bus == "virtio")}
+    pluggable = {devices.cdrom, devices.driver_cdrom, *(disk.volume for disk in devices.disks if disk.bus != "sata")}
     if missing and not (export.volume_problem and missing <= pluggable - set(created)):
         return None
     disks = tuple(disk for disk in devices.disks if disk.volume not in missing)
-    return msgspec.structs.replace(devices, disks=disks, cdrom="" if devices.cdrom in missing else devices.cdrom)
+    cdrom, drivers = ("" if volume in missing else volume for volume in (devices.cdrom, devices.driver_cdrom))
+    return msgspec.structs.replace(devices, disks=disks, cdrom=cdrom, driver_cdrom=drivers)
 
 
 def never_ran(host: str, owner: Owner, status: str, *, clean: bool = False) -> Report:

@@ -1,6 +1,7 @@
 """Publishes the host's record in the store, and updates it when it changes."""
 
 import asyncio
+import os
 import time
 from pathlib import Path
 from typing import Final
@@ -12,8 +13,8 @@ from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import open_authority
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.firmware.ovmf import host_features
-from plasmacloud.vmc.host.qemu.accelerator import cpu_model
-from plasmacloud.vmc.host.qemu.cpu_probe import cpu_vendor, usable_models
+from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, cpu_model
+from plasmacloud.vmc.host.qemu.cpu_probe import cpu_vendor, probe_cpu
 from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
 from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease, HostRecord, decode_record, encode_record
 from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
@@ -35,7 +36,7 @@ class Registration:
         self._listen = listen
         self._tunnels = False
         self._hardware = supported_hardware(qemu)
-        self._cpu_models = usable_models(qemu, config.accelerator, Path(config.host.data_dir, "cpu-models.json"))
+        self._cpu = probe_cpu(qemu, config.accelerator, Path(config.host.data_dir, "cpu-models.json"))
         authority = open_authority(config.host.store.tls_files, Path(config.host.data_dir))
         self._guest_ca = "" if authority is None else authority.certificate
         self._started_ns = time.time_ns()
@@ -59,8 +60,11 @@ class Registration:
             incarnation=self._config.incarnation,
             boot_id=boot_id(),
             accelerator=self._config.accelerator,
+            kvm_unusable=self._config.accelerator != "kvm" and not os.environ.get(VARIABLE),
             cpu=cpu_model(),
-            cpu_models=self._cpu_models,
+            cpu_models=self._cpu.models,
+            cpu_flags=self._cpu.flags,
+            cpu_implied_flags=self._cpu.implied_flags,
             cpu_vendor=cpu_vendor(),
             failover_settings=True,
             qemu=".".join(map(str, self._qemu.version)),

@@ -6,7 +6,6 @@ number of times but never write.
 """
 
 import re
-import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -15,27 +14,24 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
 from plasmacloud.vmc.host.firmware.ovmf import find_ovmf
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.host.qemu.device_options import (
     BRIDGE,
     Drive,
+    RootSlot,
     as_option,
     cd_device,
-    disk_device,
+    disk_devices,
     drives,
-    link_path,
-    netdev_id,
-    nic_device,
-    root_device,
-    user_subnet,
+    root_devices,
 )
-from plasmacloud.vmc.model.cpu_models import cpu_option
-from plasmacloud.vmc.model.devices import MAC_ADDRESS, VOLUME_NAME, Devices, Firmware, Nic
-from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, NEWEST, OLDEST, VERSIONS, Hardware
-from plasmacloud.vmc.model.network_names import bridge_of, network_of, nics_of, stored, tap_name, uses_switch
+from plasmacloud.vmc.host.qemu.nic_options import nic_options
+from plasmacloud.vmc.host.qemu.platform_options import platform_options, processor_option
+from plasmacloud.vmc.model.devices import MAC_ADDRESS, VOLUME_NAME, Devices, Firmware, TapFeatures
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_WITH_HOT_PLUG, NEWEST, OLDEST, VERSIONS, Hardware
+from plasmacloud.vmc.model.network_names import network_of, nics_of, stored
 from plasmacloud.vmc.model.records import Export, VmSpec
 
 MAX_CPUS: Final = 255
@@ -44,6 +40,8 @@ GUEST_AGENT_PORT: Final = "qga"
 
 _VERSION_LABEL: Final = "type=11,value=plasmacloud.hardware="
 """An SMBIOS OEM string. Version 1 has none, because it must stay exactly as 0.2.0 made it."""
+_PLAIN_TAPS: Final = TapFeatures()
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.@-]{0,61}[a-z0-9])?", re.ASCII)
 
 
@@ -67,6 +65,7 @@ def qemu_command(
     credentials: Mapping[str, object] | None = None,
     arrives: bool = False,
     sizes: Mapping[str, int] = MappingProxyType({}),
+    taps: TapFeatures = _PLAIN_TAPS,
 ) -> tuple[str, ...]:
     """Return the command line for a QEMU started in the host's data directory. The guest waits for `cont`.
 
@@ -80,25 +79,27 @@ def qemu_command(
     tls_id = str(credentials["id"]) if credentials else ""
     run = f"vms/{run_stem(spec.name, spec.uuid, export.generation)}"
     kept = f"vms/{file_stem(spec.name, spec.uuid)}.console"
+    display = f"VGA,id=screen0{_address(hardware, RootSlot.DISPLAY)}"
     return (
         str(program.path),
         *program.arguments,
         *("-name", f"guest={spec.name}.g{export.generation}"),
-        *("-uuid", spec.uuid),
+        *("-uuid", devices.smbios_uuid or spec.uuid),
         *("-nodefaults", "-no-user-config", "-display", "none", "-vga", "none", "-S"),
         *("-machine", hardware.machine, "-accel", program.accelerator),
         *(("-smbios", f"{_VERSION_LABEL}{spec.hardware}") if spec.hardware > OLDEST else ()),
-        *("-cpu", cpu_option(spec.cpu_model, program.accelerator)),
+        *("-cpu", processor_option(spec, program.accelerator)),
         *("-smp", str(spec.cpus), "-m", f"size={spec.memory_mib}M"),
         *(("-object", msgspec.json.encode(credentials).decode()) if credentials else ()),
         *(word for drive in drives(devices) for word in _nodes(drive, export, tls_id, sizes, arrives=arrives)),
-        *as_option(root_device(devices, serial=hardware.disk_serials, boot_order=hardware.hot_plug)),
+        *(word for device in root_devices(devices, hardware) for word in as_option(device)),
         *_seed(spec, hardware, run),
-        *(word for nic in nics_of(spec) if not nic.slot for word in _nic(spec, nic, run)),
-        # After the disks and the NIC, which thereby have the same PCI addresses and names in every version.
-        *(("-device", "VGA,id=screen0") if hardware.display_adapter or spec.screen else ()),
-        *_screen(spec, run),
-        *(_configurable(spec, run) if hardware.hot_plug else ()),
+        *(word for nic in nics_of(spec) if not nic.slot for word in nic_options(spec, nic, run, taps)),
+        # After the disks and the NIC, which thereby have the same PCI addresses and names in versions 1 to 3.
+        *(("-device", display) if hardware.display_adapter or spec.screen else ()),
+        *_screen(spec, hardware, run),
+        *(_configurable(spec, run, taps) if hardware.hot_plug else ()),
+        *(platform_options(spec, program.accelerator) if hardware.for_servers else ()),
         *("-chardev", f"socket,id=serial,path={run}.tty,server=on,wait=off,logfile={kept},logappend=on"),
         *("-serial", "chardev:serial"),
         *("-chardev", f"socket,id=rescue,path={run}.qmp,server=on,wait=off"),
@@ -114,13 +115,18 @@ def hardware_of_command(argv: Iterable[str]) -> int:
     return next((int(word.removeprefix(_VERSION_LABEL)) for word in argv if word.startswith(_VERSION_LABEL)), OLDEST)
 
 
+def _address(hardware: Hardware, slot: RootSlot) -> str:
+    """Return the option for a device's PCI address. Before version 4, a device takes the next free slot."""
+    return f",addr={slot:#x}" if hardware.for_servers else ""
+
+
 def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
     """Return the options for the cloud-init disk of `seed_disk`."""
     if not spec.cloud_init:
         return ()
     node = {"driver": "file", "node-name": "seed", "filename": f"{run}.seed", "read-only": True}
     device = "virtio-blk-pci,id=disk1,drive=seed" + (",serial=cloud-init" if hardware.disk_serials else "")
-    return (*_blockdev(node), "-device", device)
+    return (*_blockdev(node), "-device", device + _address(hardware, RootSlot.SEED))
 
 
 def _nodes(drive: Drive, export: Export, tls_id: str, sizes: Mapping[str, int], *, arrives: bool) -> tuple[str, ...]:
@@ -135,30 +141,16 @@ def _blockdev(node: Mapping[str, object]) -> tuple[str, str]:
     return "-blockdev", msgspec.json.encode(node).decode()
 
 
-def _nic(spec: VmSpec, nic: Nic, run: str) -> tuple[str, ...]:
-    """Return a NIC's options. The link to the switch uses datagrams, so it survives a restart of the switch."""
-    name, tap = netdev_id(nic), tap_name(spec.uuid, nic.network, nic.slot)
-    if bridge_of(nic.network):
-        link = f"tap,id={name},ifname={tap},script=no,downscript=no"
-    elif is_on_ovn(nic.network):  # without offloads: a switch in user space needs finished frames
-        link = f"tap,id={name},ifname={tap},script=no,downscript=no,vnet_hdr=off"
-    elif uses_switch(nic):
-        path = link_path(run, nic)
-        link = f"dgram,id={name},local.type=unix,local.path={path}.nic,remote.type=unix,remote.path={path}.port"
-    else:
-        link = f"user,id={name}" + (f",net={user_subnet(nic)}" if nic.slot else "")
-    return ("-netdev", link, *as_option(nic_device(nic, spec.uuid)))
-
-
-def _configurable(spec: VmSpec, run: str) -> Iterator[str]:
+def _configurable(spec: VmSpec, run: str, taps: TapFeatures) -> Iterator[str]:
     """Yield the options for what `Hardware.hot_plug` adds. These devices have fixed addresses."""
     devices = spec.devices
     # Firmware reserves address space for an empty bridge only if that has a hot-plug controller.
     yield from ("-device", f"pci-bridge,id={BRIDGE},chassis_nr=1,shpc=on,addr=0x1c")
     for disk in devices.disks:
-        yield from as_option(disk_device(devices, disk))
+        for device in disk_devices(devices, disk):
+            yield from as_option(device)
     for nic in devices.nics:
-        yield from _nic(spec, nic, run)
+        yield from nic_options(spec, nic, run, taps)
     yield from as_option(cd_device(devices))
     yield from ("-device", "virtio-serial-pci,id=ports,max_ports=2,addr=0x1b")
     yield from ("-chardev", f"socket,id={GUEST_AGENT_PORT},path={run}.qga,server=on,wait=off")
@@ -187,11 +179,12 @@ def _uefi(firmware: Firmware, run: str) -> Iterator[str]:
         yield from ("-machine", "smm=on", "-global", "driver=cfi.pflash01,property=secure,value=on")
 
 
-def _screen(spec: VmSpec, run: str) -> tuple[str, ...]:
+def _screen(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
     """Return the VNC server and a pointer that follows the viewer's. The machine already has a keyboard."""
     if not spec.screen:
         return ()
-    pointer = ("-device", "qemu-xhci,id=usb0", "-device", "usb-tablet,id=pointer0,bus=usb0.0")
+    controller = f"qemu-xhci,id=usb0{_address(hardware, RootSlot.USB)}"
+    pointer = ("-device", controller, "-device", "usb-tablet,id=pointer0,bus=usb0.0")
     # Many viewers ask for exclusive access by default, which would disconnect all others.
     return (*pointer, "-vnc", f"unix:{run}.vnc,share=ignore")
 
@@ -199,12 +192,9 @@ def _screen(spec: VmSpec, run: str) -> tuple[str, ...]:
 def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
     if _NAME.fullmatch(spec.name) is None:
         raise UnusableSpecError(f"{spec.name!r} is not a valid VM name")
-    try:
-        plain = str(uuid.UUID(spec.uuid)) == spec.uuid
-    except ValueError:
-        plain = False
-    if not plain:
-        raise UnusableSpecError(f"{spec.name}: {spec.uuid!r} is not a valid UUID")
+    for text in (spec.uuid, spec.devices.smbios_uuid or spec.uuid):
+        if _UUID.fullmatch(text) is None:
+            raise UnusableSpecError(f"{spec.name}: {text!r} is not a valid UUID")
     if not 1 <= spec.cpus <= MAX_CPUS:
         raise UnusableSpecError(f"{spec.name}: invalid vCPU count {spec.cpus}", hint=f"use 1 to {MAX_CPUS}")
     try:
@@ -223,6 +213,8 @@ def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
         raise UnusableSpecError(f"{spec.name}: {error}") from error
     if spec.devices != Devices() and not VERSIONS[spec.hardware].hot_plug:
         raise UnusableSpecError(f"{spec.name}: its devices need hardware version {FIRST_WITH_HOT_PLUG}")
+    if spec.devices.server_settings and not VERSIONS[spec.hardware].for_servers:
+        raise UnusableSpecError(f"{spec.name}: its devices need hardware version {FIRST_FOR_SERVERS}")
 
 
 def check_devices(devices: Devices) -> None:

@@ -5,7 +5,8 @@
 - QEMU's seccomp filter denies starting programs, changing privileges, and obsolete system calls.
 
 All guests share one group, which lets them enter the data directory and create their sockets in ``vms``. That directory
-is sticky, so no guest can remove or replace another's files. TAP interfaces are passed as open descriptors.
+is sticky, so no guest can remove or replace another's files. TAP interfaces and vhost-net are passed as open
+descriptors.
 
 A mechanism that the machine cannot provide is left out, and `GuestSandbox.gaps` says why.
 """
@@ -25,19 +26,24 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
 from plasmacloud.vmc.host.qemu.user_net import filter_user_networks
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP, Qemu
-from plasmacloud.vmc.sandbox import can_become, landlock_version, open_tap, sandbox_command
+from plasmacloud.vmc.sandbox import can_become, landlock_version, open_tap, open_vhost, sandbox_command
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
+    from plasmacloud.vmc.host.qemu.nic_options import TapMode
 
 SECCOMP: Final = ("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny")
 
 _USERS: Final = range(GUEST_GROUP + 1, 0x7FFE_0000)
 _KVM: Final = Path("/dev/kvm")
 _FIRST_TAP_FD: Final = 700
+_FIRST_VHOST_FD: Final = 800
 _PROBE_S: Final = 20.0
 _STEM: Final = re.compile(r".*-[0-9a-f]{8}(?=\.|$)")
-_TAP: Final = re.compile(r"(tap,id=[^,]+),ifname=([^,]+),script=no,downscript=no(,vnet_hdr=off)?")
+_TAP: Final = re.compile(
+    r"(?P<netdev>tap,id=[^,]+),ifname=(?P<name>[^,]+),script=no,downscript=no"
+    r"(?P<no_header>,vnet_hdr=off)?(,queues=(?P<queues>\d+))?(?P<vhost>,vhost=on)?"
+)
 _RESOLVER: Final = ("/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf", "/etc/host.conf", "/etc/gai.conf")
 _RESOLVER_DIRECTORIES: Final = ("/run/systemd/resolve", "/run/NetworkManager", "/run/resolvconf")
 
@@ -55,18 +61,34 @@ def give_to_guest(file: Path) -> None:
         file.chmod(0o700 if file.is_dir() else 0o600)
 
 
-async def pass_tap(monitor: "GuestMonitor", name: str, *, vnet_hdr: bool = True) -> str:
-    """Open a TAP interface for a running QEMU, and return the ``fd`` for `netdev_add`.
+async def pass_tap(monitor: "GuestMonitor", name: str, mode: "TapMode") -> dict[str, str]:
+    """Open a TAP interface for a running QEMU, and return the descriptors as arguments for `netdev_add`.
 
     Raises `OSError` or `MonitorError`.
     """
-    tap = open_tap(name, vnet_header=vnet_hdr)
-    try:
-        monitor.send_descriptor(tap)
-        await monitor.execute("getfd", {"fdname": name})
-    finally:
-        os.close(tap)
-    return name
+
+    async def send(descriptor: int, label: str) -> str:
+        try:
+            monitor.send_descriptor(descriptor)
+            await monitor.execute("getfd", {"fdname": label})
+        finally:
+            os.close(descriptor)
+        return label
+
+    taps, vhosts = [], []
+    for queue in range(mode.queues):
+        tap = open_tap(name, vnet_header=mode.offloads, multiqueue=mode.queues > 1)
+        taps.append(await send(tap, f"{name}-{queue}"))
+        if mode.vhost:
+            vhosts.append(await send(open_vhost(), f"{name}-vhost{queue}"))
+    return _descriptor_options(taps, vhosts)
+
+
+def _descriptor_options(taps: Sequence[object], vhosts: Sequence[object]) -> dict[str, str]:
+    """Return the options of a ``tap`` netdev that name the descriptors of its queues."""
+    plural = "s" if len(taps) > 1 else ""
+    options = {f"fd{plural}": taps, f"vhostfd{plural}": vhosts}
+    return {option: ":".join(map(str, descriptors)) for option, descriptors in options.items() if descriptors}
 
 
 class GuestSandbox:
@@ -101,14 +123,20 @@ class GuestSandbox:
 
     def guest(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
         """Return the confined form of QEMU's command line, and give the VM its files. Raises `ConfigError`."""
-        words, taps = [*argv, *(SECCOMP if self._seccomp else ())], []
+        words = [*argv, *(SECCOMP if self._seccomp else ())]
+        taps: list[tuple[int, str, bool]] = []
+        vhosts: list[int] = []
         for index, word in enumerate(argv):
             if argv[index - 1] == "-netdev" and (tap := _TAP.match(word)):
-                number = _FIRST_TAP_FD + index % 300
-                taps.append((number, tap[2], not tap[3]))
-                words[index] = f"{tap[1]},fd={number}{word[tap.end() :]}"
+                queues = range(len(taps), len(taps) + int(tap["queues"] or 1))
+                tap_fds = [_FIRST_TAP_FD + queue for queue in queues]
+                vhost_fds = [_FIRST_VHOST_FD + queue for queue in queues if tap["vhost"]]
+                taps += [(number, tap["name"], not tap["no_header"]) for number in tap_fds]
+                vhosts += vhost_fds
+                options = map("=".join, _descriptor_options(tap_fds, vhost_fds).items())
+                words[index] = ",".join([tap["netdev"], *options]) + word[tap.end() :]
         words, pairs = filter_user_networks(words)
-        return self._wrap(stem, words, tuple(taps), pairs)
+        return self._wrap(stem, words, tuple(taps), pairs, tuple(vhosts))
 
     def helper(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
         """Return the command line of a program that serves one VM, such as swtpm. Raises `ConfigError`."""
@@ -120,6 +148,7 @@ class GuestSandbox:
         argv: Sequence[str],
         taps: tuple[tuple[int, str, bool], ...],
         pairs: tuple[tuple[int, bytes], ...] = (),
+        vhosts: tuple[int, ...] = (),
     ) -> tuple[str, ...]:
         vms = self._directory / "vms"
         (self._directory / CREDENTIALS).mkdir(mode=0o700, exist_ok=True)  # Landlock needs it to exist at the start.
@@ -141,7 +170,9 @@ class GuestSandbox:
             user = (guest_user(stem), GUEST_GROUP, *([kvm_group] if kvm_group else []))
             read += ("/etc",)  # A rule for resolv.conf alone ends when the file is replaced. Keys are private to root.
         write = (str(vms), *([str(_KVM)] if self._kvm else []))
-        return tuple(sandbox_command(tuple(argv), read=read, write=write, user=user, taps=taps, pairs=pairs))
+        return tuple(
+            sandbox_command(tuple(argv), read=read, write=write, user=user, taps=taps, vhosts=vhosts, pairs=pairs)
+        )
 
     def _why_no_user(self) -> str:
         if not (can_become(_USERS[0]) and can_become(_USERS[-1])):

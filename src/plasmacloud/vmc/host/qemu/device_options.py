@@ -1,11 +1,13 @@
-"""The QEMU properties of disks and NICs, shared by the command line and by hot-plug so that both give equal devices."""
+"""The QEMU properties of drives and buses, shared by the command line and by hot-plug, which must agree."""
 
 import zlib
+from enum import IntEnum
 from typing import Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.vmc.model.devices import CDROM, ROOT_DISK, Bus, Devices, Disk, Nic
+from plasmacloud.vmc.model.hardware import Hardware
 from plasmacloud.vmc.model.storage_records import ROOT
 
 Properties = dict[str, object]
@@ -14,9 +16,31 @@ BRIDGE: Final = "slots"
 """The PCI bridge for further NICs and disks. The root bus of the q35 machine has no hot-plug."""
 DISK_PREFIX: Final = "vol-"
 CD_DRIVE: Final = "cd0"
+DRIVER_CD_DRIVE: Final = "cd1"
+DRIVER_CD_CONTROLLER: Final = "sata1"
+CONTROLLER_PREFIX: Final = "hba-"
+"""Each SCSI disk has a controller of its own, so a VM without such disks spends no boot time on scanning one."""
+IO_THREAD: Final = "io0"
+"""The thread that serves the SCSI disks.
+
+virtio-blk disks cannot use it. Their block nodes would change threads whenever the guest pauses or resets the device,
+and `nbd_connection.attach` must know the thread: QEMU refuses a node of another one, and before 7.2.19 it aborts.
+"""
 
 _FIRST_DISK_ADDRESS: Final = 7
+_FIRST_CONTROLLER_ADDRESS: Final = 23
 _STOP_ON_ERROR: Final = {"werror": "stop", "rerror": "stop"}
+
+
+class RootSlot(IntEnum):
+    """PCI slots on the root bus, from hardware version 4 on. Slots 1 to 3 are for the root disk and the first NIC."""
+
+    SEED = 0x04
+    DISPLAY = 0x05
+    USB = 0x06
+    ENTROPY = 0x07
+    BALLOON = 0x18
+    DRIVER_CD = 0x19
 
 
 class Drive(NamedTuple):
@@ -33,6 +57,11 @@ class Drive(NamedTuple):
         return f"disk{volume_suffix(self.volume)}"
 
     @property
+    def controller(self) -> str:
+        """The ID of the controller that the drive has if it is a SCSI disk."""
+        return CONTROLLER_PREFIX + self.device
+
+    @property
     def qom_path(self) -> str:
         """The path of the object that has the ``drive`` property."""
         return f"/machine/peripheral/{self.device}{'/virtio-backend' if self.bus == 'virtio' else ''}"
@@ -47,25 +76,31 @@ def disk_drive(disk: Disk) -> Drive:
     return Drive(disk.volume, DISK_PREFIX + disk.volume, disk.bus)
 
 
-def cd_drive(volume: str) -> Drive:
-    return Drive(volume, CD_DRIVE, "sata", read_only=True)
+def cd_drive(volume: str, device: str = CD_DRIVE) -> Drive:
+    return Drive(volume, device, "sata", read_only=True)
 
 
 def drives(devices: Devices) -> list[Drive]:
     """Return all drives that have a volume, beginning with the root disk."""
     cd = [cd_drive(devices.cdrom)] if devices.cdrom else []
+    cd += [cd_drive(devices.driver_cdrom, DRIVER_CD_DRIVE)] if devices.driver_cdrom else []
     return [Drive(ROOT, "disk0", devices.disk_bus), *map(disk_drive, devices.disks), *cd]
 
 
-def root_device(devices: Devices, *, serial: bool, boot_order: bool) -> Properties:
+def root_devices(devices: Devices, hardware: Hardware) -> list[Properties]:
     """Return the root disk. Its serial number is the same for all VMs, so a restored backup keeps its disk names."""
-    found = _disk(drives(devices)[0], port=0) | ({"serial": "disk0"} if serial else {})
-    return found | (_boot_index(devices, ROOT_DISK) if boot_order else {})
+    identity = _boot_index(devices, ROOT_DISK) if hardware.hot_plug else {}
+    if hardware.disk_serials:
+        identity = {"serial": "disk0", **identity}
+    address: Properties = {"addr": "0x2" if devices.nic_address == 1 else "0x1"} if hardware.for_servers else {}
+    return _disk(drives(devices)[0], identity, address, port=0)
 
 
-def disk_device(devices: Devices, disk: Disk) -> Properties:
-    found = _disk(disk_drive(disk), port=disk.slot) | {"serial": disk.volume} | _boot_index(devices, disk.volume)
-    return found | (_on_bridge(_FIRST_DISK_ADDRESS + disk.slot) if disk.bus == "virtio" else {})
+def disk_devices(devices: Devices, disk: Disk) -> list[Properties]:
+    """Return a further disk, preceded by its controller if it has one."""
+    first = _FIRST_CONTROLLER_ADDRESS if disk.bus == "scsi" else _FIRST_DISK_ADDRESS
+    identity = {"serial": disk.volume, **_boot_index(devices, disk.volume)}
+    return _disk(disk_drive(disk), identity, on_bridge(first + disk.slot), port=disk.slot)
 
 
 def cd_device(devices: Devices) -> Properties:
@@ -75,34 +110,31 @@ def cd_device(devices: Devices) -> Properties:
     )
 
 
-def _disk(drive: Drive, *, port: int) -> Properties:
+def driver_cd_device(devices: Devices) -> Properties:
+    medium = {"drive": cd_drive(devices.driver_cdrom).node} if devices.driver_cdrom else {}
+    return {"driver": "ide-cd", "id": DRIVER_CD_DRIVE, "bus": f"{DRIVER_CD_CONTROLLER}.0", "rerror": "stop", **medium}
+
+
+def _disk(drive: Drive, identity: Properties, pci_address: Properties, *, port: int) -> list[Properties]:
     common = {"id": drive.device, "drive": drive.node, **_STOP_ON_ERROR}
-    if drive.bus == "sata":
-        return {"driver": "ide-hd", **common, "bus": f"ide.{port}"}
-    return {"driver": "virtio-blk-pci", **common}
+    match drive.bus:
+        case "sata":
+            return [{"driver": "ide-hd", **common, "bus": f"ide.{port}", **identity}]
+        case "scsi":
+            return [
+                {"driver": "virtio-scsi-pci", "id": drive.controller, "iothread": IO_THREAD, **pci_address},
+                {"driver": "scsi-hd", **common, "bus": f"{drive.controller}.0", **identity},
+            ]
+        case "virtio":
+            return [{"driver": "virtio-blk-pci", **common, **identity, **pci_address}]
 
 
 def _boot_index(devices: Devices, name: str) -> Properties:
     return {"bootindex": devices.boot.index(name) + 1} if name in devices.boot else {}
 
 
-def _on_bridge(address: int) -> Properties:
+def on_bridge(address: int) -> Properties:
     return {"bus": BRIDGE, "addr": f"{address:#x}"}
-
-
-def nic_device(nic: Nic, vm_uuid: str) -> Properties:
-    """Return a NIC. Its MAC address is the same on every host, and it has no boot ROM."""
-    return {
-        "driver": "virtio-net-pci" if nic.model == "virtio" else "e1000",
-        "id": nic.name,
-        "netdev": netdev_id(nic),
-        "mac": nic.mac_address(vm_uuid),
-        "romfile": "",
-    } | (_on_bridge(nic.slot) if nic.slot else {})
-
-
-def netdev_id(nic: Nic) -> str:
-    return f"net{nic.slot}"
 
 
 def link_path(run: str, nic: Nic) -> str:
@@ -120,5 +152,5 @@ def user_subnet(nic: Nic) -> str:
 
 def as_option(properties: Properties) -> tuple[str, str]:
     """Return the ``-device`` option. The values must have been validated, because they are not escaped."""
-    words = dict(properties)
+    words = {key: ("off", "on")[value] if isinstance(value, bool) else value for key, value in properties.items()}
     return "-device", ",".join([str(words.pop("driver")), *(f"{key}={value}" for key, value in words.items())])

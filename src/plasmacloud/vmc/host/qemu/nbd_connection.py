@@ -1,15 +1,16 @@
 """A guest's NBD connections to its volumes, as QEMU block nodes.
 
 Each drive is attached to a pass-through node. The NBD node below it can be replaced while the guest is paused or
-running; a migration target starts without one.
+running; a migration target starts without one. A SCSI disk loses its pass-through node at the first replacement,
+because QEMU 7.2 aborts when a node is created on top of one that is in use in an I/O thread.
 """
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.vmc.host.qemu.device_options import Drive, volume_suffix
+from plasmacloud.vmc.host.qemu.device_options import IO_THREAD, Drive, volume_suffix
 from plasmacloud.vmc.model.records import Export
 from plasmacloud.vmc.model.storage_records import volume_export_name
 
@@ -81,6 +82,11 @@ def connections_of(volume: str, nodes: Iterable[str]) -> set[str]:
     return {name for name in names if name.removeprefix(_NODE_PREFIX).partition("-")[2] == volume_suffix(volume)[1:]}
 
 
+def top_node(drive: Drive, nodes: Collection[str]) -> str:
+    """Return the node that a drive is attached to once `attach` has finished, or "" if it has no nodes."""
+    return drive.node if drive.node in nodes else min(connections_of(drive.volume, nodes), default="")
+
+
 def stale_connections(connections: Iterable[Node], keep: str) -> list[Node]:
     """Select from `query-yank`'s result the disk connections whose node names do not start with ``keep``.
 
@@ -103,8 +109,9 @@ async def attach(monitor: "GuestMonitor", drive: Drive, wanted: Node) -> None:
     await _use(monitor, drive, name)
     if drive.node in nodes:
         await monitor.execute("blockdev-del", {"node-name": drive.node})
-    await monitor.execute("blockdev-add", drive_node(drive, wanted))
-    await _use(monitor, drive, drive.node)
+    if drive.bus != "scsi":
+        await monitor.execute("blockdev-add", drive_node(drive, wanted))
+        await _use(monitor, drive, drive.node)
     for old in connections_of(drive.volume, nodes) - {name}:
         await monitor.execute("blockdev-del", {"node-name": old})
 
@@ -124,4 +131,9 @@ async def close_drive(monitor: "GuestMonitor", drive: Drive) -> None:
 
 
 async def _use(monitor: "GuestMonitor", drive: Drive, node: str) -> None:
-    await monitor.execute("qom-set", {"path": drive.qom_path, "property": "drive", "value": node})
+    attachment: dict[str, object] = {"path": drive.qom_path, "property": "drive"}
+    if await monitor.execute("qom-get", attachment) == node:
+        return  # An interrupted attempt got this far. QEMU aborts if a node replaces itself.
+    if drive.bus == "scsi":  # A drive accepts only nodes of its own thread.
+        await monitor.execute("x-blockdev-set-iothread", {"node-name": node, "iothread": IO_THREAD})
+    await monitor.execute("qom-set", attachment | {"value": node})

@@ -67,6 +67,7 @@ def _attached_to(devices: Devices, volumes: set[str]) -> Devices:
         devices,
         disks=tuple(disk for disk in devices.disks if disk.volume not in gone),
         cdrom=devices.cdrom if devices.cdrom in volumes else "",
+        driver_cdrom=devices.driver_cdrom if devices.driver_cdrom in volumes else "",
         boot=tuple(name for name in devices.boot if name not in gone) or Devices().boot,
     )
 

@@ -77,7 +77,8 @@ async def request_rollback(
         if await _is_stopped(client, vm):
             _, copies = await find_copies(client, now)
             latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)
-            wanted = msgspec.structs.replace(now, rollback=next_rollback(latest, snapshot.id, time.time_ns() // 10**6))
+            rollback = next_rollback(latest, snapshot.id, time.time_ns() // 10**6)
+            wanted = msgspec.structs.replace(now, rollback=rollback, last_rollback=rollback)
             if start:
                 wanted = msgspec.structs.replace(wanted, running=True, force=False, paused=False, starts=now.starts + 1)
             await find_snapshot(client, spec, name)

@@ -12,6 +12,7 @@ from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, seed_warnings, stored_seed
 from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
 from plasmacloud.vmc.model.cpu_models import check_model
+from plasmacloud.vmc.model.hardware_changes import keep_nic_address
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import CloudInit, Owner, VmSpec
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
@@ -81,6 +82,7 @@ async def change(
             check_network(now, before, card.segment)
         segment, txn = await allocate_address(client, name, card.segment if card is not None else "")
         spec = msgspec.structs.replace(spec, segment=segment or spec.segment)
+        spec = keep_nic_address(before, spec)
         if cpu_model is not None:
             spec = msgspec.structs.replace(spec, cpu_model=check_model(cpu_model, hosts_that_count(now.inventory)))
         if disk_bytes and disk_bytes != before.disk_bytes:

@@ -13,12 +13,13 @@ from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
+from plasmacloud.vmc.model.admission import BLANK, hosts_before_version_4, hosts_that_count, usable_images
 from plasmacloud.vmc.model.cloud_init import check_size, digest, seed_warnings
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
-from plasmacloud.vmc.model.hardware import default_version
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, default_version
+from plasmacloud.vmc.model.hardware_changes import WINDOWS_MEMORY_MIB, with_guest_defaults
 from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, new_uuid
@@ -56,7 +57,7 @@ DEFAULT_MEMORY_MIB: Final = 64
 _INSTALLER_MEMORY_MIB: Final = 1024
 _NOT_COPIED: Final = (
     *("name", "image", "running", "deleted", "force", "paused", "starts", "restarts", "migrations", "migrate_to"),
-    *("instance_id", "rollback", "original_name", "created_ns"),
+    *("instance_id", "rollback", "last_rollback", "original_name", "created_ns"),
 )
 """The fields of `VmSpec` that describe one VM's history, and which a clone does not inherit."""
 
@@ -95,6 +96,7 @@ async def launch(
     inventory = await read_inventory(client)
     image = full_image(image, project, inventory.pools[pool].images if pool in inventory.pools else ())
     hosts, record = hosts_that_count(inventory), _check_image(inventory, image, pool, disk_bytes, project)
+    configuration = with_guest_defaults(configuration)
     if image in record.uefi_only and configuration.firmware == "bios":
         raise UnbootableImage(
             f"the image {image!r} boots only with UEFI", hint="leave the firmware out, or choose uefi"
@@ -103,8 +105,11 @@ async def launch(
         configuration = msgspec.structs.replace(configuration, firmware="uefi")
     if memory_mib is None:
         large = _INSTALLER_MEMORY_MIB if configuration.cdrom or configuration.firmware not in (None, "bios") else 0
+        large = WINDOWS_MEMORY_MIB if configuration.guest_type == "windows" else large
         of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
         memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
+    hardware = default_version(host.hardware for host in hosts) if hardware is None else check_hardware(hardware)
+    with_flags = hardware >= FIRST_FOR_SERVERS and not hosts_before_version_4(inventory)
     wanted = VmSpec(
         name=name,
         uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
@@ -120,8 +125,8 @@ async def launch(
         network=card.network,
         segment=card.segment,
         screen=screen,
-        hardware=default_version(host.hardware for host in hosts) if hardware is None else check_hardware(hardware),
-        cpu_model=default_model(hosts) if cpu_model is None else check_model(cpu_model, hosts),
+        hardware=hardware,
+        cpu_model=default_model(hosts, with_flags=with_flags) if cpu_model is None else check_model(cpu_model, hosts),
         created_ns=time.time_ns(),
     )
     wanted = configure(wanted, configuration, images=record.images)

@@ -1,0 +1,58 @@
+"""The processor, clock and platform devices of hardware version 4, which depend on the guest type."""
+
+import uuid
+from collections.abc import Iterator
+from typing import Final
+
+from plasmacloud.vmc.host.qemu.device_options import (
+    DRIVER_CD_CONTROLLER,
+    IO_THREAD,
+    RootSlot,
+    as_option,
+    driver_cd_device,
+)
+from plasmacloud.vmc.model.cpu_models import cpu_option
+from plasmacloud.vmc.model.hardware import VERSIONS
+from plasmacloud.vmc.model.records import VmSpec
+
+_ENLIGHTENMENTS: Final = (
+    *("hv-relaxed=on", "hv-vapic=on", "hv-spinlocks=0x1fff", "hv-time=on", "hv-vpindex=on", "hv-runtime=on"),
+    *("hv-synic=on", "hv-stimer=on", "hv-ipi=on", "hv-reset=on"),
+)
+"""Hyper-V interfaces that KVM provides on every processor, so that they never restrict live migration."""
+
+
+def processor_option(spec: VmSpec, accelerator: str) -> str:
+    """Return the value of ``-cpu``, with the paravirtual features, which only KVM has. Raises `ConfigError`."""
+    words = [cpu_option(spec.cpu_model, accelerator)]
+    if accelerator == "kvm" and VERSIONS[spec.hardware].for_servers:
+        words.append("kvm-pv-unhalt=on")  # A vCPU that waits for a spinlock sleeps, which matters under overcommit.
+        words += _ENLIGHTENMENTS if spec.devices.guest_type == "windows" else ()
+    return ",".join(words)
+
+
+def generation_id(spec: VmSpec) -> uuid.UUID:
+    """Return the VM generation ID, by which a guest notices that its disks were copied or set back in time.
+
+    A clone has its own UUID, a restored VM its own creation time, and each rollback its own number. The ID is unrelated
+    to `Owner.generation`: a restart, a migration or a failover loses no data, and leaves it unchanged.
+    """
+    return uuid.uuid5(uuid.UUID(spec.uuid), f"{spec.created_ns}/{spec.last_rollback}")
+
+
+def platform_options(spec: VmSpec, accelerator: str) -> Iterator[str]:
+    """Yield the options for what `Hardware.for_servers` adds, apart from disks and NICs."""
+    # Nothing would wake a sleeping guest, and a hibernated one might resume on changed hardware.
+    yield from ("-global", "ICH9-LPC.disable_s3=1", "-global", "ICH9-LPC.disable_s4=1")
+    yield from ("-machine", "smbus=off")  # No guest needs this controller, and each PCI device costs boot time.
+    yield from ("-object", f"iothread,id={IO_THREAD}")
+    yield from ("-device", f"vmgenid,guid={generation_id(spec)}")
+    yield from ("-device", f"virtio-rng-pci,id=rng0,addr={RootSlot.ENTROPY:#x}")
+    yield from ("-device", f"virtio-balloon-pci,id=balloon0,free-page-reporting=on,addr={RootSlot.BALLOON:#x}")
+    if spec.devices.guest_type == "windows":
+        yield from ("-rtc", "base=localtime,driftfix=slew", "-machine", "hpet=off")
+        if accelerator == "kvm":
+            yield from ("-global", "kvm-pit.lost_tick_policy=discard")
+        # All six ports of the machine's own SATA controller are assigned.
+        yield from ("-device", f"ich9-ahci,id={DRIVER_CD_CONTROLLER},addr={RootSlot.DRIVER_CD:#x}")
+        yield from as_option(driver_cd_device(spec.devices))
