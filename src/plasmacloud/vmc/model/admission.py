@@ -97,7 +97,10 @@ def _version_4_refusals(
     if spec.cpu_model != old.cpu_model and split_model(spec.cpu_model)[1]:
         added.append("a CPU model with flags")
     if added and (outdated := ", ".join(hosts_before_version_4(inventory))):
-        yield Refusal(f"{added[0]} needs a newer release on the hosts {outdated}", _UPGRADE)
+        yield Refusal(
+            f"{added[0]} needs a newer release on the hosts {outdated}",
+            "upgrade them, or remove any that are permanently gone",
+        )
     if settings and spec.hardware < FIRST_FOR_SERVERS:
         yield Refusal(
             f"{settings[0]} needs hardware version {FIRST_FOR_SERVERS}, but {spec.name} would have {spec.hardware}",
