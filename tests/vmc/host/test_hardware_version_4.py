@@ -125,3 +125,4 @@ def test_a_guest_with_windows_hardware_keeps_writing_while_its_scsi_disk_is_reco
         world.wait_for_ticks()
     assert world.wait_until(RunState.RUNNING).pid == report.pid
     assert find_flaws(read_disk(world.pool.disk)) == ()
+    assert b"disk failed" not in next(world.host.data_dir.glob("vms/*.console")).read_bytes()
