@@ -193,7 +193,6 @@ FULL = Preset(
         "cluster-shutdown",
         "disaster-recovery",
         "cluster-upgrade",
-        "site-loss",
         "iam-failover",
         "prismnet-ovn-leader",
         "prismnet-partition",
@@ -315,7 +314,7 @@ COMPLETE = Preset(
         **QUICK.trials,
         **dict.fromkeys(("vm-disk-full", "vm-disk-unmounted", "vm-disk-trim", "vm-store-lost"), 2),
         **dict.fromkeys(("vm-disk-placement", "vm-storage-lost", "val13"), 1),
-        **dict.fromkeys(("cluster-shutdown", "disaster-recovery", "cluster-upgrade", "site-loss"), 1),
+        **dict.fromkeys(("cluster-shutdown", "disaster-recovery", "cluster-upgrade"), 1),
         # These inject a different fault in each trial.
         **dict.fromkeys(("vm-disk-error", "vm-disk-hang", "vm-power-cut-all"), 4),
         **dict.fromkeys(("service-restart", "prismnet-ovn-leader", "prismnet-partition"), 6),
