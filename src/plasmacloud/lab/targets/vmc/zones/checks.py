@@ -1,10 +1,25 @@
 """The checks that only the zone suites have, as pure functions of the evidence."""
 
 from collections.abc import Sequence
+from itertools import pairwise
 
+from plasmacloud.guests.ticker import Tick
 from plasmacloud.lab.engine.checks import bad_if
 from plasmacloud.lab.targets.vmc.zones.sites import ROOM_A, ROOM_B, ZonesSeen
 from plasmacloud.verify.checks import Check, Verdict
+
+
+def last_stay(printed: Sequence[Tick], boot: int) -> tuple[Tick, ...]:
+    """Return the ticks of a VM's latest stay on a host. ``boot`` is the boot number that its disk showed then.
+
+    A guest that arrives by live migration prints no boot line, so the console attributes its ticks to an earlier boot.
+    The number matters, because a restarted guest would write a lost tick's counter again.
+    """
+    start = 0
+    for index, (previous, tick) in enumerate(pairwise(printed), 1):
+        if tick.boot != previous.boot or tick.counter != previous.counter + 1:
+            start = index
+    return tuple(Tick(tick.counter, max(tick.boot, boot)) for tick in printed[start:])
 
 
 def check_zones(trials: Sequence[ZonesSeen]) -> list[Check]:

@@ -27,7 +27,7 @@ from plasmacloud.lab.targets.vmc.headline import headline
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
-from plasmacloud.lab.targets.vmc.zones.checks import check_zones
+from plasmacloud.lab.targets.vmc.zones.checks import check_zones, last_stay
 from plasmacloud.lab.targets.vmc.zones.faults import (
     LinkCut,
     LinkCutUnderWitness,
@@ -77,6 +77,13 @@ class ZonePowerCut(VmHostDeath):
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, ZoneRig)
         await drive(rig, self.fault())
+
+    def load(self, case: Case, directory: Path) -> Evidence:
+        evidence = super().load(case, directory)
+        boots = {(each.trial, vm): was.boot for each in evidence.situations for vm, was in each.vms.items()}
+        return replace(
+            evidence, consoles={key: last_stay(ticks, boots[key]) for key, ticks in evidence.consoles.items()}
+        )
 
     def recovery_checks(self, case: Case, evidence: Evidence) -> list[Check]:
         """Return the checks of the VMs that have to restart."""
