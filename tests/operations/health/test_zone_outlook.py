@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 from stories import Story, store
 
 from plasmacloud.base.errors import ConfigError
@@ -14,6 +15,7 @@ from plasmacloud.flaredb import records as metrics
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.operations.api.status import cluster_report
 from plasmacloud.prismnet.membership import voter_to_replace
+from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer
 
 RACKS = {"h1": "a", "h2": "b", "h3": "c", "h4": "a"}
 
@@ -62,6 +64,14 @@ def test_no_other_zone_may_die_while_one_is_down():
     story.health = store(2)
     story.cluster.lose("h3")
     assert "! Zone c is down; zones a and b must not die" in "".join(screen(story.look()))
+
+
+def test_the_third_zone_must_not_die_while_the_other_two_are_split():
+    story = racks()
+    story.cluster.put(f"{SERVERS}default/h1", DiskServer(name="h1", pool="default", address="h1:1"))
+    record = story.snapshot().inventory.hosts["h2"].record
+    story.cluster.put(HOSTS + "h2", replace(record, reaches={"h1:1": False}))
+    assert problems(story)["c"] == "zones a and b do not reach each other"
 
 
 def test_objects_count_by_the_last_healing_pass():
