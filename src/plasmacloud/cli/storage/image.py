@@ -79,7 +79,7 @@ def import_image(
     """Import an image into a pool: raw, qcow2, vmdk, vhdx, vdi, vhd, an ISO file or an OVA.
 
     Files compressed with xz, zstd, gzip or bzip2 are unpacked on the way. The further disks of an OVA become the images
-    NAME-disk2, NAME-disk3 and so on.
+    NAME-disk2, NAME-disk3 and so on. To create the VM that an OVA describes, use `plasma vm import`.
 
     The data passes through this machine, even for a URL; - reads standard input. The image can be used once it has been
     fully transferred and validated. Ctrl-C discards the partial upload.
@@ -115,7 +115,9 @@ def import_image(
         kind = f"{each.format}, needs UEFI" if each.needs_uefi else each.format
         click.echo(f"{each.name}: {kind}, {format_size(each.file_bytes)}, in pool {pool} after {took}")
     if appliance is not None:
-        errors.say(f"the OVA describes a VM like this: {_launch_command(images, appliance, pool)}")
+        caveat = "" if appliance.launch_options else ", apart from its NICs and further disks"
+        errors.say(f"the OVA describes a VM like this{caveat}: {_launch_command(images, appliance, pool)}")
+        errors.say("`plasma vm import` creates the whole VM in one step, and lists what it cannot carry over")
 
 
 def _document(info: "ImageInfo", pool: str) -> dict[str, Any]:
@@ -133,7 +135,7 @@ def _launch_command(images: "tuple[ImageInfo, ...]", appliance: "Appliance", poo
     words += [f"--pool {pool}"] if pool != "default" else []
     words += [f"--cpus {appliance.cpus}"] if appliance.cpus else []
     words += [f"--memory {appliance.memory_mib}MiB"] if appliance.memory_mib else []
-    words += ["--firmware uefi"] if appliance.uefi else []
+    words += appliance.launch_options or (["--firmware uefi"] if appliance.uefi else [])
     return " ".join(words)
 
 

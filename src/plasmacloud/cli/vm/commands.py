@@ -28,7 +28,7 @@ class _VmGroup(LazyGroup):
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List the commands, except `destroy` and the aliases of `stop` and `pause`."""
-        order = ["launch", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
+        order = ["launch", "import", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
         order += ["restart", "pause", "resume", "migrate", "set", "rename", "disk", "nic", "cdrom"]
         order += ["snapshot", "backup", "clone", "export-disk", "delete", "serve"]
         return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
@@ -53,6 +53,7 @@ class _VmGroup(LazyGroup):
         "export-disk": Lazy("plasmacloud.cli.vm.clone:export_disk", "Write a VM's disk to a file."),
         "serve": Lazy("plasmacloud.cli.vm.serve:serve", "Serve the HTTP API."),
         "apply": Lazy("plasmacloud.cli.vm.apply:apply", "Create and update VMs from a file."),
+        "import": Lazy("plasmacloud.cli.vm.importing:import_vm", "Import a VM from Proxmox, VMware or an OVA."),
         "export": Lazy("plasmacloud.cli.vm.export:export", "Print VMs as a file for `apply`."),
     },
     epilog=examples(

@@ -1,5 +1,6 @@
 """Derives the options of `plasma vm launch` and `plasma vm set` from the declared VM settings."""
 
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -9,6 +10,7 @@ from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.vm.device_options import GivenNic, NicOption
 from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys
@@ -24,6 +26,7 @@ _ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 _NOTES: Final = {
     "network": "A guest on user can reach whatever its host can. Append ,mac=MAC or ,vlan=TAG or ,model=e1000.",
+    "guest_password": "It is read from this file; - prompts for it or reads standard input.",
     "ssh_keys": "Give a key, or a file of keys.",
 }
 
@@ -98,6 +101,8 @@ def _option(setting: DeclaredSetting, new_vm: bool, overrides: Mapping[str, Any]
 def _convert(setting: DeclaredSetting, value: Any) -> Any:
     if setting.name == "cloud_init":
         return read_seed(value)
+    if setting.name == "guest_password":
+        return value and _read_guest_password(value)
     if setting.name == "ssh_keys":
         return read_ssh_keys(value)
     if setting.about.comma_separated:
@@ -110,3 +115,11 @@ def _convert(setting: DeclaredSetting, value: Any) -> Any:
     except ConfigError as error:
         raise click.UsageError(f"{error}: {error.hint}" if error.hint else str(error)) from error
     return setting.validate(value)
+
+
+def _read_guest_password(file: str) -> str:
+    if file == "-" and sys.stdin.isatty():
+        return str(click.prompt("guest password", hide_input=True, confirmation_prompt=True, err=True))
+    if not (password := read_password(Path(file))):
+        raise ConfigError("the file with the guest's password is empty, or begins with an empty line")
+    return password

@@ -139,7 +139,9 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
             facts.append(("network", safe(network)))
         facts += _device_facts(vm, spec)
         if spec.cloud_init:
-            facts.append(("cloud-init", "yes"))
+            options = {"address": spec.ip, "gateway": spec.gateway, "DNS": (*spec.dns, *spec.dns_search)}
+            given = [f"{label} {' '.join(values)}" for label, values in options.items() if values]
+            facts.append(("cloud-init", safe(", ".join(["yes", *given]))))
         if order := _order(spec):
             facts.append(("scheduling", order))
     if export is not None and export.name:

@@ -16,7 +16,8 @@ from plasmacloud.cli.vm.options import (
 from plasmacloud.cli.vm.progress import change_devices, warn_of_risk
 from plasmacloud.cli.vm.setting_options import given_settings, setting_options, with_first_nic
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
-from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS
+from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS, SETTINGS
 from plasmacloud.vmc.model.spec import WantedVm
 
 if TYPE_CHECKING:
@@ -76,8 +77,8 @@ def set_vm(
     # The host reports the devices that wait for a restart, but not these settings.
     later = [
         _REPORTED_AS.get(setting.name, setting.key)
-        for setting in (BASIC_SETTINGS | CLOUD_INIT_OPTIONS).values()
-        if setting.name in given and setting.about.restart
+        for setting in SETTINGS.values()
+        if setting.name in given and setting.about.restart and setting.name not in Devices.__struct_fields__
     ]
 
     async def change(cloud: "Cloud") -> "VmSpec":

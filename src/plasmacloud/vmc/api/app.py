@@ -26,6 +26,7 @@ from plasmacloud.vmc.api.device_routes import DeviceRoutes
 from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, what_if_any_host_dies
 from plasmacloud.vmc.api.image_routes import ImageRoutes
+from plasmacloud.vmc.api.import_route import import_vm
 from plasmacloud.vmc.api.metrics import Metrics, get_metrics
 from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
@@ -95,6 +96,7 @@ def make_app(
             *NETWORK_ROUTES,
             *CHANGE_ROUTES,
             rename_vm,
+            import_vm,
             ImageRoutes,
             what_if_any_host_dies,
             *POOL_ROUTES,

@@ -32,7 +32,7 @@ _MaxBytes = Annotated[int, QueryParameter(name="max_bytes", ge=1, description="T
 _Force = Annotated[bool, QueryParameter(name="force", description="Delete it even if a new VM still needs it.")]
 
 
-class _WithFile(Operation):
+class StreamedOperation(Operation):
     """An operation whose handler streams the request body, which Litestar therefore cannot describe."""
 
     def __init__(self, **fields: Any) -> None:
@@ -66,7 +66,7 @@ class ImageRoutes(Controller):
         responses=refusals(NOT_FOUND, CONFLICT, STORE),
         opt=needs("image.put"),
         request_max_body_size=None,
-        operation_class=_WithFile,
+        operation_class=StreamedOperation,
     )
     async def upload_image(
         self,
@@ -95,7 +95,7 @@ class ImageRoutes(Controller):
             data_disk=data_disk,
             max_bytes=max_bytes,
         )
-        return await image_requests.upload_image(client, upload, _body_of(request), pools.tls)
+        return await image_requests.upload_image(client, upload, streamed_body(request), pools.tls)
 
     @delete(
         "/{name:str}",
@@ -110,7 +110,7 @@ class ImageRoutes(Controller):
         await image_requests.delete_image(client, name, pool, pools.tls, force=force, actor=actor_of(scope))
 
 
-async def _body_of(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
+async def streamed_body(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
     """Yield the request body. Raises `Problem` if it stalls or is cut off, so that no partial image is accepted."""
     parts = request.stream()
     while True:

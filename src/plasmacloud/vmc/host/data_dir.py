@@ -26,6 +26,7 @@
     vms/VM-UUID.gN.vnc      the VNC server of a guest with a screen
     vms/gateway@NET.*       a gateway's link and control sockets
     vms/VM-UUID.gN.seed     the cloud-init seed disk
+    vms/VM-UUID.gN.acpi     the ACPI table for named NICs
 
 A Unix socket path is limited to 107 bytes. So sockets are addressed through a file descriptor
 of the directory, and QEMU is started in it.
@@ -102,7 +103,7 @@ class DataDir:
         """Remove files left by a previous incarnation, except console logs. Requires the lock."""
         left = [
             file
-            for kind in ("qmp", "ctl", "tty", "nic", "port", "gate", "vnc", "png", "log", "seed")
+            for kind in ("qmp", "ctl", "tty", "nic", "port", "gate", "vnc", "png", "log", "seed", "acpi")
             for file in self.vms.glob(f"*.{kind}")
         ]
         for file in (

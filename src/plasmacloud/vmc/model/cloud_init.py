@@ -20,6 +20,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.common.authorization.projects import short_name
+from plasmacloud.vmc.model.guest_login import check_password_hash, check_user
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, VmSpec, decode_record
 
 if TYPE_CHECKING:
@@ -44,13 +45,14 @@ def is_same_text(seed: CloudInit, other: CloudInit | None) -> bool:
     """Return whether the files differ at most in line endings and byte-order marks, which release 0.2.0 stored."""
 
     def plain(each: CloudInit) -> list[object]:
-        return [each.ssh_keys or (), *(decode_text(getattr(each, field).encode()) for field in _FILES.values())]
+        login = (each.ssh_keys or (), each.user or "", each.password_hash or "")
+        return [*login, *(decode_text(getattr(each, field).encode()) for field in _FILES.values())]
 
     return other is not None and plain(seed) == plain(other)
 
 
 def check_size(seed: CloudInit) -> CloudInit:
-    """Return ``seed``, or raise `ConfigError` if it exceeds `MAX_BYTES` or has an invalid SSH key."""
+    """Return ``seed``, or raise `ConfigError` if it exceeds `MAX_BYTES` or has an invalid key, user or hash."""
     size = sum(
         len(text.encode()) for text in (seed.user_data, seed.meta_data, seed.network_config, *(seed.ssh_keys or ()))
     )
@@ -58,6 +60,8 @@ def check_size(seed: CloudInit) -> CloudInit:
         raise _too_large("the total of its files")
     for key in seed.ssh_keys or ():
         _check_key(key)
+    check_user(seed.user or "")
+    check_password_hash(seed.password_hash or "")
     if seed.ssh_keys and (seed.meta_data.lstrip().startswith("{") or re.search("(?m)^public-keys", seed.meta_data)):
         raise ConfigError("SSH keys cannot be added to this meta-data", hint="list them under public-keys there")
     return seed
@@ -66,6 +70,9 @@ def check_size(seed: CloudInit) -> CloudInit:
 def seed_warnings(seed: CloudInit | None, vm: str) -> Iterator[str]:
     """Yield a warning if user data looks like a configuration, but cloud-init would not recognise it."""
     text = "" if seed is None else seed.user_data.removeprefix(_BYTE_ORDER_MARK).lstrip().lower()
+    has_login = seed is not None and (seed.user or seed.password_hash)
+    if has_login and (key := re.search(r"(?m)^(users?|password|chpasswd|vendor_data):", text)):
+        yield f"the key {key[1]} in the user data of {vm} may override its guest user and password"
     if text.startswith("---") or (
         "\n#cloud-config" in text and not text.startswith(_HEADERS) and "mime-version:" not in text
     ):

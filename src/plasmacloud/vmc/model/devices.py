@@ -15,6 +15,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.network_model.nics import mac_address
 from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, NEWEST
+from plasmacloud.vmc.model.nic_names import AUTO
 
 Bus = Literal["virtio", "sata", "scsi"]
 GuestType = Literal["generic", "windows"]
@@ -98,6 +99,7 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     driver_cdrom: str = ""  # the volume in the second CD drive, which only Windows guests have
     smbios_uuid: str = ""  # the UUID that the guest sees; empty: `VmSpec.uuid`
     nic_address: int = DEFAULT_NIC_ADDRESS  # the PCI slot of the first NIC, from hardware version 4 on
+    nic_names: tuple[str, ...] = ()  # by slot: what a Linux guest calls the NIC; see `nic_names`
 
     def first_nic(self, network: str) -> Nic:
         """Return the NIC in slot 0 for a VM on this network."""
@@ -119,6 +121,7 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         in_use = {
             "a SCSI disk": "scsi" in (self.disk_bus, *(disk.bus for disk in self.disks)),
             f"the guest type {self.guest_type}": self.guest_type != "generic",
+            "a NIC name": bool(self.nic_names),
             "an SMBIOS UUID": bool(self.smbios_uuid),
         }
         return tuple(setting for setting, used in in_use.items() if used)
@@ -165,7 +168,8 @@ class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str], hardware: int = NEWEST) -> Devices:
     """Return the devices that a guest with ``running`` should have now. The rest of ``wanted`` needs a restart.
 
-    SATA has no hot-plug, and a volume is plugged in only once it is ``exported``. ``hardware`` is the guest's version.
+    SATA disks and named NICs have no hot-plug, and a volume is plugged in only once it is ``exported``.
+    ``hardware`` is the guest's version.
     """
     buses = ("virtio", "scsi") if hardware >= FIRST_FOR_SERVERS else ("virtio",)
     names = {disk.volume for disk in wanted.disks}
@@ -174,9 +178,13 @@ def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str], ha
         taken = any(disk.volume == each.volume or (disk.bus, disk.slot) == (each.bus, each.slot) for each in disks)
         if disk.bus in buses and disk.volume in exported and not taken:
             disks.append(disk)
+    named = {slot for slot, name in enumerate(running.nic_names) if name != AUTO}
+    by_slot = {nic.slot: nic for nic in wanted.nics if nic.slot not in named}
+    by_slot |= {nic.slot: nic for nic in running.nics if nic.slot in named}
+    nics = tuple(by_slot[slot] for slot in sorted(by_slot))
     cdrom = wanted.cdrom if wanted.cdrom in exported else ""
     drivers = wanted.driver_cdrom if wanted.driver_cdrom in exported and running.guest_type == "windows" else ""
-    return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, driver_cdrom=drivers, nics=wanted.nics)
+    return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, driver_cdrom=drivers, nics=nics)
 
 
 def in_order(disks: Collection[Disk]) -> tuple[Disk, ...]:

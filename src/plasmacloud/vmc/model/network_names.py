@@ -87,7 +87,9 @@ def uses_switch(nic: Nic) -> bool:
 
 
 def ip_address(spec: Attached, mac: str = "") -> str:
-    """Return the address that the first NIC gets by DHCP, or "" if there is none. ``mac`` is its fixed address."""
+    """Return the first NIC's static or DHCP address, or "" if it is unknown. ``mac`` is its fixed MAC address."""
+    if isinstance(spec, VmSpec) and spec.static_address:
+        return spec.static_address
     if card := parse_nic(spec.segment):
         return card.address
     if not is_switched(spec.segment):

@@ -257,6 +257,15 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The instance ID for cloud-init, which repeats its first-boot steps for a new one. Empty means ``uuid``."""
     vendor_data: bool = False
     """Whether cloud-init also gets the hook of `vendor_data`. VMs that earlier releases created do not."""
+    ip: tuple[str, ...] = ()
+    """Static addresses with their prefix lengths. For this and the next three fields, see `guest_network`."""
+    gateway: tuple[str, ...] = ()
+    dns: tuple[str, ...] = ()
+    dns_search: tuple[str, ...] = ()
+    managed_network: bool = False
+    """Whether cloud-init rewrites the network configuration at every boot. It does once those fields have been used."""
+    dhcp_by_mac: bool = False
+    """Whether the VM is a copy, whose DHCP client must not identify itself by the machine ID."""
     cpu_model: str = ""
     """The CPU model that it gets at its next start. Empty or ``host`` passes the host's CPU through."""
     devices: Devices = Devices()
@@ -286,6 +295,11 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.stop_timeout_s or max(host_timeout_s, self.devices.default_shutdown_s)
 
     @property
+    def static_address(self) -> str:
+        """The first static IPv4 address without its prefix length, or an empty string."""
+        return next((address.partition("/")[0] for address in self.ip if ":" not in address), "")
+
+    @property
     def spread_group(self) -> str:
         """The anti-affinity group under a name that no other project can choose, or an empty string."""
         suffix = self.name[self.name.find("@") :] if "@" in self.name else ""
@@ -300,6 +314,10 @@ class CloudInit(msgspec.Struct, frozen=True, kw_only=True):
     network_config: str = ""
     ssh_keys: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """Public keys for the image's default user."""
+    user: str | msgspec.UnsetType = msgspec.UNSET
+    """Another name for the default user."""
+    password_hash: str | msgspec.UnsetType = msgspec.UNSET
+    """The default user's password, as a SHA-crypt or bcrypt hash."""
 
 
 class Freeze(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,8 +16,10 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
 from plasmacloud.vmc.model.declarations import Setting, declared_in
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, GuestType, NicModel, parse_smbios_uuid
+from plasmacloud.vmc.model.guest_network import check_addresses, check_domains, check_interfaces
 from plasmacloud.vmc.model.hardware import HardwareVersion
 from plasmacloud.vmc.model.network_names import NetworkName
+from plasmacloud.vmc.model.nic_names import check_nic_names
 from plasmacloud.vmc.model.records import MAX_PRIORITY, MAX_SHUTDOWN_TIMEOUT_S, CloudInit
 from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
 
@@ -123,6 +125,62 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     nics: Annotated[
         dict[str, WantedNic] | None,
         Setting("NICs", "Further NICs, named nic1 to nic7.", see="#nics"),
+    ] = None
+    nic_names: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "NIC names",
+            "The names that a Linux guest gives its NICs, in order, such as ens18,ens19.",
+            restart=True,
+            check=check_nic_names,
+            metavar="NAMES",
+            comma_separated=True,
+            see="#nic-names",
+        ),
+    ] = None
+    ip: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Static addresses",
+            "Addresses that cloud-init gives the first NIC, such as 192.168.1.20/24, or dhcp.",
+            restart=True,
+            check=check_interfaces,
+            metavar="ADDRESS/PREFIX",
+            see="#static-addresses",
+        ),
+    ] = None
+    gateway: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Gateways",
+            "The default gateway for the static addresses of each IP version, or none.",
+            restart=True,
+            check=check_addresses,
+            metavar="ADDRESS",
+            see="#static-addresses",
+        ),
+    ] = None
+    dns: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "DNS servers",
+            "DNS servers that cloud-init configures, or none.",
+            restart=True,
+            check=check_addresses,
+            metavar="ADDRESS",
+            see="#static-addresses",
+        ),
+    ] = None
+    dns_search: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "DNS search domains",
+            "DNS search domains that cloud-init configures, or none.",
+            restart=True,
+            check=check_domains,
+            metavar="DOMAIN",
+            see="#static-addresses",
+        ),
     ] = None
     firmware: Annotated[
         Firmware | None,

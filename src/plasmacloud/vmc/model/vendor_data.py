@@ -1,4 +1,6 @@
-"""The cloud-init vendor data that keeps a guest's network working when its MAC address changes.
+"""The cloud-init vendor data of a VM: its login and network options, and a hook for a changed MAC address.
+
+The options are vendor data so that the user data stays as it was written, whatever its format.
 
 Without a network-config, cloud-init ties netplan to the MAC address of the first boot, and looks again only for a new
 instance ID. A restored copy has a new MAC address, but must keep its instance ID, or its user-data would run again.
@@ -9,6 +11,12 @@ static address alone, and makes the DHCP client identify itself by its MAC addre
 """
 
 from typing import Final
+
+import msgspec
+
+from plasmacloud.vmc.model.guest_login import check_password_hash
+from plasmacloud.vmc.model.network_names import nics_of
+from plasmacloud.vmc.model.records import CloudInit, VmSpec
 
 _HOOK: Final = r"""
 file=/etc/netplan/50-cloud-init.yaml
@@ -26,3 +34,19 @@ netplan generate && systemctl --no-block restart systemd-networkd
 def vendor_data(mac: str) -> bytes:
     """Return the boot hook for a guest whose first NIC has this MAC address."""
     return f"#cloud-boothook\n#!/bin/sh\nnew={mac.lower()}{_HOOK}".encode()
+
+
+def vendor_data_of(spec: VmSpec, seed: CloudInit) -> bytes:
+    """Return the whole vendor data of a VM, which may be empty."""
+    config: dict[str, object] = {"user": {"name": seed.user}} if seed.user else {}
+    hook = b""
+    if seed.password_hash:
+        config |= {"password": check_password_hash(seed.password_hash), "chpasswd": {"expire": False}}
+    if not seed.network_config and spec.managed_network:
+        config["updates"] = {"network": {"when": ["boot-new-instance", "boot"]}}
+    elif not seed.network_config and spec.vendor_data and (nics := nics_of(spec)):
+        hook = vendor_data(nics[0].mac_address(spec.uuid))
+    if not config:
+        return hook
+    parts = (b"#cloud-config\n" + msgspec.json.encode(config), hook)
+    return b"#cloud-config-archive\n" + msgspec.json.encode([{"content": part.decode()} for part in parts if part])

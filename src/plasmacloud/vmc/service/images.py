@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 import msgspec
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
+from plasmacloud.vmc.storage.images.archives import identify_non_disk
 from plasmacloud.vmc.storage.images.connection import Connection, open_volumes
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint as ImageEndpoint
 from plasmacloud.vmc.storage.images.connection import ask as ask
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
 
+_HEAD_BYTES: Final = 4096
 _KNOWN_S: Final = 5.0
 _PAUSES_S: tuple[float, ...] = (0.3, 1.0, 3.0)
 _LOOK_S: Final = 0.05
@@ -132,6 +135,8 @@ async def import_file(
     unpacked = msgspec.structs.replace(request, size_bytes=0, sha256="")
     if await is_archive(stream):
         return await _import_ova(places, unpacked, OvaReader(stream), max_bytes)
+    if non_disk := identify_non_disk(await stream.peek(_HEAD_BYTES)):
+        raise ImageRefused(f"this image is {non_disk.name}", hint=non_disk.hint)
     request = unpacked if compression else request
     _check_size(request.size_bytes, max_bytes)
     return Imported((await import_everywhere(places, request, _limited(stream.parts(), max_bytes), lambda _: None),))
@@ -154,7 +159,24 @@ async def _import_ova(places: list[ImageEndpoint], request: ImportImage, ova: Ov
             with contextlib.suppress(ImageRefused):
                 await delete_everywhere(places, image.name)
         raise
-    return Imported(tuple(images[number] for number in sorted(images)), appliance)
+    ordered = tuple(images[number] for number in sorted(images))
+    options = _launch_options(ova.descriptor, dict(zip(appliance.disks, ordered, strict=True)))
+    return Imported(ordered, msgspec.structs.replace(appliance, launch_options=options))
+
+
+def _launch_options(descriptor: bytes, images: Mapping[str, ImageInfo]) -> tuple[str, ...]:
+    """Return the options for the devices of an OVA, or none if a launch from its first image cannot have them."""
+    from plasmacloud.vmc.service.importing.ovf import parse_ovf
+    from plasmacloud.vmc.service.importing.plan import launch_options
+
+    first_file, first_image = next(iter(images.items()))
+    with contextlib.suppress(PlasmaError):  # The images are usable even if the rest of the descriptor is invalid.
+        vm = parse_ovf(descriptor)
+        if first_image.needs_uefi and vm.firmware == "bios":
+            vm.firmware = "uefi"
+        if vm.disks[0].reference == first_file:
+            return launch_options(vm, {file: image.name for file, image in images.items()})
+    return ()
 
 
 async def _verified(data: AsyncIterator[bytes], sha256: str) -> AsyncIterator[bytes]:

@@ -32,6 +32,7 @@ from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudIn
 from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
 from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit, unwrap
 from plasmacloud.vmc.model.devices import Bus
+from plasmacloud.vmc.model.guest_login import check_password_hash
 from plasmacloud.vmc.model.records import CloudInit
 from plasmacloud.vmc.model.settings import SETTINGS
 from plasmacloud.vmc.model.spec import WantedVm, default_value
@@ -240,6 +241,8 @@ def _wanted(name: str, described: msgspec.Struct, text: str, file: str) -> Wante
 def _convert(setting: DeclaredSetting, value: Any, directory: Path) -> Any:
     if setting.name == "cloud_init":
         return read_seed(directory / Path(value).expanduser()) if value else None
+    if setting.name == "guest_password":  # A password would get a new salt, and so be a change, at each `apply`.
+        return check_password_hash(value)
     if setting.name == "ssh_keys":
         return read_ssh_keys(value, directory)
     return setting.validate(setting.unit.parse(value, setting.key) if setting.unit else value)

@@ -78,6 +78,11 @@ class DirectCloud(Cloud):
 
         return await examine(self._client, self._tls)
 
+    async def import_vm(self, name: str, stream: AsyncIterator[bytes], *, dry_run: bool) -> vm_requests.VmChange:
+        from plasmacloud.vmc.service.importing.transfer import import_vm
+
+        return await import_vm(self._client, name, stream, self._tls, dry_run=dry_run)
+
     async def launch(self, new: vm_requests.NewVm, warn: Say) -> "VmSpec":
         return await vm_requests.launch_vm(self._client, new, warn)
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
     from plasmacloud.vmc.service.requests.pool_requests import OrphanedDisk, RebalancePlan
-    from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmPatch
+    from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
     from plasmacloud.vmc.service.tasks import Task
     from plasmacloud.vmc.service.vm_devices import DiskAnswer
@@ -117,6 +117,10 @@ class Cloud(ABC):
     async def doctor(self) -> "list[Advice]": ...
 
     # VMs
+
+    @abstractmethod
+    async def import_vm(self, name: str, stream: AsyncIterator[bytes], *, dry_run: bool) -> "VmChange":
+        """Create a stopped VM from a stream of `vmc.service.importing.transfer`."""
 
     @abstractmethod
     async def launch(self, new: "NewVm", warn: Say) -> "VmSpec": ...

@@ -168,6 +168,9 @@ class RemoteCloud(Cloud):
     async def _order(self, vm: str, action: str, query: Query | None = None, *, repeatable: bool = False) -> _Answered:
         return await self._api.call("POST", at("vms", vm, action), _Answered, query=query, repeatable=repeatable)
 
+    async def import_vm(self, name: str, stream: AsyncIterator[bytes], *, dry_run: bool) -> VmChange:
+        return await self._api.upload(at("vms", name, "import"), VmChange, stream, 0, {"dry_run": dry_run})
+
     async def launch(self, new: NewVm, warn: Say) -> VmSpec:
         answer = await self._api.call("POST", "/v1/vms", VmChange, _without_nulls(new))
         return await self._stored(answer, warn, running=new.running)

@@ -23,6 +23,8 @@ from plasmacloud.operations.backup.services.volume_upload import Lost, VolumeUpl
 from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import for_clone
+from plasmacloud.vmc.model.guest_copies import is_bound_to_one_vm, with_own_addresses
+from plasmacloud.vmc.model.guest_network import address_conflicts
 from plasmacloud.vmc.model.network_names import mac_address, new_uuid
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import VmSpec
@@ -68,7 +70,7 @@ class VmRestore:
         if backup.layout:
             async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
                 saved = SavedVm.of(reader.manifest)
-                spec = await self._new_spec(saved.spec, name, start=start)
+                spec = await self._new_spec(saved, name, start=start)
                 await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
                 for volume in spec.volumes:
                     if not volume.deleted and volume.name not in reader.manifest.files:
@@ -84,7 +86,7 @@ class VmRestore:
                 saved = take_settings(file)
                 if saved.spec.name != vm:
                     raise ConfigError(f"{backup.name} is a backup of {saved.spec.name}, not of {vm}")
-                spec = replace(await self._new_spec(saved.spec, name, start=start), image=image_name(name))
+                spec = replace(await self._new_spec(saved, name, start=start), image=image_name(name))
                 await self._check_limits(spec, {ROOT: spec.disk_bytes})
                 request = ImportImage(name=spec.image, must_boot=False, temporary=True)
                 await import_image(self._client, spec.pool, self._tls, request, file_parts(file), self._progress)
@@ -105,19 +107,23 @@ class VmRestore:
         for refusal in () if self._exempt else now.quota_refusals([sized]):
             raise vm_service.QuotaExceeded(refusal.problem, hint=refusal.hint)
 
-    async def _new_spec(self, old: VmSpec, name: str, *, start: bool | None) -> VmSpec:
+    async def _new_spec(self, saved: SavedVm, name: str, *, start: bool | None) -> VmSpec:
         """Return the settings of the restored VM. The instance ID stays, so that cloud-init does not run again."""
-        vms = (await vm_service.read_inventory(self._client)).vms
+        old, vms = saved.spec, (await vm_service.read_inventory(self._client)).vms
         taken = [vm.spec.uuid for vm in vms.values() if vm.spec is not None]
         spec = moved_to(_fresh(old, name, running=old.running if start is None else start), old.project)
         after = tuple(each for each in spec.after if each in vms or self._recovering)
         spec = replace(spec, pool=self._pool or old.pool, after=after)
+        if any(address_conflicts(spec, (vm.spec for vm in vms.values() if vm.spec))):
+            spec = with_own_addresses(spec, self._say)
         if (name != old.name and not self._recovering) or mac_address(old.uuid) in map(mac_address, taken):
             if old.segment or old.devices.nics:
                 self._say(
                     f"{name} gets new MAC addresses; a guest that is configured for the old ones must be adjusted"
                 )
-            return replace(spec, uuid=new_uuid(taken), devices=for_clone(spec.devices))
+            if saved.seed is not None and is_bound_to_one_vm(saved.seed.network_config):
+                self._say(f"{name} keeps the addresses in its network-config; see `plasma vm set --cloud-init`")
+            return replace(with_own_addresses(spec, self._say), uuid=new_uuid(taken), devices=for_clone(spec.devices))
 
         async def is_disk_gone() -> bool:
             return not any([(await self._client.get(records.COPIES + disk)).kvs for disk in (old.disk, spec.disk)])
@@ -171,6 +177,10 @@ def isolated(old: VmSpec, name: str) -> VmSpec:
         uuid=new_uuid([old.uuid]),
         network="none",
         segment="",
+        ip=(),
+        gateway=(),
+        dns=(),
+        dns_search=(),
         devices=replace(for_clone(old.devices), nics=(), vlan=0),
         health_check=VmSpec(name="", uuid="", image="").health_check,
         after=(),

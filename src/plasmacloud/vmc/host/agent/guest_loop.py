@@ -56,6 +56,7 @@ from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, q
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
+from plasmacloud.vmc.host.qemu.nic_slots import write_slot_table
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.host.qemu.user_net import without_hub_warnings
 from plasmacloud.vmc.model import records
@@ -194,9 +195,9 @@ class GuestLoop:
             remove_leftovers(self._data_dir, guests, starting)
             self._plugged.keep_only(guests)
             self._firmware.reap()
-            for seed in self._data_dir.vms.glob("*.seed"):
-                if seed.stem not in guests and not seed.name.startswith(starting):
-                    seed.unlink(missing_ok=True)
+            for file in (*self._data_dir.vms.glob("*.seed"), *self._data_dir.vms.glob("*.acpi")):
+                if file.stem not in guests and not file.name.startswith(starting):
+                    file.unlink(missing_ok=True)
         except (OSError, msgspec.MsgspecError) as error:
             self._warn("", "cannot clean up VM files", error)
 
@@ -400,6 +401,7 @@ class GuestLoop:
             argv = qemu_command(self._program, spec, wanted.export, credentials=credentials, taps=taps)
             create_tap(self._data_dir.vms, spec, taps)
             await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
+            write_slot_table(self._data_dir.vms, spec, wanted.owner.generation)
             self._provide_devices(spec, wanted.owner.generation, wanted.export.volumes, taps, wanted.export)
         except (UnusableSpecError, ConfigError) as error:
             log.error("cannot start VM", vm=vm, problem=str(error))
@@ -463,6 +465,7 @@ class GuestLoop:
             argv = qemu_command(self._program, spec, none, arrives=True, sizes=sizes, taps=taps)
             create_tap(self._data_dir.vms, spec, taps)
             await prepare_seed(self._client, self._data_dir.vms, spec, now.next_generation)
+            write_slot_table(self._data_dir.vms, spec, now.next_generation)
             self._provide_devices(spec, now.next_generation, sizes, taps, None)
         except (UnusableSpecError, ConfigError, MonitorError) as error:
             await self._say(ARRIVALS + vm, cannot_arrive(self._host, now, str(error)), owner)

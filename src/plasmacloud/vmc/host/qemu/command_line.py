@@ -28,6 +28,7 @@ from plasmacloud.vmc.host.qemu.device_options import (
     root_devices,
 )
 from plasmacloud.vmc.host.qemu.nic_options import nic_options
+from plasmacloud.vmc.host.qemu.nic_slots import slot_options
 from plasmacloud.vmc.host.qemu.platform_options import platform_options, processor_option
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, VOLUME_NAME, Devices, Firmware, TapFeatures
 from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_WITH_HOT_PLUG, NEWEST, OLDEST, VERSIONS, Hardware
@@ -94,6 +95,7 @@ def qemu_command(
         *(word for drive in drives(devices) for word in _nodes(drive, export, tls_id, sizes, arrives=arrives)),
         *(word for device in root_devices(devices, hardware) for word in as_option(device)),
         *_seed(spec, hardware, run),
+        *slot_options(devices, run),
         *(word for nic in nics_of(spec) if not nic.slot for word in nic_options(spec, nic, run, taps)),
         # After the disks and the NIC, which thereby have the same PCI addresses and names in versions 1 to 3.
         *(("-device", display) if hardware.display_adapter or spec.screen else ()),

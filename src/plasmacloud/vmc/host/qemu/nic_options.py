@@ -4,6 +4,7 @@ from typing import Final, NamedTuple
 
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.host.qemu.device_options import Properties, as_option, link_path, on_bridge, user_subnet
+from plasmacloud.vmc.host.qemu.nic_slots import named_address
 from plasmacloud.vmc.model.devices import Nic, TapFeatures
 from plasmacloud.vmc.model.hardware import VERSIONS
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
@@ -67,4 +68,4 @@ def nic_options(spec: VmSpec, nic: Nic, run: str, features: TapFeatures) -> tupl
     device = nic_device(nic, spec.uuid, mode)
     if VERSIONS[spec.hardware].for_servers and not nic.slot:
         device["addr"] = f"{spec.devices.nic_address:#x}"
-    return ("-netdev", link, *as_option(device))
+    return ("-netdev", link, *as_option(device | named_address(spec.devices, nic.slot)))

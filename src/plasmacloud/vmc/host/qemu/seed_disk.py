@@ -13,9 +13,9 @@ from plasmacloud.client import Client
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.model.cloud_init import files_of, stored_seed
-from plasmacloud.vmc.model.network_names import nics_of
+from plasmacloud.vmc.model.guest_network import network_config
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.vendor_data import vendor_data
+from plasmacloud.vmc.model.vendor_data import vendor_data_of
 
 LABEL: Final = "cidata"
 
@@ -28,8 +28,8 @@ async def prepare_seed(client: Client, directory: Path, spec: VmSpec, generation
     if seed is None:
         raise UnusableSpecError(f"{spec.name}: its cloud-init data in the store is missing or has changed")
     files = files_of(seed, spec.name, spec.instance_id or spec.uuid)
-    if spec.vendor_data and not seed.network_config and (nics := nics_of(spec)):
-        files["vendor-data"] = vendor_data(nics[0].mac_address(spec.uuid))
+    generated = {"vendor-data": vendor_data_of(spec, seed), "network-config": network_config(spec)}
+    files |= {name: data for name, data in generated.items() if data and name not in files}
     image = await asyncio.to_thread(seed_image, files)
     file = directory / f"{run_stem(spec.name, spec.uuid, generation)}.seed"
     try:

@@ -7,8 +7,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.cloud_init import with_ssh_keys
-from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
+from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_files, with_options
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.declarations import given_values, optional_fields
 from plasmacloud.vmc.model.devices import Bus
@@ -73,10 +72,10 @@ class VmChange(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
 
 
-async def launch_vm(client: "Client", new: NewVm, warn: Warn = None) -> VmSpec:
+async def launch_vm(client: "Client", new: NewVm, warn: Warn = None, *, dry_run: bool = False) -> VmSpec:
     """Create a VM. Raises `VmError` or `ConfigError`."""
     basic = given_values(new, BASIC_SETTINGS)
-    return await vms.launch(client, name=new.name, **basic, configuration=new.configuration, warn=warn)
+    return await vms.launch(client, name=new.name, **basic, configuration=new.configuration, warn=warn, dry_run=dry_run)
 
 
 async def patch_vm(client: "Client", name: str, patch: VmPatch, warn: Warn = None) -> VmSpec:
@@ -88,12 +87,11 @@ async def patch_vm(client: "Client", name: str, patch: VmPatch, warn: Warn = Non
 
     files, options = patch.cloud_init, CloudInitOptions(**given_values(patch, CLOUD_INIT_OPTIONS))
 
-    def seed(before: CloudInit | None) -> CloudInit:
-        kept = with_ssh_keys(files or before, (files and files.ssh_keys) or (before and before.ssh_keys) or ())
-        return with_options(kept, options) or kept
+    def seed(before: CloudInit | None) -> CloudInit | None:
+        return with_options(with_files(before, files) if files else before, options)
 
     basic = given_values(patch, BASIC_SETTINGS)
-    if with_options(files, options) is not None:
+    if files or options != CloudInitOptions():
         basic["cloud_init"] = seed
     return await vms.change(client, name, **basic, configuration=configuration, warn=warn)
 

@@ -12,6 +12,7 @@ from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, seed_warnings, stored_seed
 from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
 from plasmacloud.vmc.model.cpu_models import check_model
+from plasmacloud.vmc.model.guest_network import has_network_settings
 from plasmacloud.vmc.model.hardware_changes import keep_nic_address
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import CloudInit, Owner, VmSpec
@@ -23,6 +24,7 @@ from plasmacloud.vmc.service.vms.checks import (
     admit,
     allocate_address,
     check_after,
+    check_cloud_init,
     check_hardware,
     check_network,
     stored_network,
@@ -49,7 +51,7 @@ async def change(
     hardware: int | None = None,
     cpu_model: str | None = None,
     disk_bytes: int | None = None,
-    cloud_init: CloudInit | Callable[[CloudInit | None], CloudInit] | None = None,
+    cloud_init: CloudInit | Callable[[CloudInit | None], CloudInit | None] | None = None,
     configuration: Configuration | Callable[[VmSpec], Configuration] = UNCHANGED,
     warn: Warn = None,
     dry_run: bool = False,
@@ -95,6 +97,12 @@ async def change(
             raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
         spec = now.sized(before, spec)
         seed = cloud_init(await stored_seed(client, before)) if callable(cloud_init) else cloud_init
+        if has_network_settings(spec) and not before.managed_network:
+            # Until the guest has the new vendor data, it reads a network-config only as a new instance.
+            spec = msgspec.structs.replace(spec, managed_network=True, instance_id=f"{spec.uuid}-network")
+            if warn is not None and before.cloud_init:
+                warn(f"cloud-init will repeat the first boot of {name} once, which by default renews its SSH host keys")
+            seed = seed or (None if before.cloud_init else CloudInit(user_data=""))
         if seed is not None and digest(check_size(seed)) != before.cloud_init:
             if not before.cloud_init and owner is not None and may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
@@ -106,6 +114,8 @@ async def change(
             spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=instance_id)
             txn = txn.then(put(records.SEEDS + name, records.encode_record(seed)))
         await admit(client, now, before, spec, warn, new_seed=spec.cloud_init != before.cloud_init)
+        if seed is not None or spec.managed_network:
+            check_cloud_init(now, before, spec, seed or await stored_seed(client, before))
         return spec, join_transactions(txn, now.transaction(spec), also(spec) if also else Txn())
 
     async with in_turn(client):

@@ -11,12 +11,21 @@ from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.admission import bound_refusals, disk_refusals, host_refusals, refusals
+from plasmacloud.vmc.model.admission import (
+    bound_refusals,
+    disk_refusals,
+    host_refusals,
+    hosts_before_version_4,
+    hosts_that_count,
+    refusals,
+)
 from plasmacloud.vmc.model.configuration import Configuration, configure
+from plasmacloud.vmc.model.guest_network import check_network_settings, network_settings
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
 from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored, uses_switch
+from plasmacloud.vmc.model.network_warnings import network_warnings
 from plasmacloud.vmc.model.quotas import allowance_refusals
-from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.references import full_network, is_named_network
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.projects.allocation import Allocator
@@ -98,11 +107,27 @@ async def admit(
         for nic in (nic for nic in joined if nic.network in managed):
             hint = "use it as the VM's first network"
             raise VmError(f"{nic.name}: only the first NIC can join {nic.network}, which has a subnet", hint=hint)
-        for warning in judge_capacity(now.placement, [spec]):
+        about_networks = network_warnings(before, spec, hosts_that_count(now.inventory))
+        for warning in (*judge_capacity(now.placement, [spec]), *about_networks):
             if warn is not None:
                 warn(warning)
     except (NetworkError, PoolFull) as error:
         raise VmError(str(error), hint=error.hint) from error
+
+
+def check_cloud_init(now: Allocator, before: VmSpec | None, spec: VmSpec, seed: CloudInit | None) -> None:
+    """Refuse address and login options that contradict other settings, or that some host would not understand."""
+
+    def relevant(vm: VmSpec) -> object:
+        return network_settings(vm), vm.network, vm.segment, vm.devices.vlan, vm.cloud_init
+
+    if before is not None and relevant(before) == relevant(spec):
+        return
+    check_network_settings(spec, seed, (vm.spec for vm in now.inventory.vms.values() if vm.spec))
+    has_options = spec.managed_network or (seed is not None and (seed.user or seed.password_hash))
+    if has_options and (outdated := ", ".join(hosts_before_version_4(now.inventory))):
+        hint = "finish the upgrade first; see `plasma upgrade --help`"
+        raise VmError(f"address, user and password options need a newer release on the hosts {outdated}", hint=hint)
 
 
 def check_hardware(version: int) -> int:

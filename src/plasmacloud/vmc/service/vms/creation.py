@@ -18,6 +18,8 @@ from plasmacloud.vmc.model.cloud_init import check_size, digest, seed_warnings
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
+from plasmacloud.vmc.model.guest_copies import seed_for_clone, with_instance_id, with_own_addresses
+from plasmacloud.vmc.model.guest_network import has_network_settings
 from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, default_version
 from plasmacloud.vmc.model.hardware_changes import WINDOWS_MEMORY_MIB, with_guest_defaults
 from plasmacloud.vmc.model.health_check import parse_check
@@ -33,6 +35,7 @@ from plasmacloud.vmc.service.vms.checks import (
     admit,
     allocate_address,
     check_after,
+    check_cloud_init,
     check_hardware,
     check_name,
     check_network,
@@ -164,6 +167,10 @@ async def create_like(
         if template.health_check and parse_check(template.health_check).address
         else template.health_check,
     )
+    if cloud_init is not None:
+        say = warn or (lambda _: None)
+        spec = with_own_addresses(spec, say)
+        cloud_init = with_instance_id(seed_for_clone(cloud_init, name, say), spec.uuid)
     return await create(client, moved_to(spec, template.project), cloud_init, warn=warn, groups=groups)
 
 
@@ -187,6 +194,8 @@ async def create(
     """
     name, card = check_name(spec.name), parse_nic(spec.segment)
     key, owner = records.VMS + name, records.OWNERS + name
+    if has_network_settings(spec):
+        spec, cloud_init = msgspec.structs.replace(spec, managed_network=True), cloud_init or CloudInit(user_data="")
     spec = msgspec.structs.replace(spec, cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "")
     spec = msgspec.structs.replace(spec, vendor_data=cloud_init is not None)
     for refusal in image_refusals(None, spec, None):
@@ -200,11 +209,16 @@ async def create(
             if not exempt:
                 check_network(now, None, spec.segment, name)
             segment, txn = await allocate_address(
-                client, name, network_of(spec.segment), card.address if card else preferred_address
+                client,
+                name,
+                network_of(spec.segment),
+                card.address if card else spec.static_address or preferred_address,
             )
             wanted = now.sized(None, msgspec.structs.replace(spec, segment=segment))
             new_seed = bool(cloud_init and cloud_init.ssh_keys)
             await admit(client, now, None, wanted, warnings.append, new_seed=new_seed, exempt=exempt)
+            if not exempt:
+                check_cloud_init(now, None, wanted, cloud_init)
             txn = join_transactions(txn, now.transaction(wanted), also(wanted) if also else Txn())
             if groups:
                 txn = join_transactions(txn, join_groups(await read_state(client), wanted, groups))

@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 
 import msgspec
 
+from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.vmc.storage.images.protocol import PART_BYTES, ImageRefused
 from plasmacloud.vmc.storage.images.unpacking import ByteStream, decompressed
 
@@ -31,10 +32,11 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     cpus: int = 0
     memory_mib: int = 0
     uefi: bool = False
+    launch_options: tuple[str, ...] = ()  # the options of `plasma vm launch` for its devices
 
 
-def parse_descriptor(text: bytes) -> Appliance:
-    """Parse an OVF descriptor. Raises `ImageRefused`."""
+def parse_envelope(text: bytes) -> ElementTree.Element:
+    """Parse the XML of an OVF descriptor of one VM with self-contained disks. Raises `ImageRefused`."""
     if b"<!DOCTYPE" in text.replace(b"\0", b""):
         raise ImageRefused("the OVF descriptor has a document type declaration, which could name other files")
     try:
@@ -43,14 +45,19 @@ def parse_descriptor(text: bytes) -> Appliance:
         raise ImageRefused(f"the OVF descriptor is not valid XML: {error}") from error
     if len(root.findall(".//{*}VirtualSystem")) > 1:
         raise ImageRefused("the OVA contains several VMs", hint="export them one by one")
-    files = {}
-    for file in map(_attributes, root.iterfind("{*}References/{*}File")):
-        files[file.get("id")] = _plain_name(file.get("href", ""))
-        if "chunkSize" in file:
-            raise ImageRefused("the OVA's disks are split into chunks", hint="export it without --chunkSize")
-    declared = [_attributes(disk) for disk in root.iterfind("{*}DiskSection/{*}Disk")]
-    if any("parentRef" in disk for disk in declared):
+    if any("chunkSize" in attributes_of(file) for file in root.iterfind("{*}References/{*}File")):
+        raise ImageRefused("the OVA's disks are split into chunks", hint="export it without --chunkSize")
+    if any("parentRef" in attributes_of(disk) for disk in root.iterfind("{*}DiskSection/{*}Disk")):
         raise ImageRefused("a disk of the OVA depends on a parent disk", hint="export the VM without its snapshots")
+    return root
+
+
+def parse_descriptor(text: bytes) -> Appliance:
+    """Parse an OVF descriptor. Raises `ImageRefused`."""
+    root = parse_envelope(text)
+    references = map(attributes_of, root.iterfind("{*}References/{*}File"))
+    files = {file.get("id"): plain_name(file.get("href", "")) for file in references}
+    declared = [attributes_of(disk) for disk in root.iterfind("{*}DiskSection/{*}Disk")]
     disks = {disk.get("diskId", ""): files[disk["fileRef"]] for disk in declared if disk.get("fileRef", "") in files}
     if not disks:
         raise ImageRefused("the OVA contains no disk")
@@ -60,7 +67,7 @@ def parse_descriptor(text: bytes) -> Appliance:
     ]
     used = [item.get("HostResource", "").rpartition("/")[2] for item in items if item.get("ResourceType") in _DISK]
     firmware = [
-        each.get("value") for each in map(_attributes, root.iterfind(".//{*}Config")) if each.get("key") == "firmware"
+        each.get("value") for each in map(attributes_of, root.iterfind(".//{*}Config")) if each.get("key") == "firmware"
     ]
     firmware += [element.get("type", "").lower()[:3] for element in root.iterfind(".//{*}Firmware")]
     return Appliance(
@@ -71,7 +78,13 @@ def parse_descriptor(text: bytes) -> Appliance:
     )
 
 
-def _attributes(element: ElementTree.Element) -> dict[str, str]:
+def parse_manifest(text: bytes) -> dict[str, tuple[str, str]]:
+    """Return the algorithm and the checksum of each file in a manifest."""
+    return {name: (kind.lower(), checksum.lower()) for kind, name, checksum in _CHECKSUM.findall(decode_text(text))}
+
+
+def attributes_of(element: ElementTree.Element) -> dict[str, str]:
+    """Return the attributes by their names without namespaces."""
     return {name.rpartition("}")[2]: value for name, value in element.attrib.items()}
 
 
@@ -86,7 +99,8 @@ def _memory_mib(item: dict[str, str]) -> int:
     return _quantity(item) << (int(power[1]) if power else _MEMORY_UNITS.get(units, 20)) >> 20
 
 
-def _plain_name(name: str) -> str:
+def plain_name(name: str) -> str:
+    """Return the name of a file in the archive. Raises `ImageRefused` for a path or a URL."""
     plain = unquote(name).removeprefix("./")
     if plain in ("", ".", "..") or re.search(r"[/\\]|^[A-Za-z][A-Za-z0-9+.-]*:", plain):
         raise ImageRefused(f"the OVA names the file {name!r}, which is outside the archive")
@@ -102,6 +116,7 @@ class OvaReader:
     """One pass through an OVA. Call `open`, and then consume each of the `disks`. Methods raise `ImageRefused`."""
 
     def __init__(self, stream: ByteStream) -> None:
+        self.descriptor = b""
         self._stream = stream
         self._expected: dict[str, tuple[str, str]] = {}  # by file: the manifest's algorithm and checksum
         self._found: dict[str, dict[str, str]] = {}  # by file and algorithm
@@ -113,7 +128,8 @@ class OvaReader:
         if member is None or not member[0].lower().endswith(".ovf"):
             hint = "extract the disk image from it, and import that"
             raise ImageRefused("this tar archive is not an OVA: it does not begin with an .ovf file", hint=hint)
-        appliance = parse_descriptor(await self._text(*member))
+        self.descriptor = await self._text(*member)
+        appliance = parse_descriptor(self.descriptor)
         self._missing = set(appliance.disks)
         return appliance
 
@@ -139,10 +155,7 @@ class OvaReader:
     async def _next_disk(self) -> tuple[str, int] | None:
         while (member := await self._next_member()) is not None and member[0] not in self._missing:
             if member[0].lower().endswith(".mf"):
-                for algorithm, name, checksum in _CHECKSUM.findall(
-                    (await self._text(*member)).decode(errors="replace")
-                ):
-                    self._expected[name] = algorithm.lower(), checksum.lower()
+                self._expected |= parse_manifest(await self._text(*member))
             else:
                 async for _ in self._data(*member):
                     pass
@@ -167,7 +180,7 @@ class OvaReader:
                 extended |= {"path": text.rstrip("\0")} if header.type == tarfile.GNUTYPE_LONGNAME else pax
             elif header.type in (tarfile.REGTYPE, tarfile.AREGTYPE) and header.size >= 0:
                 size = extended.get("size", "")
-                return _plain_name(extended.get("path", header.name)), int(size) if size.isdecimal() else header.size
+                return plain_name(extended.get("path", header.name)), int(size) if size.isdecimal() else header.size
             elif not header.isdir():
                 raise ImageRefused(f"{header.name!r} in the archive is a link or a special file")
         return None

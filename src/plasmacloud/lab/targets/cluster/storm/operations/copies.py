@@ -1,9 +1,11 @@
-"""Operations on snapshots, clones and images."""
+"""Operations on snapshots, clones, images and imports."""
 
 import asyncio
+import json
 
 from msgspec.structs import replace
 
+from plasmacloud.guests.scribe import disk_content
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     IMAGE_PREFIX,
     PAUSED,
@@ -11,9 +13,11 @@ from plasmacloud.lab.targets.cluster.storm.inventory import (
     STOPPED,
 )
 from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Span, between
+from plasmacloud.lab.targets.cluster.storm.model.facts import Value
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
 from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, change
 from plasmacloud.lab.targets.cluster.storm.operations.vms import (
+    MIB,
     adopt_vm,
     copy_effects,
     delete_vm,
@@ -84,3 +88,22 @@ async def make_image(storm: Storm, step: Step) -> None:
     await change(storm, f"POST /v1/vms/{step.vm}/image", {"name": image}, {f"image/{image}": True})
     root, size = between(before, storm.capture(step.vm))[ROOT], int(storm.facts[f"vm/{step.vm}/disk/{ROOT}"])
     await launch_vm(storm, replace(step, vm=step.other_vm), image, root, size)
+
+
+@operation("PUT /v1/vms/{name}/import")
+async def import_vm(storm: Storm, step: Step) -> None:
+    """Import a second VM, which stays stopped until another operation starts it."""
+
+    def frame(message: object) -> bytes:
+        encoded = json.dumps(message).encode()
+        return len(encoded).to_bytes(4) + encoded
+
+    name, key, content = step.other_vm, f"vm/{step.other_vm}", disk_content()
+    await delete_vm(storm, name)
+    settings: dict[str, Value] = {"replicas": step.pick(2, 3), "memory_mib": 32, "network": "none"}
+    body = frame({"vm": {"name": name, "image": "blank", "running": False, "disk_bytes": 3 * MIB, **settings}})
+    body += frame({"disk": ROOT, "offset": 0, "length": len(content)}) + content + bytes(4)
+    effects: dict[str, Value] = {key: STOPPED, f"{key}/disk/{ROOT}": 3 * MIB}
+    effects |= {f"{key}/{setting}": value for setting, value in settings.items()}
+    await change(storm, f"PUT /v1/vms/{name}/import", body, effects)
+    await adopt_vm(storm, name, {ROOT: {Span()}})

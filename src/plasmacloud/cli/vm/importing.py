@@ -1,0 +1,227 @@
+"""`plasma vm import`: create a VM from an OVA, an OVF folder, a VMX file or a Proxmox configuration."""
+
+import contextlib
+import re
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Duration, Size
+from plasmacloud.cli.storage.transfer_progress import TransferProgress
+from plasmacloud.cli.vm.device_options import BUS, NicOption
+from plasmacloud.cli.vm.progress import follow, safe, warn_of_risk
+
+if TYPE_CHECKING:
+    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.vmc.model.devices import Bus
+    from plasmacloud.vmc.service.importing.description import GuestFamily
+    from plasmacloud.vmc.service.importing.disk_data import DiskData
+    from plasmacloud.vmc.service.importing.plan import NicTarget, Plan
+
+
+def _network_mapping(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> "dict[str, NicTarget]":
+    from plasmacloud.vmc.service.importing.plan import NicTarget
+
+    mapping = {}
+    for value in values:
+        head = re.split(r",\w+=", value)[0]  # The name of a port group may contain commas and equals signs.
+        source, _, network = head.rpartition("=")
+        if source in mapping:
+            raise click.BadParameter(f"{source or 'the default'} is mapped twice; write SOURCE=NETWORK")
+        given = NicOption().convert(network + value[len(head) :], param, ctx)
+        mapping[source] = NicTarget(given.network, given.mac, given.vlan, given.model)
+    return mapping
+
+
+def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> dict[str, Path | None]:
+    mapping: dict[str, Path | None] = {}
+    for key, _, path in (value.partition("=") for value in values):
+        if not path or key in mapping:
+            raise click.BadParameter("write DISK=PATH or DISK=none, once for each disk")
+        mapping[key] = None if path == "none" else Path(path).expanduser()
+    return mapping
+
+
+@click.command(
+    "import",
+    epilog=examples(
+        "plasma vm import erp.ova --network 'VM Network=bridge:br0,vlan=20' --dry-run",
+        "plasma vm import /mnt/datastore1/db1/db1.vmx --network bridge:br0 --start",
+        "plasma vm import /etc/pve/qemu-server/100.conf --as web1 --network vmbr0=bridge:br0",
+        "plasma vm import 100.conf --disk scsi0=root.qcow2 --disk scsi1=none",
+    ),
+)
+@click.argument("path", metavar="SOURCE", type=click.Path(exists=True, path_type=Path))
+@click.option("--as", "name", metavar="NAME", help="Name of the VM. Default: derived from its name in the source.")
+@click.option(
+    "--network",
+    "networks",
+    multiple=True,
+    metavar="[FROM=]TO",
+    callback=_network_mapping,
+    help="Connect the source's network or NIC FROM, or all others, to the network TO; none leaves the NICs out. Append "
+    ",vlan=TAG or ,mac=MAC or ,model=MODEL as needed. Repeatable. Default for Proxmox: the bridge of the same name.",
+)
+@click.option(
+    "--disk",
+    "disks",
+    multiple=True,
+    metavar="DISK=PATH",
+    callback=_disk_mapping,
+    help="Read a disk, such as scsi0, from this file or block device; none leaves it out. Repeatable.",
+)
+@click.option("--disk-bus", type=BUS, help="Bus of all disks. Default: the source's if it exists here, or else sata.")
+@click.option("--nic-names", metavar="NAMES", help="The names of the NICs in a Linux guest, such as ens192,ens224.")
+@click.option("--new-identity", is_flag=True, help="Use a new UUID and new MAC addresses, as for a template.")
+@click.option(
+    "--os",
+    "family",
+    type=click.Choice(["linux", "windows", "other"]),
+    help="The guest's operating system, which decides the guest type and the NIC model. Default: as in the source.",
+)
+@click.option("--cpus", type=click.IntRange(1), help="Number of vCPUs. Default: as in the source.")
+@click.option("--memory", type=Size(), metavar="SIZE", help="Memory. Default: as in the source.")
+@click.option("--pool", default="default", show_default=True, help="Storage pool for the disks.")
+@click.option("--replicas", type=click.IntRange(0), help="Replicas of its disks. Default: the pool's setting.")
+@click.option("--dry-run", is_flag=True, help="Show the plan and check it with the cluster, but create nothing.")
+@click.option("--start", is_flag=True, help="Start the VM after the import.")
+@click.option(
+    "--within", type=Duration(), default="30m", show_default=True, metavar="TIME", help="How long to wait for --start."
+)
+@project_command()
+def import_vm(
+    settings: CloudSettings,
+    path: Path,
+    name: str | None,
+    networks: "dict[str, NicTarget]",
+    disks: dict[str, Path | None],
+    disk_bus: "Bus | None",
+    nic_names: str | None,
+    new_identity: bool,
+    family: "GuestFamily | None",
+    cpus: int | None,
+    memory: int | None,
+    pool: str,
+    replicas: int | None,
+    dry_run: bool,
+    start: bool,
+    within: float,
+) -> None:
+    """Create a VM from an OVA, an OVF folder, a VMX file or a Proxmox configuration. Shut the original down first.
+
+    The VM gets the disks, NICs, MAC addresses, UUID, firmware and guest type of the original. The command lists what
+    it cannot carry over. SOURCE is only read. If the copy fails or you press Ctrl-C, no VM and no data remain.
+    """
+    from msgspec.structs import replace
+
+    from plasmacloud.vmc.service.importing.plan import Choices, default_name, plan_import
+    from plasmacloud.vmc.service.importing.preparation import open_disks
+    from plasmacloud.vmc.service.importing.sources import open_source
+
+    began_s = time.monotonic()
+    names = None if nic_names is None else [] if nic_names == "none" else nic_names.replace(",", " ").split()
+    choices = Choices(networks=networks, disk_bus=disk_bus, nic_names=names, new_identity=new_identity)
+    with contextlib.ExitStack() as stack:
+        with _reading(path):
+            source = stack.enter_context(open_source(path, lambda text: errors.say(safe(text))))
+            sizes, contents = open_disks(source, disks)
+        if not (name := name or default_name(source.vm, source.path.stem)):
+            raise ConfigError("the source has no usable name", hint="choose one with --as NAME")
+        source.vm.family = family or source.vm.family
+        source.vm.cpus = cpus or source.vm.cpus
+        source.vm.memory_mib = -(-memory >> 20) if memory else source.vm.memory_mib
+        plan = plan_import(source.vm, settings.qualify(name), sizes, choices)
+        plan = plan._replace(vm=replace(plan.vm, pool=pool, replicas=replicas))
+        if settings.output == "table":
+            _print_plan(plan)
+        settings.run(lambda cloud: _check(cloud, plan))
+        if not dry_run:
+            with _reading(path):
+                source.verify(TransferProgress().tell)
+            settings.run(lambda cloud: _copy(cloud, plan, contents))
+    host = settings.run(lambda cloud: _start(cloud, plan.vm.name, within)) if start and not dry_run else None
+    state, took_s = "planned" if dry_run else "running" if start else "stopped", time.monotonic() - began_s
+    if settings.output != "table":
+        emit(_document(plan) | {"state": state, "host": host, "seconds": round(took_s, 3)}, settings.output)
+    elif dry_run:
+        click.echo(f"{plan.vm.name} can be imported; nothing was changed")
+    else:
+        click.echo(f"{plan.vm.name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}")
+
+
+@contextlib.contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    from plasmacloud.vmc.service.importing.description import SourceError
+
+    try:
+        yield
+    except OSError as error:
+        raise SourceError(f"cannot read {error.filename or path}: {error.strerror or error}") from error
+
+
+async def _check(cloud: "Cloud", plan: "Plan") -> None:
+    """Let the cluster refuse the settings before any data is read."""
+    from plasmacloud.vmc.service.importing.preparation import import_stream
+
+    async with contextlib.aclosing(import_stream(plan, {}, lambda *_: None)) as stream:
+        for warning in (await cloud.import_vm(plan.vm.name, stream, dry_run=True)).warnings:
+            errors.say(safe(warning))
+
+
+async def _copy(cloud: "Cloud", plan: "Plan", contents: "Mapping[str, DiskData]") -> None:
+    from plasmacloud.vmc.service.importing.preparation import import_stream
+
+    name = plan.vm.name
+    errors.say(f"copying {format_size(sum(it.data_bytes for it in contents.values()))} to the pool {plan.vm.pool}")
+    async with contextlib.aclosing(import_stream(plan, contents, TransferProgress().tell)) as stream:
+        await cloud.import_vm(name, stream, dry_run=False)
+    errors.say(f"{name} is imported; keep the source until `plasma vm show {name}` lists all its replicas")
+
+
+async def _start(cloud: "Cloud", name: str, within_s: float) -> str | None:
+    """Start the VM, and return its host."""
+    inventory, _ = await follow(cloud, name, lambda cloud: cloud.power(name, "start"), within_s, None)
+    await warn_of_risk(cloud)
+    owner = inventory.vms[name].owner
+    return None if owner is None else owner.host
+
+
+def _print_plan(plan: "Plan") -> None:
+    vm = plan.vm
+    details = [f"{vm.cpus} vCPU{'s' * (vm.cpus != 1)}", format_size((vm.memory_mib or 0) << 20), str(vm.firmware)]
+    details += ["TPM"] * bool(vm.tpm) + [f"{vm.guest_type} guest"] + [f"UUID {vm.smbios_uuid}"] * bool(vm.smbios_uuid)
+    click.echo(f"{vm.name}: {', '.join(details)}")
+    rows = [
+        [it.name, f"{it.source.key} ({it.source.reference or 'blank'})", f"{format_size(it.size_bytes)}, {it.bus}"]
+        for it in plan.disks
+    ]
+    for slot, (source, nic, linux_name) in enumerate(plan.nics):
+        details = [nic.network, f"VLAN {nic.vlan}" if nic.vlan else "", nic.model, nic.mac, linux_name]
+        rows.append([f"nic{slot}", f"{source.key} ({source.network})", ", ".join(filter(None, details))])
+    table(["DEVICE", "SOURCE", "SETTINGS"], [list(map(safe, row)) for row in rows])
+    if plan.losses:
+        click.echo("\n  ".join(["Not carried over:", *map(safe, plan.losses)]))
+
+
+def _document(plan: "Plan") -> dict[str, Any]:
+    import msgspec
+
+    chosen = msgspec.to_builtins(plan.vm).items()
+    return {
+        "name": plan.vm.name,
+        "settings": {
+            key: value for key, value in chosen if value is not None and key not in ("name", "image", "running")
+        },
+        "sources": {disk.name: disk.source.key for disk in plan.disks}
+        | {f"nic{slot}": nic.source.key for slot, nic in enumerate(plan.nics)},
+        "not_carried_over": plan.losses,
+    }

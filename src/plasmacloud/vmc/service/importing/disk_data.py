@@ -1,0 +1,172 @@
+"""Reads the data of a source disk through QEMU's confined tools, without a converted copy on this machine."""
+
+import asyncio
+import contextlib
+import json
+import shutil
+import socket
+import struct
+import subprocess
+import tempfile
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
+from plasmacloud.vmc.service.importing.description import SourceError
+from plasmacloud.vmc.service.importing.disk_files import DiskFiles
+from plasmacloud.vmc.storage.images.protocol import READ_BYTES, Extent
+from plasmacloud.vmc.storage.images.volume_io import split_extents
+
+_MAP_S: Final = 3600.0
+_READ_S: Final = 300.0
+_KEEPALIVE_S: Final = 5.0
+_BLOCK_BYTES: Final = 64 << 10
+_ACTIVATE: Final = 'export LISTEN_FDS=1 LISTEN_PID=$$; exec "$@" 3<&0 </dev/null'
+"""Passes standard input as the listening socket, because a confined program cannot create one."""
+_NBD_HANDSHAKE: Final = struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 0)
+"""The client's flags, and the option that selects the default export."""
+_NBD_HANDSHAKE_REPLY_BYTES, _NBD_REQUEST_MAGIC = 28, 0x25609513
+
+
+class _Mapping(msgspec.Struct):
+    """An entry in the output of ``qemu-img map``."""
+
+    start: int
+    length: int
+    zero: bool
+    offset: int | None = None
+
+
+class DiskData:
+    """The content of one disk. Creating it blocks. All methods raise `SourceError`."""
+
+    def __init__(self, files: DiskFiles) -> None:
+        self._files = files
+        self._qemu = _find_tools()
+        self._modified = self._modification_times()
+        mappings = self._map()
+        self.size_bytes = sum(mapping.length for mapping in mappings)
+        self.extents: list[Extent] = []
+        for mapping in (mapping for mapping in mappings if not mapping.zero):
+            start = self.extents.pop()[0] if self.extents and sum(self.extents[-1]) == mapping.start else mapping.start
+            self.extents.append((start, mapping.start + mapping.length - start))
+        self.data_bytes = sum(length for _, length in self.extents)
+
+    async def read(self, advance: Callable[[int], None]) -> AsyncGenerator[tuple[int, bytes], None]:
+        """Yield the offsets and the data of everything but zeros. ``advance`` counts up to `data_bytes`."""
+        async with self._export() as read:
+            yielded_s = time.monotonic()
+            for offset, length in split_extents(self.extents):
+                data = await read(offset, length)
+                runs = list(_nonzero_runs(data))
+                if not runs and time.monotonic() - yielded_s > _KEEPALIVE_S:
+                    runs = [(0, 1)]  # The receiver must not time out during the zeros of a thick volume.
+                for start, end in runs:
+                    yield offset + start, data[start:end]
+                    yielded_s = time.monotonic()
+                advance(length)
+
+    def check_unchanged(self) -> None:
+        if self._modification_times() != self._modified:
+            raise SourceError(f"the disk {self._files.name} changed during the import", hint="shut the VM down first")
+
+    def _modification_times(self) -> list[int]:
+        try:
+            return [path.stat().st_mtime_ns for path in self._files.paths if not path.is_block_device()]
+        except OSError as error:
+            raise self._unreadable(str(error)) from error
+
+    def _command(self, program: str, *arguments: str) -> list[str]:
+        assert self._qemu.img is not None
+        argv = [str(self._qemu.img.with_name(program)), *arguments, f"json:{json.dumps(self._files.options)}"]
+        return self._qemu.confined(argv, read=self._files.paths)
+
+    def _unreadable(self, reason: str) -> SourceError:
+        if '" lock' in reason:
+            return SourceError(f"the disk {self._files.name} is in use", hint="shut the VM down first")
+        reason = reason.strip().rpartition("}': ")[2].partition("\n")[0]
+        return SourceError(f"cannot read the disk {self._files.name}: {reason}")
+
+    def _map(self) -> list[_Mapping]:
+        argv, environment = self._command("qemu-img", "map", "--output=json"), self._qemu.full_environment()
+        try:
+            output = subprocess.run(argv, env=environment, capture_output=True, timeout=_MAP_S, check=True).stdout
+        except subprocess.CalledProcessError as error:
+            raise self._unreadable(error.stderr.decode(errors="replace")) from error
+        except subprocess.TimeoutExpired as error:
+            raise self._unreadable(f"qemu-img did not finish within {_MAP_S:.0f} s") from error
+        mappings = msgspec.json.decode(output, type=list[_Mapping])
+        if all(path.is_file() for path in self._files.paths):
+            # QEMU reads zeros beyond the end of a file. The last cluster, of at most 2 MiB, may rightly be partial.
+            end = max(path.stat().st_size for path in self._files.paths) + (2 << 20)
+            if any(it.offset is not None and it.offset + it.length > end for it in mappings):
+                raise SourceError(f"the disk {self._files.name} ends too early", hint="copy it again")
+        return mappings
+
+    @contextlib.asynccontextmanager
+    async def _export(self) -> AsyncIterator[Callable[[int, int], Awaitable[bytes]]]:
+        """Run qemu-nbd, and yield a function that reads from it. qemu-nbd exits when its only client is gone."""
+        with tempfile.TemporaryDirectory(prefix="plasma-") as directory, socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(f"{directory}/nbd")
+            listener.listen()
+            reader, writer = await asyncio.open_unix_connection(f"{directory}/nbd", limit=READ_BYTES)
+            server = await asyncio.create_subprocess_exec(
+                *("sh", "-c", _ACTIVATE, "sh", *self._command("qemu-nbd", "--read-only")),
+                env=self._qemu.full_environment(),
+                stdin=listener.fileno(),
+                stderr=subprocess.PIPE,
+                start_new_session=True,
+            )
+
+        async def stop() -> str:
+            with contextlib.suppress(ProcessLookupError):
+                server.kill()
+            return (await server.communicate())[1].decode(errors="replace")
+
+        async def exchange(request: bytes, reply_bytes: int) -> bytes:
+            try:
+                writer.write(request)
+                async with asyncio.timeout(_READ_S):
+                    return await reader.readexactly(reply_bytes)
+            except (OSError, EOFError) as error:
+                raise self._unreadable(await stop() or "qemu-nbd does not answer") from error
+
+        async def read(offset: int, length: int) -> bytes:
+            reply = await exchange(struct.pack(">IHHQQI", _NBD_REQUEST_MAGIC, 0, 0, 0, offset, length), 16)
+            if any(reply[4:8]):
+                raise self._unreadable(f"the data at offset {offset} is damaged")
+            return await exchange(b"", length)
+
+        try:
+            await exchange(_NBD_HANDSHAKE, _NBD_HANDSHAKE_REPLY_BYTES)
+            yield read
+        finally:
+            await stop()
+            writer.close()
+
+
+def _find_tools() -> Qemu:
+    """Find qemu-img and qemu-nbd. A workstation that imports VMs need not have the emulator."""
+    if program := shutil.which("qemu-img"):
+        qemu = Qemu(system=Path(program), img=Path(program), version=())
+    else:
+        qemu = find_qemu()
+    if qemu.img is None or not qemu.img.with_name("qemu-nbd").exists():
+        raise SourceError("an import needs qemu-img and qemu-nbd", hint="on Debian: apt-get install qemu-utils")
+    return qemu
+
+
+def _nonzero_runs(data: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each run of blocks that are not all zeros."""
+    start = None
+    for position in range(0, len(data) + _BLOCK_BYTES, _BLOCK_BYTES):
+        block = data[position : position + _BLOCK_BYTES]
+        if block != bytes(len(block)):
+            start = position if start is None else start
+        elif start is not None:
+            yield start, position
+            start = None

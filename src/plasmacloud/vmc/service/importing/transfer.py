@@ -1,0 +1,103 @@
+"""Creates a VM from a stream of its settings and the data of its disks.
+
+The stream is a sequence of JSON messages, each preceded by its length in four big-endian bytes: one `ImportHeader`, any
+number of `DiskWrite`, each followed by its data, and a length of zero. The VM is created only after that end mark, in
+one transaction, so an interrupted import leaves nothing behind.
+"""
+
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.admission import BLANK, hosts_that_count
+from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.network_warnings import missing_bridge_warnings
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.service.requests.vm_requests import NewVm, VmChange, launch_vm
+from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
+from plasmacloud.vmc.storage.images.protocol import READ_BYTES, ImageRefused, WriteExtents
+from plasmacloud.vmc.storage.images.unpacking import ByteStream
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+END: Final = bytes(4)
+_MAX_MESSAGE_BYTES: Final = 1 << 20
+T = TypeVar("T")
+
+
+class ImportHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A stopped VM with blank disks, and the space that its data is known to need."""
+
+    vm: NewVm
+    data_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+
+
+class DiskWrite(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The place of the bytes that follow."""
+
+    disk: str
+    offset: Annotated[int, msgspec.Meta(ge=0)]
+    length: Annotated[int, msgspec.Meta(ge=1, le=READ_BYTES)]
+
+
+def frame(message: ImportHeader | DiskWrite) -> bytes:
+    """Encode one message of the stream. Unset settings are omitted, because an older server may not know them."""
+    fields = msgspec.to_builtins(message)
+    if isinstance(message, ImportHeader):
+        fields["vm"] = {name: value for name, value in fields["vm"].items() if value is not None}
+    encoded = msgspec.json.encode(fields)
+    return len(encoded).to_bytes(4) + encoded
+
+
+async def import_vm(
+    client: "Client", name: str, data: AsyncIterator[bytes], tls: "TlsFiles | None", *, dry_run: bool = False
+) -> VmChange:
+    """Create the VM ``name``. With ``dry_run``, only check the header. Raises `PlasmaError`."""
+    stream = ByteStream(data)
+    header = await _read_message(stream, ImportHeader)
+    if header is None or header.vm.name != name:
+        raise ConfigError(f"the import does not begin with the settings of {name}")
+    new, disks = header.vm, header.vm.disks or {}
+    if new.running or new.image != BLANK or not new.disk_bytes or any(disk.image for disk in disks.values()):
+        raise ConfigError("an import must describe a stopped VM with blank disks and their sizes")
+    warnings: list[str] = []
+    spec = await launch_vm(client, new, warnings.append, dry_run=True)
+    warnings += missing_bridge_warnings(spec, hosts_that_count(await vms.read_inventory(client)))
+    servers = (await image_servers(client, spec.pool, tls))[spec.pool]
+    if not all(server.imports_snapshots for server in servers):
+        raise ImageRefused("an import needs a newer release on the storage servers", hint="finish the upgrade first")
+    if not dry_run:
+        sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if it.name in disks}
+        content = SnapshotData(sizes, header.data_bytes, _writes(stream), "import", "temporary, from an import")
+        async with upload_for_new_vm(client, spec, servers, content) as (spec, record):
+            await vms.create(client, spec, new.cloud_init, also=lambda _: record)
+    return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
+
+
+async def _writes(stream: ByteStream) -> AsyncIterator[Write]:
+    while (write := await _read_message(stream, DiskWrite)) is not None:
+        volume = ROOT if write.disk == ROOT_DISK else write.disk
+        yield WriteExtents(volume=volume, extents=((write.offset, write.length),)), await _read(stream, write.length)
+
+
+async def _read_message(stream: ByteStream, kind: type[T]) -> T | None:
+    """Return the next message, or None for the end mark."""
+    length = int.from_bytes(await _read(stream, 4))
+    if length > _MAX_MESSAGE_BYTES:
+        raise ConfigError("the data is not an import stream", hint="send an OVA with `plasma vm import`")
+    try:
+        return msgspec.json.decode(await _read(stream, length), type=kind) if length else None
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        raise ConfigError(f"the import is invalid: {error}") from error
+
+
+async def _read(stream: ByteStream, length: int) -> bytes:
+    if len(data := await stream.read(length)) < length:
+        raise ConfigError("the import ended too early, so no VM was created")
+    return data

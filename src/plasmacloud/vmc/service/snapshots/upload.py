@@ -1,0 +1,97 @@
+"""Uploads the data of volumes to one storage server, for a restore or an import.
+
+The data arrives as a snapshot. The pool creates disks from it, or rolls them back to it, as it does with any other
+snapshot: that work survives crashes and failovers, and the pool deletes the snapshot when nothing needs it any more.
+"""
+
+import contextlib
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.client import Client, Txn, put
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.records import VmSpec, Volume
+from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service.vms import read_allocator
+from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
+from plasmacloud.vmc.storage.images.protocol import ImportSnapshot, WriteExtents
+from plasmacloud.vmc.storage.placement import Placement
+
+Write = tuple[WriteExtents, bytes]
+
+
+class SnapshotData(NamedTuple):
+    """The content of a snapshot. The server refuses it at once if it has no space for ``data_bytes``."""
+
+    sizes: dict[str, int]
+    data_bytes: int
+    writes: AsyncIterator[Write]
+    name_prefix: str
+    description: str
+
+
+@contextlib.asynccontextmanager
+async def upload_for_new_vm(
+    client: Client, spec: VmSpec, servers: Sequence[ImageEndpoint], content: SnapshotData
+) -> AsyncIterator[tuple[VmSpec, Txn]]:
+    """Yield ``spec`` with the uploaded volumes, and a transaction that the block must commit with the new VM."""
+    primary = await _future_primary(client, _created_from(spec, imported_snapshot_id(""), content.sizes), servers)
+    async with upload_snapshot(primary, spec, content) as snapshot:
+        record = put(snapshot.key, msgspec.json.encode(replace(snapshot, deleted=True)))
+        yield _created_from(spec, snapshot.id, content.sizes), Txn().then(record)
+
+
+@contextlib.asynccontextmanager
+async def upload_snapshot(target: ImageEndpoint, spec: VmSpec, content: SnapshotData) -> AsyncIterator[Snapshot]:
+    """Yield the record of an uploaded snapshot. The server deletes its files unless the block stores it."""
+    request = ImportSnapshot(id=imported_snapshot_id(target.server), sizes=content.sizes, data_bytes=content.data_bytes)
+    async with Connection(target) as connection:
+
+        async def send(message: msgspec.Struct, data: bytes = b"") -> None:
+            await connection.say(msgspec.json.encode(message) + b"\n" + data)
+
+        await send(request)
+        async for write, data in content.writes:
+            await send(write, data)
+        await send(WriteExtents())
+        yield Snapshot(
+            id=request.id,
+            name=f"{content.name_prefix}-{request.id[-8:]}",
+            description=content.description,
+            uuid=spec.uuid,
+            disk=spec.disk,
+            pool=spec.pool,
+            taker=target.server,
+            sizes=request.sizes,
+            servers=(target.server,),
+            holders=(target.server,),
+            created_ns=time.time_ns(),
+        )
+
+
+async def _future_primary(client: Client, spec: VmSpec, servers: Sequence[ImageEndpoint]) -> ImageEndpoint:
+    """Return the server that will create the new disk, and send it to the other replicas."""
+    current = (await read_allocator(client, spec.project)).placement
+    vms = {**current.inventory.vms, spec.name: Vm(name=spec.name, spec=spec)}
+    placement = Placement(replace(current.inventory, vms=vms), current.places)
+    ranked = [server for name in placement.order(spec.name) for server in servers if server.server == name]
+    return (ranked or servers)[0]
+
+
+def _created_from(spec: VmSpec, snapshot_id: str, sizes: Mapping[str, int]) -> VmSpec:
+    uploaded = [
+        Volume(name=name, size_bytes=size_bytes, image=snapshot_image(snapshot_id, name))
+        for name, size_bytes in sorted(sizes.items())
+        if name != ROOT
+    ]
+    return replace(
+        spec,
+        image=snapshot_image(snapshot_id, ROOT),
+        disk_bytes=max(spec.disk_bytes, sizes[ROOT]),
+        volumes=(*uploaded, *(each for each in spec.volumes if each.name not in sizes and not each.deleted)),
+    )

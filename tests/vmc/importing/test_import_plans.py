@@ -1,0 +1,105 @@
+"""The configurations of other hypervisors become the right settings, and everything else is reported."""
+
+import pytest
+from foreign_vms import OVF, PROXMOX, UUID, VMX, item, setting
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.model.devices import Devices, Nic, hot_plugged
+from plasmacloud.vmc.model.nic_names import check_nic_names
+from plasmacloud.vmc.service.importing.ovf import parse_ovf
+from plasmacloud.vmc.service.importing.plan import Choices, NicTarget, default_name, launch_options, plan_import
+from plasmacloud.vmc.service.importing.proxmox import parse_proxmox
+from plasmacloud.vmc.service.importing.vmx import parse_vmx
+
+BRIDGED = {"VM Network": NicTarget("bridge:br0", vlan=20)}
+
+
+def plan(source, **choices):
+    sizes = {disk.key: disk.size_bytes for disk in source.disks}
+    return plan_import(source, default_name(source, "file"), sizes, Choices(**choices))
+
+
+def ovf_with(hardware, disks="", sections=""):
+    text = OVF.replace("</VirtualHardwareSection>", f"{hardware}</VirtualHardwareSection>")
+    return parse_ovf(text.replace("</DiskSection>", f"{disks}</DiskSection>{sections}").encode())
+
+
+@pytest.mark.parametrize("source", [parse_vmx(VMX), parse_ovf(OVF.encode())], ids=["vmx", "ovf"])
+def test_a_vmware_guest_keeps_its_identity_disk_order_and_nic_name(source):
+    vm, disks, _, losses = plan(source, networks=BRIDGED)
+    assert (vm.smbios_uuid, vm.mac, vm.nic_names, vm.memory_mib) == (UUID, "00:50:56:01:02:03", ("ens192",), 512)
+    assert (vm.network, vm.vlan, vm.nic_model) == ("bridge:br0", 20, "virtio")
+    assert [(disk.source.reference[-9:], disk.bus) for disk in disks] == [("root.vmdk", "sata"), ("data.vmdk", "sata")]
+    assert "ethernet0: the model vmxnet3, which becomes virtio" in losses
+    copy = plan(source, networks=BRIDGED, new_identity=True).vm
+    assert (copy.smbios_uuid, copy.mac) == ("", "")
+
+
+def test_a_proxmox_guest_has_its_current_settings_and_not_those_of_a_snapshot():
+    further = "machine: q35\nsockets: 2\nnet2: e1000=BC:24:11:00:00:20,bridge=vmbr1,tag=0100,rate=5\n"
+    further += "hostpci0: 01:00\ncipassword: secret\nide0: local-lvm:vm-100-cloudinit,media=cdrom\n[old]\nmemory: 64\n"
+    vm, disks, _, losses = plan(parse_proxmox(PROXMOX + further))
+    assert (vm.name, vm.cpus, vm.memory_mib, vm.smbios_uuid) == ("db-example", 2, 512, UUID)
+    assert (vm.network, vm.nics["nic1"].vlan, vm.nic_names) == ("bridge:vmbr0", 100, ("enp6s18", "enp6s20"))
+    assert [disk.bus for disk in disks] == ["scsi", "scsi"]
+    assert {"the snapshot old", "hostpci0: 01:00", "net2: rate=5", "scsi1: backup=0"} < set(losses)
+    assert "secret" not in str(losses)
+
+
+def test_the_boot_order_chooses_the_root_disk_and_efi_variables_are_no_disk():
+    further = "ostype: win11\nbios: ovmf\nefidisk0: a:vm-1-disk-0,pre-enrolled-keys=1\ntpmstate0: a:vm-1-disk-3\n"
+    vm, disks, _, _ = plan(parse_proxmox(PROXMOX + further + "boot: order=scsi1\n"))
+    assert (vm.guest_type, vm.firmware, vm.tpm, vm.nic_names) == ("windows", "uefi-secure", True, ())
+    assert [disk.source.key for disk in disks] == ["scsi1", "scsi0"]
+
+
+def test_the_launch_command_of_an_ova_has_every_device():
+    hardware = item(17, HostResource="ovf:/disk/d3") + item(1, ResourceSubType="vmware.vtpm")
+    hardware += setting("firmware", "efi") + setting("bootOptions.efiSecureBootEnabled", "true")
+    source = ovf_with(hardware, '<Disk ovf:diskId="d3" ovf:capacity="2" ovf:capacityAllocationUnits="byte * 2^20"/>')
+    assert " ".join(launch_options(source, {"root.vmdk": "erp", "data.vmdk": "erp-disk2"})) == (
+        "--firmware uefi-secure --tpm --disk 0,bus=sata --disk image=erp-disk2,bus=sata --disk 2097152B,bus=sata "
+        "--network bridge:BRIDGE,model=virtio,mac=00:50:56:01:02:03 --nic-names ens192"
+    )
+
+
+def test_many_drives_from_one_declaration_all_get_a_disk():
+    source = ovf_with(item(17, HostResource="ovf:/disk/d3") * 13, '<Disk ovf:diskId="d3" ovf:fileRef=""/>')
+    assert [disk.bus for disk in plan(source, networks=BRIDGED).disks] == ["sata"] * 5 + ["scsi"] * 8 + ["virtio"] * 2
+
+
+def test_only_the_default_deployment_option_applies():
+    options = '<Configuration ovf:id="c8"/><Configuration ovf:id="c4" ovf:default="true"/>'
+    hardware = "".join(item(3, "", f'ovf:configuration="c{n}"', InstanceID=1, VirtualQuantity=n) for n in (4, 8))
+    assert ovf_with(hardware, sections=f"<DeploymentOptionSection>{options}</DeploymentOptionSection>").cpus == 4
+
+
+def test_a_disconnected_nic_is_connected_only_on_request():
+    source = parse_vmx(VMX + 'ethernet0.startConnected = "FALSE"')
+    assert plan(source, networks=BRIDGED).vm.network == "none"
+    assert plan(source, networks={"ethernet0": NicTarget("lan")}).vm.network == "lan"
+
+
+@pytest.mark.parametrize(
+    ("attempt", "message"),
+    [
+        (lambda: plan(parse_vmx(VMX)), "choose a network for 'VM Network'"),
+        (lambda: plan(parse_proxmox(PROXMOX), networks=BRIDGED), "no network or NIC 'VM Network'"),
+        (lambda: parse_proxmox("rootfs: local:subvol-1\n"), "container"),
+        (lambda: parse_proxmox("memory: 4G\n"), "memory must be a whole number"),
+        (lambda: ovf_with(item(17, HostResource="ovf:/disk/d9")), "does not declare its file"),
+        (lambda: check_nic_names(["eth0"]), "cannot have the name"),
+        (lambda: check_nic_names(["enp0s5"]), "cannot have the name"),
+        (lambda: check_nic_names(["ens18", "ens18"]), "same PCI slot"),
+        (lambda: check_nic_names(["ens18", "enp0s16"]), "same PCI slot"),
+    ],
+)
+def test_an_unusable_source_or_choice_is_refused(attempt, message):
+    with pytest.raises(PlasmaError, match=message):
+        attempt()
+
+
+def test_a_named_nic_changes_only_at_the_next_start():
+    first, second = Nic(slot=1, network="a"), Nic(slot=2, network="b")
+    running = Devices(nics=(first,), nic_names=("ens18", "ens19"))
+    assert hot_plugged(running, Devices(nics=(second,)), ()).nics == (first, second)
