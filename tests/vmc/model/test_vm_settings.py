@@ -111,3 +111,11 @@ def test_launch_and_set_convert_options_alike_and_send_only_those_given(monkeypa
     assert request_of("launch", "x a", monkeypatch) == NewVm(name="a", image="x")
     assert request_of("launch", f"x a {line}", monkeypatch) == NewVm(name="a", image="x", **expected)
     assert request_of("set", f"a {line} --tag t", monkeypatch) == VmPatch(**expected, add_tags=("t",))
+
+
+def test_new_user_data_in_a_file_is_reported_to_reset_stored_keys(tmp_path):
+    (tmp_path / "web.yaml").write_text("#cloud-config\n")
+    described = read_descriptions("[vm.a]\nimage = 'debian'\ncloud-init = 'web.yaml'", str(tmp_path / "f.toml"))
+    for stored, dropped in (("", []), ("digest", ["ssh-keys"])):
+        changes = described["a"].differences(VmSpec(name="a", uuid="u", image="debian", cloud_init=stored))
+        assert described.dropped_cloud_init("a", changes)[:1] == dropped

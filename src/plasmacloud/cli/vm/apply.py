@@ -80,6 +80,8 @@ def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
             if keys := resets(step):
                 verb = "would reset" if dry_run else "resetting"
                 errors.say(f"{step.vm}: {verb} {safe(', '.join(keys))}, which the file omits")
+            if keys := in_file.dropped_cloud_init(names_in_file[step.vm], step.changes):
+                errors.say(f"{step.vm}: the file replaces all cloud-init data, and resets any stored {', '.join(keys)}")
             if not dry_run:
                 await cloud.apply_step(step)
             if settings.output == "table":

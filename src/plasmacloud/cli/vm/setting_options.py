@@ -106,7 +106,7 @@ def _convert(setting: DeclaredSetting, value: Any) -> Any:
     if setting.name == "ssh_keys":
         return read_ssh_keys(value)
     if setting.about.comma_separated:
-        value = tuple(item.strip() for item in value.split(","))
+        value = tuple(item.strip() for item in value.split(",") if item)
     try:
         if setting.unit is Unit.MEBIBYTES:
             value = setting.unit.parse(f"{value}B", setting.flag)

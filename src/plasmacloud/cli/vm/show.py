@@ -185,7 +185,7 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         ("boot order", ", ".join(devices.boot) if devices.boot != DEFAULT_BOOT else ""),
         ("firmware", devices.firmware if devices.firmware != "bios" else ""),
         ("devices", ", ".join(name for name, present in extras.items() if present)),
-        ("stop timeout", format_duration(spec.guest_timeout_s()) if spec.guest_timeout_s() else ""),
+        ("shutdown", f"within {format_duration(spec.guest_timeout_s())}" if spec.guest_timeout_s() else ""),
         ("on drain", "live migration only" if spec.require_live_migration else ""),
         ("on restart", ", ".join(needs_restart(vm))),
         ("tags", ", ".join(spec.tags)),

@@ -88,6 +88,12 @@ class Descriptions(dict[str, WantedVm]):
                 keys.append(key)
         return keys
 
+    def dropped_cloud_init(self, name: str, changes: Mapping[str, tuple[Any, Any]]) -> list[str]:
+        """Return the omitted keys whose stored values, which clients cannot read, go with replaced cloud-init data."""
+        is_replaced = "cloud_init" in changes and changes["cloud_init"][0]
+        keys = (SETTINGS[field].key for field in ("cloud_init", *CLOUD_INIT_OPTIONS))
+        return [key for key in keys if is_replaced and key not in self._tables[name]]
+
 
 def _device_resets(table: Mapping[str, Any], before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
     for name, device in before.items():

@@ -67,6 +67,8 @@ def _entry(form: Form, words: list[str], scene: PageContext) -> Entry:
     values = {**before, **values}
     seen = set()
     for each, adds, value in options:
+        if each.replaces and each.name not in seen:
+            values[each.name] = ""
         if each.kind is Kind.LIST:
             items = [item for item in values.get(each.name, "").splitlines() if item != value]
             value = "\n".join([*items, value] if adds else items)

@@ -82,6 +82,8 @@ class Field:
     """Whether the value is the name of an object in a project, which becomes its full name."""
     segments: int = 1
     """How many segments of the route's path the value fills."""
+    replaces: bool = False
+    """Whether the options of a list replace all its items. The value ``none`` then empties it."""
     advanced: bool = False
     destructive: bool = False
     """Whether ticking this checkbox can lose data, so that the command bar asks first."""
@@ -219,6 +221,8 @@ class Entry:
         match each.kind:
             case Kind.CHECKBOX:
                 return [each.option if value else each.undo]
+            case Kind.LIST if each.replaces:
+                return [word for item in value.splitlines() or ["none"] for word in (each.option, item)]
             case Kind.LIST if value or self.before:
                 added, removed = self._difference(each)
                 pairs = [*((each.option, item) for item in added), *((each.undo, item) for item in removed)]
@@ -246,7 +250,7 @@ class Entry:
                     return parse_duration(value)
                 case Kind.CHECKBOX:
                     return bool(value)
-                case Kind.LIST if self.form.current is not None:  # keep what others have changed meanwhile
+                case Kind.LIST if self.form.current is not None and not each.replaces:  # keep concurrent changes
                     added, removed = self._difference(each)
                     now = self.form.current(self.scene, self.values)[each.name].splitlines()
                     return [item for item in dict.fromkeys([*now, *added]) if item not in removed]

@@ -72,6 +72,7 @@ EDIT_FIELDS: Final = tuple(
         field,
         kind=Kind.TEXT if field.kind is Kind.CHOICE and callable(field.choices) else field.kind,
         empty="",
+        replaces=field.kind is Kind.LIST and not field.undo,
         required=not field.advanced and field.kind is not Kind.CHECKBOX,
     )
     for field in LAUNCH_FIELDS
@@ -99,7 +100,7 @@ def _text(setting: DeclaredSetting, value: Any) -> str:
 def edit_body(body: dict[str, Any], _entry: Entry) -> dict[str, Any]:
     """Return the body of the request that changes a VM."""
     lists = (name for name, setting in SETTINGS.items() if setting.about.comma_separated and name in body)
-    return body | {name: [item.strip() for item in body[name].split(",")] for name in lists}
+    return body | {name: [item.strip() for item in body[name].split(",") if item] for name in lists}
 
 
 def launch_body(body: dict[str, Any], entry: Entry) -> dict[str, Any]:
