@@ -179,9 +179,16 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
     for name, disk in (settings.disks or {}).items():
         size = format_size(disk.size_bytes) if disk.size_bytes else "as large as its image"
         rows.append(("disk", f"{name}: {size}, {disk.bus if disk.attached else 'detached'}"))
-    extras = {"SATA root disk": devices.disk_bus == "sata", "TPM 2.0": devices.tpm, "watchdog": devices.watchdog}
+    extras = {
+        f"{devices.disk_bus.upper()} root disk": devices.disk_bus != "virtio",
+        "TPM 2.0": devices.tpm,
+        "watchdog": devices.watchdog,
+    }
     rows += [
         ("cdrom", settings.cdrom or ""),
+        ("driver cd", settings.driver_cdrom or ""),
+        ("guest type", devices.guest_type if devices.guest_type != "generic" else ""),
+        ("smbios uuid", devices.smbios_uuid),
         ("boot order", ", ".join(devices.boot) if devices.boot != DEFAULT_BOOT else ""),
         ("firmware", devices.firmware if devices.firmware != "bios" else ""),
         ("devices", ", ".join(name for name, present in extras.items() if present)),
