@@ -15,16 +15,15 @@ AUTO: Final = "auto"
 _MAX_NICS: Final = 8
 _FIRST_ROOT_ADDRESS: Final = 0x10
 _FREE_ROOT_ADDRESSES: Final = (3, 8, 9, 10, *range(_FIRST_ROOT_ADDRESS, _FIRST_ROOT_ADDRESS + _MAX_NICS))
-_HINT: Final = "use ensN, enoN, enp0sN (N: 3, 8 to 10, 16 to 23), enpBsN (B: 2 to 9; N: up to 30), or auto"
+_HINT: Final = "use ensN, enp0sN (N: 3, 8 to 10, 16 to 23), enpBsN (B: 2 to 9; N: up to 30), or auto"
 
 
 class NicPlace(NamedTuple):
-    """A PCI address, and the numbers by which the firmware labels it. 0 is no label."""
+    """A PCI address, and the number by which the firmware labels it. 0 is no label."""
 
     bus: int
     address: int
     slot_number: int = 0
-    onboard_index: int = 0
 
 
 def nic_places(names: Sequence[str]) -> dict[int, NicPlace]:
@@ -44,9 +43,8 @@ def check_nic_names(names: Sequence[str]) -> tuple[str, ...]:
 
 
 def _place(name: str, slot: int) -> NicPlace:
-    if label := re.fullmatch(r"en([so])([1-9][0-9]{0,3})", name):
-        place, number = NicPlace(0, _FIRST_ROOT_ADDRESS + slot), int(label[2])
-        return place._replace(slot_number=number) if label[1] == "s" else place._replace(onboard_index=number)
+    if label := re.fullmatch(r"ens([1-9][0-9]{0,3})", name):
+        return NicPlace(0, _FIRST_ROOT_ADDRESS + slot, slot_number=int(label[1]))
     if path := re.fullmatch(r"enp([02-9])s([12]?[0-9]|30)", name):
         place = NicPlace(int(path[1]), int(path[2]))
         if place.bus or place.address in _FREE_ROOT_ADDRESSES:

@@ -19,8 +19,7 @@ def named_address(devices: Devices, slot: int) -> Properties:
     """Return the properties that place a NIC, or none if it has no name."""
     if (place := nic_places(devices.nic_names).get(slot)) is None:
         return {}
-    address: Properties = {"bus": f"bus{place.bus}" if place.bus else "pcie.0", "addr": f"{place.address:#x}"}
-    return address | ({"acpi-index": place.onboard_index} if place.onboard_index else {})
+    return {"bus": f"bus{place.bus}" if place.bus else "pcie.0", "addr": f"{place.address:#x}"}
 
 
 def slot_options(devices: Devices, run: str) -> Iterator[str]:
