@@ -58,6 +58,10 @@ async def _heads(catalog: Catalog, bucket: Bucket, at_ms: int) -> AsyncIterator[
     async def decide(change: ObjectChange) -> None:
         if change.head is None or not is_due(change.bucket, change.key, change.head):
             return
+        if not change.bucket.site.is_writable:  # The other site decides which objects are current.
+            if not change.head.marker:
+                return
+            change.cause = None
         if not change.head.marker:
             marker = await change.delete_current()
             event = "LifecycleExpiration:DeleteMarkerCreated" if marker else "LifecycleExpiration:Delete"
@@ -74,6 +78,7 @@ async def _heads(catalog: Catalog, bucket: Bucket, at_ms: int) -> AsyncIterator[
 async def _older_versions(catalog: Catalog, bucket: Bucket, at_ms: int) -> AsyncIterator[Candidate]:
     async def decide(seen: Version, change: ObjectChange) -> None:
         if rules_of(change.bucket) == rules_of(bucket) and await change.find(seen.id) == seen:
+            change.cause = None  # Noncurrent versions are not replicated.
             await change.remove(seen)
             emit(change, "LifecycleExpiration:Delete", seen, Origin())
 

@@ -1,6 +1,7 @@
 """The background jobs of the elected server. All of them stop while writes are suspended, except for a rebuild."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -23,7 +24,7 @@ from plasmacloud.lightningstor.records import CatalogState, Rebuild, now_ms
 from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
 from plasmacloud.lightningstor.recovery.rebuild import Rebuilder
 from plasmacloud.lightningstor.recovery.store_guard import StoreGuard
-from plasmacloud.lightningstor.replication import BucketReplicator
+from plasmacloud.lightningstor.sites.replicator import BucketReplicator
 from plasmacloud.lightningstor.webhooks import WebhookSender
 
 _LOOK_S: Final = 0.5
@@ -98,6 +99,10 @@ class LeaderJobs:
 
             await repeat(what, once_resumed, every_s)
 
+        async def replicate() -> None:
+            async with contextlib.aclosing(BucketReplicator(self._catalog, self._blobs, self._keys)) as replicator:
+                await unless_silent("replication", replicator.step, 1.0)
+
         sync = CatalogSync(client, self._guard.copies, state)
         healer = Healer(
             client,
@@ -117,7 +122,7 @@ class LeaderJobs:
             ),
             guarded("advancing the epoch", lambda: advance_epoch(client), 600.0),
             unless_silent("expiry", lambda: self._expire(state), 10.0),
-            unless_silent("replication", BucketReplicator(self._catalog, self._blobs, self._keys).step, 1.0),
+            replicate(),
             unless_silent("sending notifications", WebhookSender(client).step, _LOOK_S),
         )
 

@@ -6,6 +6,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from plasmacloud.lightningstor.data.peers import DiskPeers
 from plasmacloud.lightningstor.health import object_health
+from plasmacloud.lightningstor.sites.status import summary_in
 
 
 def collect(answered: Mapping[tuple[str, int], int], peers: DiskPeers, metadata_bytes: int) -> Iterator[Metric]:
@@ -26,6 +27,11 @@ def collect(answered: Mapping[tuple[str, int], int], peers: DiskPeers, metadata_
     yield GaugeMetricFamily(
         "plasma_s3_needs_rebuild", "1 if writes are suspended until a rebuild.", bool(peers.layout.catalog.hold)
     )
+    summary = summary_in(peers.layout.view)
+    yield GaugeMetricFamily("plasma_s3_replication_lag_seconds", "Age of the oldest unsent change.", summary.lag_s)
+    yield GaugeMetricFamily("plasma_s3_replication_pending", "Objects that wait for replication.", summary.pending)
+    yield GaugeMetricFamily("plasma_s3_replication_refused", "Objects refused or in conflict.", summary.refused)
+    yield GaugeMetricFamily("plasma_s3_replication_failing", "Buckets with a replication problem.", summary.failing)
     if (last := peers.layout.healing.last) is not None:
         yield GaugeMetricFamily("plasma_s3_degraded_stripes", "Stripes that lack a piece.", last.degraded)
         yield GaugeMetricFamily("plasma_s3_unreadable_stripes", "Stripes that cannot be read.", last.unreadable)

@@ -26,6 +26,7 @@ SCRUB_WANTED: Final = CLUSTER + "scrub-wanted"
 CATALOG: Final = CLUSTER + "catalog"
 REBUILD: Final = CLUSTER + "rebuild"
 ORPHANS_ACCEPTED: Final = CLUSTER + "orphans-accepted"
+REPLICATION: Final = CLUSTER + "replication"
 STORE: Final = access_keys.STORE_LINK
 
 PREFIX: Final = b"/lightningstor/v1/"
@@ -48,8 +49,6 @@ WEBHOOKS: Final = PREFIX + b"webhooks/"
 EVENTS: Final = PREFIX + b"events/"
 OPERATOR: Final = "(operator)"
 """The server name under which settings are changed."""
-IF_ABSENT: Final = b"if-absent"
-"""The outbox value of a restored object, which must not replace a possibly newer one at the remote site."""
 NULL: Final = "null"
 """The ID of a version that was written without versioning."""
 STORAGE_CLASS: Final = "x-amz-storage-class"
@@ -91,6 +90,16 @@ def usage_key(bucket: str, server: str = "") -> bytes:
 def outbox_key(bucket: str, key: str = "") -> bytes:
     """Return the store key that exists while an object's replica at the remote site may be out of date."""
     return PREFIX + f"outbox/{bucket}/{key}".encode()
+
+
+def refusal_key(bucket: str, key: str = "") -> bytes:
+    """Return the store key of the reason why an object is not replicated."""
+    return PREFIX + f"refused/{bucket}/{key}".encode()
+
+
+def progress_key(bucket: str) -> bytes:
+    """Return the store key of the leader's report on a bucket's replication."""
+    return PREFIX + f"replication/{bucket}".encode()
 
 
 Grants = tuple[tuple[str, str], ...]
@@ -215,6 +224,7 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     scrubbed: int = 0
     hour: int = 0
     last_call: int = 0
+    knows_roles: bool = False  # It enforces `SiteRole`.
     shortage: str = ""
     key_ids: tuple[str, ...] = ()
     authenticates: bool = False
@@ -254,13 +264,54 @@ class Healing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RemoteBucket(msgspec.Struct, frozen=True):
-    """A bucket's replication target. ``seeded`` means that the existing objects have been put into the outbox."""
+    """A bucket's replication target. ``seeded`` means that the existing objects have been put into the outbox.
+
+    ``guarded`` is false for targets that earlier releases set up. Those are refilled only when they are empty, and
+    their replicas on other S3 services get no additional metadata.
+    """
 
     account: S3Account
     bucket: str
     prefix: str
     deletes: bool
     seeded: bool = False
+    guarded: bool = False
+
+
+class SiteRole(StrEnum):
+    """A bucket's role between two sites; see `sites.roles`."""
+
+    PRIMARY = "primary"
+    STANDBY = "standby"
+    PROMOTED = "promoted"
+    RETURNING = "returning"
+    FOLLOWING = "following"
+    DRAINING = "draining"
+    DRAINED = "drained"
+
+
+class Site(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A bucket's role, and the IDs of the ``promotions`` that it knows of, with the latest at the end.
+
+    A bucket gets a new ``id`` whenever it returns, and ``successor`` is the ID of the bucket that it handed over to.
+    ``attempt`` changes with each step of a failback, so that concurrent commands notice each other.
+    """
+
+    role: SiteRole = SiteRole.PRIMARY
+    id: str = ""
+    promotions: tuple[str, ...] = ()
+    promoted_ms: int = 0
+    successor: str = ""
+    attempt: str = ""
+
+    @property
+    def promotion(self) -> str:
+        return self.promotions[-1] if self.promotions else ""
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether clients may change objects."""
+        return self.role in (SiteRole.PRIMARY, SiteRole.PROMOTED)
 
 
 class Bucket(msgspec.Struct, frozen=True, kw_only=True):
@@ -276,6 +327,7 @@ class Bucket(msgspec.Struct, frozen=True, kw_only=True):
     remote: RemoteBucket | None = None
     quota_objects: int = 0
     grants: Grants = ()
+    site: Site = Site()
 
 
 class BucketUsage(msgspec.Struct, frozen=True, array_like=True):

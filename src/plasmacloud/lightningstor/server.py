@@ -249,6 +249,7 @@ class _RunningServer:
                 free_bytes=free,
                 hour=this_hour(),
                 last_call=max(DiskCall),
+                knows_roles=True,
                 shortage=self._guard.shortage,
                 key_ids=config.keys.ids,
                 authenticates=True,

@@ -1,14 +1,13 @@
 """`plasma s3 bucket`: bucket settings outside the S3 API: owners, quotas and replication."""
 
-import secrets
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.lightningstor.metadata.catalog import Catalog
 
+_SITES = "plasmacloud.cli.s3.sites"
 _OWNER = "User who owns the bucket, for the `own` policy."
 _PROJECT = "IAM project whose roles apply to the bucket."
 _QUOTA = "Limit on the size of all versions and multipart parts, and separately of their metadata; 0B means none."
@@ -31,7 +31,17 @@ def _catalog(client: "Client") -> "Catalog":
     return Catalog(client, "(operator)")
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma s3 bucket create photos --owner ann", "plasma s3 bucket list"))
+@click.group(
+    cls=LazyGroup,
+    lazy={
+        "replication": Lazy(f"{_SITES}:replication", "Show the role, lag and refused objects of replicated buckets."),
+        "compare": Lazy(f"{_SITES}:compare", "Compare a bucket with its replication destination."),
+        "promote": Lazy(f"{_SITES}:promote", "Let this site take over buckets from the site that replicates to it."),
+        "demote": Lazy(f"{_SITES}:demote", "Make buckets standbys, which only replication can change."),
+        "failback": Lazy(f"{_SITES}:failback", "Hand promoted buckets back to the first site."),
+    },
+    epilog=examples("plasma s3 bucket create photos --owner ann", "plasma s3 bucket list"),
+)
 def bucket() -> None:
     """Manage buckets, quotas and replication. For everything else, use any S3 client."""
 
@@ -142,39 +152,30 @@ def delete(settings: Settings, name: str) -> None:
 @click.argument("target", required=False, metavar="[s3://BUCKET/PREFIX]")
 @click.option("--s3-credentials", type=FILE, help="Endpoint and keys of the target.  [default: as `aws` finds them]")
 @click.option("--deletes", is_flag=True, help="Also replicate deletions. By default the target is a backup.")
-@click.option("--stop", is_flag=True, help="Stop replicating the bucket.")
+@click.option("--stop", is_flag=True, help="Stop replicating the bucket. A standby becomes writable.")
 @cluster_command
 def replicate(
     settings: Settings, name: str, target: str | None, *, s3_credentials: Path | None, deletes: bool, stop: bool
 ) -> None:
     """Replicate a bucket asynchronously to any other S3 service."""
-    from msgspec.structs import replace
-
     from plasmacloud.common.s3_protocol.accounts import find_account, parse_path
-    from plasmacloud.common.s3_protocol.client import S3Client
-    from plasmacloud.lightningstor.records import RemoteBucket, head_key, outbox_key
+    from plasmacloud.lightningstor.records import RemoteBucket, SiteRole
+    from plasmacloud.lightningstor.sites.administration import start_replication, stop_replication
 
     not_for_ceph("`replicate`", "Ceph's multisite zones")
     if stop == (target is not None):
         raise click.UsageError("pass either a target bucket or --stop")
 
-    async def work(client: "Client") -> None:
-        remote = None
-        if target is not None:
-            path, account = parse_path(target), find_account(s3_credentials)
-            probe, remote = path.below(f".plasma-{secrets.token_hex(8)}"), RemoteBucket(account, *path, deletes)
-            async with S3Client(account) as other:
-                await other.ask("PUT", probe)
-                itself = (await client.get(head_key(name, probe.key))).kvs
-                await other.ask("DELETE", probe)
-            if itself:
-                raise ConfigError(f"{target} at {account.endpoint} is the source bucket itself")
-        await _catalog(client).update_bucket(name, lambda old: replace(old, remote=remote))
-        if stop:
-            await client.delete(outbox_key(name), prefix=True)
-
-    on_metadata(settings, work)
-    click.echo(f"s3://{name} is no longer replicated" if stop else f"s3://{name} is replicated to {target}")
+    if target is None:
+        on_metadata(settings, lambda client: stop_replication(_catalog(client), name))
+        click.echo(f"s3://{name} is no longer replicated")
+        return
+    path = parse_path(target)
+    remote = RemoteBucket(find_account(s3_credentials), *path, deletes, guarded=True)
+    peer = on_metadata(settings, lambda client: start_replication(_catalog(client), name, remote))
+    click.echo(f"s3://{name} is replicated to {target}")
+    if peer is not None and peer.site.role is SiteRole.PROMOTED:
+        say("the destination is promoted; run `plasma s3 bucket failback` there before clients write to this site")
 
 
 def _check(settings: Settings, given: dict[str, Any]) -> None:

@@ -274,17 +274,21 @@ def _show(settings: Settings, layout: "DiskLayout") -> None:
     import msgspec
 
     from plasmacloud.lightningstor.health import describe_healing, disk_rows, disk_state, object_health
+    from plasmacloud.lightningstor.sites.status import summary_in
 
-    health = object_health(layout)
+    health, replication = object_health(layout), summary_in(layout.view)
     if settings.output == "table":
         click.echo("\n".join(filter(None, (health.sentence, describe_healing(layout)))))
         if layout.link is not None:
             click.echo(f"metadata store: {', '.join(layout.link.endpoints)}")
         table(["DISK", "MACHINE", "PATH", "STATE", "SIZE", "FREE"], disk_rows(layout))
+        for line in replication.lines():
+            click.echo(printable(line.encode()))
     else:
         disks = [msgspec.to_builtins(disk) | {"state": disk_state(layout, disk)} for disk in layout.disks.values()]
         facts = {"disks": disks, "servers": list(layout.servers.values()), "healing": layout.healing}
         facts |= {"catalog": layout.catalog, "metadata_endpoints": layout.link and layout.link.endpoints}
+        facts |= {"replication": replication} if replication.buckets else {}
         emit(msgspec.to_builtins(health._asdict() | facts), settings.output)
     if not health.safe:
         raise click.exceptions.Exit(ExitCode.FAILED)

@@ -1,5 +1,6 @@
 """Handlers for buckets and their versioning."""
 
+import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
@@ -14,6 +15,7 @@ from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.records import Bucket, now_ms
 from plasmacloud.lightningstor.rules import acl, object_lock
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml, tags_in
+from plasmacloud.lightningstor.sites.roles import PeerState
 
 
 async def list_buckets(request: S3Request) -> Response:
@@ -80,6 +82,17 @@ async def delete_bucket(request: S3Request) -> Response:
     """Handle DeleteBucket. The bucket must be empty."""
     await request.catalog.delete_bucket(request.bucket_name)
     return request.reply(204)
+
+
+async def get_site(request: S3Request) -> Response:
+    """Tell the site that replicates to this bucket about its role. That site's key may be allowed only to write."""
+    bucket, remote = request.bucket, request.bucket.remote
+    if not may(request, "PutObject", bucket, request.query.get("prefix", "") + ".plasma-site"):
+        authorize(request, "ListBucket", bucket, "")
+    if not all(server.knows_roles for server in request.backend.peers.layout.servers.values()):
+        raise S3Error("NotImplemented", "bucket roles are available once all S3 servers run this release")
+    state = PeerState(bucket.site, remote is not None, remote is not None and remote.deletes)
+    return request.reply(200, {"Content-Type": "application/json"}, msgspec.json.encode(state))
 
 
 async def get_location(request: S3Request) -> Response:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from plasmacloud.lightningstor.api import sse
 from plasmacloud.lightningstor.api.authorization import authorize
+from plasmacloud.lightningstor.api.replicas import replicated_write
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.message_head import by_names, http_date
@@ -15,6 +16,7 @@ from plasmacloud.lightningstor.records import STORAGE_CLASS, Bucket, Version, no
 from plasmacloud.lightningstor.rules import object_lock
 from plasmacloud.lightningstor.rules.lifecycle import expiry
 from plasmacloud.lightningstor.rules.values import check_tags, iso_time, read_time
+from plasmacloud.lightningstor.sites.precedence import MARK
 
 KEPT: Final = (
     "content-type",
@@ -86,6 +88,8 @@ def draft_of(request: S3Request) -> Version:
         raise S3Error("MetadataTooLarge", f"metadata exceeds {_MOST_BYTES} bytes")
     if (storage_class := headers.get(STORAGE_CLASS, "STANDARD")) not in ("", "STANDARD"):
         kept[STORAGE_CLASS] = storage_class
+    if (write := replicated_write(headers)) is not None:
+        kept[MARK] = str(write.mark)
     if not _has_tags_or_lock(*headers):
         return Version(headers=kept, sealed_key=sse.new_sealed_key(request))
     mode, until, hold = (headers.get(_LOCK + name, "") for name in ("mode", "retain-until-date", "legal-hold"))

@@ -28,6 +28,7 @@ from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, move_to_trash
 from plasmacloud.lightningstor.records import STORAGE_CLASS, Blob, Trash, Version
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
+from plasmacloud.lightningstor.sites.precedence import portable_headers
 from plasmacloud.rpc.bulk import Bytes
 
 T = TypeVar("T")
@@ -162,7 +163,7 @@ async def _copy_object(request: S3Request) -> Response:
         raise S3Error("InvalidRequest", "copying an object onto itself must change its metadata, class or encryption")
     if source.size > MOST_BYTES:
         raise S3Error("InvalidRequest", "an object over 5 GiB must be copied with a multipart upload")
-    copied = {name: value for name, value in source.headers.items() if name != STORAGE_CLASS}
+    copied = portable_headers(source)
     copied |= {name: value for name, value in draft.headers.items() if name == STORAGE_CLASS}
     draft = replace(
         draft,

@@ -9,6 +9,7 @@ from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.s3_protocol.documents import Xml, document
 from plasmacloud.common.s3_protocol.signing import Signer, split_query
 from plasmacloud.lightningstor.api.proxies import RemoteClient, TrustedProxies
+from plasmacloud.lightningstor.api.replicas import admit_replica, check_writable, replicated_write
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.data.peers import DiskPeers
 from plasmacloud.lightningstor.encryption import Keyring
@@ -22,6 +23,7 @@ from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
 from plasmacloud.lightningstor.rules import notifications
 from plasmacloud.lightningstor.sessions import Session
+from plasmacloud.lightningstor.sites.precedence import ReplicatedWrite
 
 T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024
@@ -145,10 +147,17 @@ class S3Request:
     ) -> Awaitable[T]:
         """Run `Catalog.change` unless the client has left, since a late commit could overwrite its newer writes."""
 
+        async def as_replica(change: ObjectChange, write: ReplicatedWrite) -> T:
+            await admit_replica(change, write)
+            return await decide(change)
+
         def unless_abandoned(change: ObjectChange) -> Awaitable[T]:
             if time.monotonic() - self.http.stream.ended_s > _ABANDONED_S:
                 raise S3Error("RequestTimeout", "the client has closed its connection")
             change.restores = self.caller is not None and self.caller.for_backup
+            if (write := replicated_write(self.headers)) is not None:
+                return as_replica(change, write)
+            check_writable(change)
             return decide(change)
 
         return self.catalog.change(self.bucket, key, unless_abandoned, seen)

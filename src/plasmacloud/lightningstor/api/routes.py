@@ -20,6 +20,7 @@ from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata import restoring
+from plasmacloud.lightningstor.sites import roles
 
 
 class S3Route(NamedTuple):
@@ -41,6 +42,7 @@ _ROUTES: Final = {
     "GET /bucket?uploads": S3Route("ListBucketMultipartUploads", listings.list_uploads),
     "POST /bucket": S3Route("PutObject", post_form.post_object, guarded=False),
     "POST /bucket?delete": S3Route("DeleteObject", object_writes.delete_objects, guarded=False),
+    f"GET /bucket?{roles.SUBRESOURCE}": S3Route("ListBucket", buckets.get_site, guarded=False),
     "GET /bucket?location": S3Route("GetBucketLocation", buckets.get_location),
     "GET /bucket?versioning": S3Route("GetBucketVersioning", buckets.get_versioning),
     "PUT /bucket?versioning": S3Route("PutBucketVersioning", buckets.put_versioning),

@@ -15,6 +15,7 @@ from plasmacloud.lightningstor.metadata.limits import RECORD_BYTES, Safeguards, 
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ObjectChange
 from plasmacloud.lightningstor.metadata.settings import write_settings
 from plasmacloud.lightningstor.records import BUCKETS, Bucket, BucketUsage, Part, Version, decode_bucket
+from plasmacloud.lightningstor.sites.outbox import forget_destination
 
 T = TypeVar("T")
 _NAME: Final = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
@@ -60,6 +61,9 @@ class Catalog:
         if found is None:
             raise S3Error("ServiceUnavailable", "the object was replaced concurrently; retry the request")
         return records.decode_manifest(found.value)
+
+    async def bucket(self, name: str) -> Bucket:
+        return (await self._bucket(name))[0]
 
     async def buckets(self) -> list[Bucket]:
         """Return all buckets, sorted by name."""
@@ -112,7 +116,8 @@ class Catalog:
         empty = [mod_revision(prefix, prefix=True) == 0 for prefix in (heads, uploads)]
         rest = [delete(prefix, prefix=True) for prefix in (records.usage_key(name), records.outbox_key(name))]
         unchanged = [mod_revision(key) == revision, *empty]
-        if not await write_settings(self.client, unchanged, [delete(key), *rest], self._safeguards):
+        ops = [delete(key), *rest, *forget_destination(name)]
+        if not await write_settings(self.client, unchanged, ops, self._safeguards):
             raise not_empty
         self._committers.pop(name, None)
 

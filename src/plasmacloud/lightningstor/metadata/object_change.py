@@ -16,6 +16,7 @@ from plasmacloud.lightningstor.records import (
     NULL,
     Blob,
     Bucket,
+    SiteRole,
     Trash,
     Version,
     decode_version,
@@ -23,6 +24,7 @@ from plasmacloud.lightningstor.records import (
     older_key,
     pack,
 )
+from plasmacloud.lightningstor.sites.outbox import Cause, Pending
 
 _LAST_PLACE: Final = 2**63 - 1
 
@@ -44,12 +46,14 @@ class ObjectChange:
     ``size``, ``versions`` and ``metadata`` are the bucket's growth. ``presumed`` lists records that must be unchanged
     at commit. ``gone`` lists the catalog entries that get a tombstone. A change that ``deletes`` something is exempt
     from all limits, and one that ``restores`` a backup from quotas. ``base`` is `CatalogState.base`.
+    ``cause`` is recorded in the replication outbox; it is None for a change that must not be sent back to its source.
     """
 
     def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState, base: int = 0) -> None:
         self.bucket, self.key, self.revision, self.head = bucket, key, head.revision, head.version
         self.size = self.versions = self.metadata = 0
         self.deletes = self.restores = False
+        self.cause: Cause | None = Cause.CHANGE
         self.gone: list[bytes] = []
         self.stamp = base + head.revision
         self.adopted: list[Blob] = []
@@ -165,6 +169,9 @@ class ObjectChange:
             return await self.add(Version(marker=True))
         if self.head is not None:
             await self.remove(self.head)
+        elif self.bucket.site.role is SiteRole.PROMOTED:  # The lost site may still have the object.
+            self.deletes = True
+            self._enqueue()
         return None
 
     def as_pure_deletion(self) -> list[Op] | None:
@@ -189,10 +196,13 @@ class ObjectChange:
 
     def _set_head(self, version: Version | None) -> None:
         self.ops.append(delete(self._head_key) if version is None else put(self._head_key, pack(version)))
-        if self.bucket.remote is not None and version != self.head:
-            self.ops.append(
-                put(records.outbox_key(self.bucket.name, self.key), records.IF_ABSENT if self.restores else b"")
-            )
+        if (self.bucket.remote is not None or self.bucket.site.role is SiteRole.PROMOTED) and version != self.head:
+            self._enqueue()
+
+    def _enqueue(self) -> None:
+        if self.cause is not None:
+            pending = Pending(Cause.RESTORE if self.restores else self.cause, now_ms())
+            self.ops.append(put(records.outbox_key(self.bucket.name, self.key), pack(pending)))
 
     def _older(self, place: str) -> bytes:
         return older_key(self.bucket.name, self.key, place)

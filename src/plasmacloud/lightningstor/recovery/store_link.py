@@ -15,7 +15,7 @@ from plasmacloud.lightningstor.records import StoreLink
 
 Connect = Callable[[Sequence[str]], Client]
 """Creates a client for other endpoints, with the credentials of the main store."""
-_SHOWN: Final = (records.DISKS, records.HEALING)
+_SHOWN: Final = (records.DISKS, records.HEALING, records.REPLICATION)
 
 
 @contextlib.asynccontextmanager

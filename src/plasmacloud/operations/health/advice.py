@@ -13,6 +13,7 @@ import msgspec
 
 from plasmacloud.control.silence import PAUSED, RESUME_COMMAND
 from plasmacloud.flaredb.health import judge_metrics
+from plasmacloud.lightningstor.sites.status import summary_in
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -91,6 +92,13 @@ def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
             says=says,
             command=f"plasma {name} status",
             down=not serving,
+            runbook="service-degraded",
+        )
+    for bucket, problem in list(summary_in(snapshot.objects.view).problems.items())[:_SAID]:
+        yield Advice(
+            subject=f"the bucket {bucket}",
+            says=f"has a replication problem: {problem}",
+            command=f"plasma s3 bucket replication {bucket}",
             runbook="service-degraded",
         )
     for problem in judge_metrics(snapshot.metrics).problems[:_SAID]:

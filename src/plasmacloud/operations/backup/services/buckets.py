@@ -60,7 +60,7 @@ class BucketSource:
             source=self.below,
             layout=VERSIONS_LAYOUT,
             identity=str(bucket.created_ms),
-            settings=msgspec.json.encode(replace(bucket, remote=None)),
+            settings=msgspec.json.encode(replace(bucket, remote=None, site=records.Site())),
             skipped=copy.skipped,
             unreadable=copy.unreadable,
         )

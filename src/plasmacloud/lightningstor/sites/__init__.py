@@ -1,0 +1,1 @@
+"""Replication of buckets to a second site, with comparison, promotion and failback."""

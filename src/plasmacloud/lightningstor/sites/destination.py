@@ -1,0 +1,120 @@
+"""Reads a replication destination, which is LightningStor or any other S3 service."""
+
+from collections.abc import AsyncIterator, Mapping
+from email.utils import parsedate_to_datetime
+from typing import Final, NamedTuple
+from urllib.parse import unquote_plus
+
+import msgspec
+
+from plasmacloud.common.s3_protocol.accounts import S3Path
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.common.s3_protocol.documents import parse
+from plasmacloud.lightningstor.records import RemoteBucket, Version
+from plasmacloud.lightningstor.rules.values import read_time
+from plasmacloud.lightningstor.sites.precedence import FOREIGN_MARK, MARK, ReplicaMark, mark_of, portable_headers
+from plasmacloud.lightningstor.sites.roles import SUBRESOURCE, PeerState
+
+DENIED: Final = ("403", "AccessDenied")
+_OUTAGES: Final = frozenset(
+    {
+        *("", "502", "503", "504", "ServiceUnavailable", "SlowDown", "NoSuchBucket"),
+        *("InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "RequestTimeTooSkewed"),
+    }
+)
+
+
+class ListedObject(NamedTuple):
+    key: str
+    size: int
+    etag: str
+    modified_ms: int
+
+
+class RemoteObject(NamedTuple):
+    """The result of a HEAD request. The names in ``headers`` are lower case."""
+
+    size: int
+    etag: str
+    mark: ReplicaMark
+    headers: Mapping[str, str]
+
+    def has_content_of(self, version: Version) -> bool:
+        """Compare sizes and ETags. Original ETags count too, since parts and encryption change a replica's ETag."""
+        return self.size == version.size and bool({self.etag, self.mark.etag} & {version.etag, mark_of(version).etag})
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error concerns the whole destination instead of one object."""
+    return isinstance(error, S3Failed) and error.code in _OUTAGES
+
+
+class Destination:
+    """A replication destination, whose keys are relative to its prefix. Methods raise `S3Failed`."""
+
+    def __init__(self, s3: S3Client, remote: RemoteBucket) -> None:
+        self.s3 = s3
+        self._bucket = S3Path(remote.bucket)
+        self._prefix = S3Path(remote.bucket, remote.prefix).below("").key
+
+    def path(self, key: str) -> S3Path:
+        return S3Path(self._bucket.bucket, self._prefix + key)
+
+    async def read_state(self) -> PeerState | None:
+        """Return the destination's role, or None if the service has no roles. Other services list or refuse."""
+        query = {SUBRESOURCE: "", "prefix": self._prefix, "max-keys": "0"}
+        try:
+            return msgspec.json.decode(await self.s3.ask("GET", self._bucket, b"", None, **query), type=PeerState)
+        except msgspec.DecodeError:
+            return None
+        except S3Failed as error:
+            if is_outage(error) or error.code == "InternalError":
+                raise
+            return None
+
+    async def head(self, key: str) -> RemoteObject | None:
+        """Return an object's metadata, or None if it does not exist."""
+        try:
+            async with self.s3.open("HEAD", self.path(key)) as response:
+                headers = {name.lower(): value for name, value in response.headers.items()}
+        except S3Failed as error:
+            if error.code == "404":
+                return None
+            raise
+        etag, modified = headers.get("etag", "").strip('"'), headers.get("last-modified")
+        # The date has whole seconds. Rounding up keeps an object that may be the newer one.
+        modified_ms = int(parsedate_to_datetime(modified).timestamp()) * 1000 + 999 if modified else 0
+        mark = ReplicaMark.read(headers, modified_ms, etag, MARK if MARK in headers else FOREIGN_MARK)
+        return RemoteObject(int(headers.get("content-length", 0)), etag, mark, headers)
+
+    async def has_metadata_of(self, key: str, replica: RemoteObject, version: Version) -> bool:
+        """Return whether a replica has the version's metadata and tags. The service may add standard headers."""
+        expected = portable_headers(version)
+        names = {name for name in replica.headers if name.startswith("x-amz-meta-")} - {FOREIGN_MARK}
+        if any(replica.headers.get(name) != expected.get(name) for name in names | expected.keys()):
+            return False
+        if not version.tags and replica.headers.get("x-amz-tagging-count", "0") == "0":
+            return True
+        tags = parse(await self.s3.ask("GET", self.path(key), tagging="")).iterfind("TagSet/Tag")
+        return {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in tags} == version.tags
+
+    async def objects(self, after: str = "", page_size: int = 1000) -> AsyncIterator[ListedObject]:
+        """Yield the objects in the order of their keys."""
+        query = {"list-type": "2", "prefix": self._prefix, "encoding-type": "url", "max-keys": str(page_size)}
+        if self._prefix or after:
+            query["start-after"] = self._prefix + after
+        while True:
+            try:
+                page = parse(await self.s3.ask("GET", self._bucket, b"", None, **query))
+            except ValueError:
+                raise S3Failed(f"{self._bucket}: the response is not an S3 listing", "MalformedXML") from None
+            for each in page.iterfind("Contents"):
+                yield ListedObject(
+                    unquote_plus(each.findtext("Key", "")).removeprefix(self._prefix),
+                    int(each.findtext("Size", "0")),
+                    each.findtext("ETag", "").strip('"'),
+                    read_time(each.findtext("LastModified", ""), "LastModified"),
+                )
+            if not (token := page.findtext("NextContinuationToken")):
+                return
+            query["continuation-token"] = token
