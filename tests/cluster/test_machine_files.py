@@ -24,7 +24,7 @@ def test_bootstrap_is_disabled_without_losing_manual_edits(tmp_path: Path) -> No
     machine = MachineConfig(name="n1", address="10.0.0.1", data_dir="/data", pki=pki, insecure=True, endpoints=store)
     bootstrap_machine(machine, ["store", "host"], file)
     authority = (tmp_path / "pki" / "ca.crt").read_bytes()
-    assert "--bootstrap" in read_server(file)[1][0].argv
+    assert "--bootstrap" in (founder := read_server(file)[1][0]).argv
     file.write_text(file.read_text() + 'memory = "8GiB"\n')
 
     disable_bootstrap(machine, file)
@@ -32,6 +32,7 @@ def test_bootstrap_is_disabled_without_losing_manual_edits(tmp_path: Path) -> No
     assert read.name == "n1"
     assert read.insecure
     assert "--bootstrap" not in store.argv
+    assert store.equivalent_argv == founder.argv, "a reload must not restart the store"
     assert store.argv[-2:] == ("--join", "10.0.0.1:2379")
     assert host.argv[-2:] == ("--memory", "8GiB")
     bootstrap_machine(machine, ["store"], file)  # it was interrupted, and is done again

@@ -50,11 +50,11 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
         flags = {**kind.flags(machine, given[name]), **given[name]}
         shown = {flag: value for flag, value in flags.items() if flag not in kind.secret}
         hidden = {flag: value for flag, value in flags.items() if flag in kind.secret}
-        words = [sys.executable, "-m", "plasmacloud", *kind.words, *to_arguments(_command(kind), shown)]
         roles.append(
             Role(
                 name=name,
-                argv=tuple(words),
+                argv=_argv(kind, shown),
+                equivalent_argv=_argv(kind, _as_founder(shown)) if name == "store" else (),
                 environment=to_environment(kind.words, _command(kind), hidden),
                 test=kind.test(machine, flags),
                 stops_within_s=kind.stops_within_s(flags),
@@ -66,6 +66,15 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
             )
         )
     return roles
+
+
+def _argv(kind: RoleKind, flags: Flags) -> tuple[str, ...]:
+    return sys.executable, "-m", "plasmacloud", *kind.words, *to_arguments(_command(kind), flags)
+
+
+def _as_founder(flags: Flags) -> Flags:
+    """Return the flags that a running store had before `plasma cluster init` replaced ``bootstrap`` with ``join``."""
+    return dict(("bootstrap", True) if flag == "join" else (flag, value) for flag, value in flags.items())
 
 
 def _wrapper(role: str) -> tuple[str, ...]:

@@ -55,7 +55,8 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     ``argv`` is its command line, and ``environment`` carries secrets that must not appear there. ``metrics`` is the URL
     of its metrics, if any. ``has_guests`` means that stopping it stops VMs. ``trial_flags`` are added while a release
     is on trial, to keep a rollback possible. ``wrapper`` is a command that executes ``argv`` in its own process.
-    ``needs_time`` asks the stopping role whether its stop timeout should be extended.
+    ``needs_time`` asks the stopping role whether its stop timeout should be extended. A process that was started
+    with ``equivalent_argv`` needs no restart.
     """
 
     name: str
@@ -67,12 +68,18 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     has_guests: bool = False
     trial_flags: tuple[str, ...] = ()
     wrapper: tuple[str, ...] = ()
+    equivalent_argv: tuple[str, ...] = ()
     needs_time: Callable[[], Awaitable[bool]] | None = None
 
     def command(self, release: Release) -> tuple[str, ...]:
         """Return ``argv`` with the interpreter and trial flags of the given release."""
         python = release.python if release.environment else self.argv[0]
         return python, *self.argv[1:], *(self.trial_flags if release.on_trial else ())
+
+    def is_current(self, process: RoleProcess, release: Release) -> bool:
+        """Return whether a running process has this role's configuration."""
+        variants = [msgspec.structs.replace(self, argv=argv) for argv in (self.argv, self.equivalent_argv) if argv]
+        return any(process.was_started_with(role.command(release), role.environment) for role in variants)
 
 
 class Supervisor:
@@ -222,7 +229,7 @@ class Supervisor:
     def _restart_changed(self) -> None:
         for name, process in self._processes.items():
             role = self._roles[name]
-            if not process.running() or process.was_started_with(role.command(self._release), role.environment):
+            if not process.running() or role.is_current(process, self._release):
                 continue
             if role.has_guests:
                 log.warning("role needs a restart for its new flags; drain the host first", role=name)
