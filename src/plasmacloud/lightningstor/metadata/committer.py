@@ -216,8 +216,8 @@ class Committer:
         if self._safeguards is not None:
             if basis.state.enabled and not together.ops and not self._safeguards.copies.has_majority():
                 raise S3Error("ServiceUnavailable", "too few servers are online to accept writes")
-            if change.metadata > 0:
-                self._safeguards.reserve(change.metadata)
+            if (needed_bytes := change.metadata + change.queued_bytes) > 0:
+                self._safeguards.reserve(needed_bytes)
 
     async def _copy_to_disks(self, together: _Transaction, basis: _Basis, revision: int) -> bool:
         """Write a committed transaction's catalog entries, with the bucket's if it is new to this server."""

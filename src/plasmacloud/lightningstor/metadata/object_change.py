@@ -52,6 +52,7 @@ class ObjectChange:
     def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState, base: int = 0) -> None:
         self.bucket, self.key, self.revision, self.head = bucket, key, head.revision, head.version
         self.size = self.versions = self.metadata = 0
+        self.queued_bytes = 0  # Space in the store that is not charged to the bucket.
         self.deletes = self.restores = False
         self.cause: Cause | None = Cause.CHANGE
         self.gone: list[bytes] = []
@@ -170,7 +171,7 @@ class ObjectChange:
         if self.head is not None:
             await self.remove(self.head)
         elif self.bucket.site.role is SiteRole.PROMOTED:  # The lost site may still have the object.
-            self.deletes = True
+            self.queued_bytes = weight(self.key, Version())
             self._enqueue()
         return None
 
