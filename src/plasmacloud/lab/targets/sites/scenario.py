@@ -12,6 +12,7 @@ from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.cluster.scenarios import OperatorSuite
 from plasmacloud.lab.targets.sites.load import RATE_PER_S
 from plasmacloud.lab.targets.sites.metrics import MetricsService
+from plasmacloud.lab.targets.sites.objects import ObjectService
 from plasmacloud.lab.targets.sites.rig import HOSTS, SitesRig
 from plasmacloud.lab.targets.sites.service import SiteService
 from plasmacloud.lab.targets.sites.steps import drive_site_loss
@@ -20,7 +21,7 @@ from plasmacloud.sandbox.network.machines import machines_problem
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.run_request import RunRequest
 
-SERVICES: Final[tuple[type[SiteService], ...]] = (MetricsService,)
+SERVICES: Final[tuple[type[SiteService], ...]] = (MetricsService, ObjectService)
 
 
 class SiteLoss(OperatorSuite):
