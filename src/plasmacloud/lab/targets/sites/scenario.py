@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from msgspec.structs import replace
 
 from plasmacloud.base.extras import flaredb_problem
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig
@@ -17,8 +18,10 @@ from plasmacloud.lab.targets.sites.rig import HOSTS, SitesRig
 from plasmacloud.lab.targets.sites.service import SiteService
 from plasmacloud.lab.targets.sites.steps import drive_site_loss
 from plasmacloud.sandbox.network.machines import machines_problem
+from plasmacloud.verify.events import Observed
 
 if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import ScenarioResult
     from plasmacloud.lab.engine.run_request import RunRequest
 
 SERVICES: Final[tuple[type[SiteService], ...]] = (MetricsService, ObjectService)
@@ -52,6 +55,19 @@ class SiteLoss(OperatorSuite):
             rate_per_s=RATE_PER_S * len(SERVICES),
             thresholds=self.changed_thresholds(request),
         )
+
+    def totals(self, case: Case, directory: Path) -> dict[str, int]:
+        cuts = sum(isinstance(event, Observed) and event.what == "site-lost" for event in case.record.events)
+        return {"faults": cuts // len(HOSTS["a"])}
+
+    def headline(self, judgement: "ScenarioResult") -> str:
+        times = judgement.distributions
+        parts = [
+            f"{name} RPO {times[f'{name}_rpo_ms'][0] / 1000:.1f} s, RTO {times[f'{name}_rto_ms'][0] / 1000:.1f} s"
+            for name in (service.name for service in SERVICES)
+            if times.get(f"{name}_rpo_ms")
+        ]
+        return f"A site was lost: {'; '.join(parts)}. The totals omit the writes lost within the RPO" if parts else ""
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
         return SitesRig(plan, data, recorder)
