@@ -28,6 +28,8 @@ def disks_panel(scene: PageContext, found: Vm, spec: VmSpec) -> Markup:
         )
     if cdrom := configuration_of(spec).cdrom:
         rows.append(["CD drive", cdrom, "sata", actions(button(scene, "vm cdrom eject", vm=vm))])
+    if drivers := configuration_of(spec).driver_cdrom:
+        rows.append(["Driver CD drive", drivers, "sata", ""])
     table = components.listing("Disks", ["disk", "size", "bus", components.ACTIONS], rows, "")
     return join([table, actions(button(scene, "vm disk add", vm=vm), button(scene, "vm cdrom insert", vm=vm))])
 

@@ -22,7 +22,7 @@ _DEVICES: Final = (
             _VM,
             _SIZE,
             Field("name", "Name", option="--name", body="name", empty="automatic"),
-            Field("bus", "Bus", Kind.CHOICE, "--bus", body="bus", choices=("sata",), empty="virtio"),
+            Field("bus", "Bus", Kind.CHOICE, "--bus", body="bus", choices=("scsi", "sata"), empty="virtio"),
         ),
         done="Added a disk",
     ),
