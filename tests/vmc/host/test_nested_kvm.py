@@ -23,12 +23,19 @@ from support.wait import DEADLINE_S, wait_until
 
 SLOW_S = 600.0
 
+# On one emulated processor, an agent's imports alone can take longer than the 20 seconds after which it counts as hung.
+PATIENT_HOST = """
+import runpy
+from plasmacloud.vmc.host.keeper import agent_process
+agent_process.SILENT_S = 300.0
+runpy.run_module("plasmacloud", run_name="__main__")
+"""
 SCRIPT = """
 ip link add br0 up type bridge vlan_filtering 1
 ip link set eth0 up; ip address add 10.0.2.15/24 dev eth0
 for port in {ports}; do /applets/nc -ll -p $port -e /applets/nc 10.0.2.2 $port & done
 host() {{
-    exec {python} -m plasmacloud --endpoints {endpoint} --timeout 30s host run --name $1 --data-dir /$1 \\
+    exec {python} /shared/host.py --endpoints {endpoint} --timeout 30s host run --name $1 --data-dir /$1 \\
         --listen 127.0.0.1:$2 --lease 30s --memory 256MiB >/shared/$1.log 2>&1
 }}
 host h1 7390 &
@@ -65,6 +72,7 @@ def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path:
     serve = [*command, "pool", "serve", "--data-dir", str(tmp_path / "pool"), "--listen", f"127.0.0.1:{port}"]
     shared = tmp_path / "machine"
     shared.mkdir()
+    (shared / "host.py").write_text(PATIENT_HOST)
     endpoint = store.endpoints[0]
     script = SCRIPT.format(ports=f"{endpoint.rpartition(':')[2]} {port}", python=sys.executable, endpoint=endpoint)
     machine = emulated_machine(debian_kernel(tmp_path), shared, script, nic="user,model=virtio-net-pci")
