@@ -46,7 +46,7 @@ def _vms() -> object:
 
 
 def _objects() -> object:
-    with patch.object(objects, "object_health"):
+    with patch.object(objects, "object_health"), patch.object(objects, "summary_in"):
         return [*objects.collect({}, MagicMock(), 0)]
 
 
