@@ -33,7 +33,7 @@ MIGRATION_PRIORITY: Final = "NORMAL:-VERS-ALL:+VERS-TLS1.2"
 """In TLS 1.3, GnuTLS changes AES keys every 2^24 records, or about 32 GiB of guest memory.
 
 That crashes the source QEMU, whose return path reads in another thread. It is enough that one side insists on TLS 1.2,
-and hosts of earlier releases accept it. ChaCha20 would also avoid the key change, but is several times slower.
+and hosts of earlier releases accept it. ChaCha20 would also avoid the key change, but sends half as fast.
 """
 
 
