@@ -194,3 +194,11 @@ def test_a_password_is_never_part_of_a_command() -> None:
         secrets = {each.name: "hunter2" for each in form.fields if each.kind in (Kind.PASSWORD, Kind.DOCUMENT)}
         entry = filled(form, completely=False)
         assert "hunter2" not in Entry(form, SCENE, entry.values | secrets, entry.before).command()
+
+
+def test_the_command_for_a_list_that_is_replaced_names_all_its_items() -> None:
+    opened = filled(FORMS["vm set"], completely=False).values | {"dns": "192.0.2.1"}
+    for servers, options in (("192.0.2.1\n192.0.2.2", "--dns 192.0.2.1 --dns 192.0.2.2"), ("", "--dns none")):
+        entry = Entry(FORMS["vm set"], SCENE, opened | {"dns": servers}, opened)
+        assert entry.command() == f"plasma vm set web@shop {options}"
+        assert json.loads(entry.request().body) == {"dns": servers.split()}
