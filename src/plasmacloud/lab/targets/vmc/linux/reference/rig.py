@@ -94,12 +94,12 @@ class ReferenceRig(LinuxRig):
         self.note("the guests commit, but a client gets no reply")
         return False
 
-    async def situation(self, host: str) -> ClusterState:
+    async def situation(self, host: str, *also_hit: str) -> ClusterState:
         self._record_resyncs()
         machines = () if DISCARDS_REPLICAS in self.plan.options else self.hosts.storages
         holders = {vm: {each for each in machines if self._has_cold_data(each, vm)} for vm in self.vms}
         self._resyncs.begin_trial(self.trial, holders)
-        return await super().situation(host)
+        return await super().situation(host, *also_hit)
 
     def _has_cold_data(self, machine: str, vm: str) -> bool:
         """Return whether a machine has a replica, in sync or not, that is more than the start of a first resync."""
