@@ -40,7 +40,7 @@ echo 0123456789abcdef0123456789abcdef >etc/machine-id
 ssh-keygen -q -t ed25519 -N '' -f etc/ssh/ssh_host_ed25519_key
 ssh-keygen -q -t ed25519 -N '' -C test -f "$out/key"
 cp "$out/key.pub" root/.ssh/authorized_keys
-printf 'LABEL=root / ext4 defaults 0 0\nLABEL=data /srv ext4 nofail 0 0\n' >etc/fstab
+printf 'LABEL=root / ext4 defaults 0 0\nLABEL=data /srv ext4 nofail,x-systemd.device-timeout=900 0 0\n' >etc/fstab
 printf 'allow-hotplug %s\niface %s inet static\n  address %s/24\n' \
   ens18 ens18 192.0.2.18 enp6s18 enp6s18 192.0.2.6 ens192 ens192 192.0.2.192 >etc/network/interfaces
 cat >etc/cloud/cloud.cfg.d/90-test.cfg <<'END'
@@ -83,7 +83,7 @@ chmod +x "$out/initrd/init"
 (cd "$out/initrd" && find . | bin/busybox cpio -o -H newc) >initrd.img
 # Emulation on a busy machine is too slow for the usual timeouts.
 arguments='ro console=ttyS0 quiet mitigations=off cryptomgr.notests no_timer_check'
-arguments+=' systemd.default_timeout_start_sec=1800 systemd.default_device_timeout_sec=1800 systemd.service_watchdogs=0'
+arguments+=' systemd.default_timeout_start_sec=1800 systemd.service_watchdogs=0'
 arguments+=' init_on_alloc=0 audit=0 lsm=capability'
 arguments+=' initcall_blacklist=ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs,btf_module_init'
 printf 'linux /boot/vmlinuz-%s %s\ninitrd /initrd.img\nboot\n' "$kernel" "$arguments" >boot/grub/grub.cfg

@@ -100,7 +100,8 @@ def test_an_image_is_imported_used_and_deleted(store, tmp_path):
 def test_invalid_images_are_refused_and_leave_no_files(store, tmp_path):
     async def work(pool: Pool) -> None:
         for data, options, said in [
-            (b"<html>not found</html>", (), "this image has no boot sector\nhint: use an image of a whole disk"),
+            (b"<html>not found</html>", (), "this image is a web page"),
+            (b"not a disk", (), "this image has no boot sector\nhint: use an image of a whole disk"),
             (b"PK\x03\x04" + bytes(600), (), "this image is packed with zip\nhint: `unzip` it first"),
             (b"vhdxfile" + bytes(4096), (), "this image cannot be read: "),
             (DISK, ("--sha256", "0" * 64), f"the image's SHA-256 is {hashlib.sha256(DISK).hexdigest()}, not 0000"),
