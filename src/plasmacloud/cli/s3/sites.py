@@ -206,7 +206,7 @@ def _print_statuses(rows: list[dict[str, Any]]) -> None:
         (
             [
                 *(row["bucket"], row["role"], row["destination"] or "-", row["pending"], row["refused"]),
-                "scanning" if row["scanning"] else format_duration(round(row["lag_s"])),
+                _describe_lag(row),
             ]
             for row in rows
         ),
@@ -220,6 +220,14 @@ def _print_statuses(rows: list[dict[str, Any]]) -> None:
             click.echo(f"{more} more; raise --limit to list them")
         if row["unchecked"]:
             say(f"warning: objects that vanish from the destination go unnoticed: {row['unchecked']}", color="yellow")
+
+
+def _describe_lag(row: dict[str, Any]) -> str:
+    if row["pending"]:
+        return format_duration(row["lag_s"]) + (", scanning" if row["scanning"] else "")
+    if row["blocked"] or row["destination"] is None:
+        return "unknown"
+    return "scanning" if row["scanning"] else "0s"
 
 
 def _progress_printer(name: str) -> Callable[[str], None]:

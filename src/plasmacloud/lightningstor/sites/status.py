@@ -42,7 +42,10 @@ class Backlog(NamedTuple):
 
 
 class BucketStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A bucket's replication. While it is ``scanning`` for missing objects, ``pending`` and the lag may still grow."""
+    """A bucket's replication. While it is ``scanning`` for missing objects, ``pending`` and the lag may still grow.
+
+    While it is ``blocked``, nothing is sent, and the destination may have lost objects unnoticed.
+    """
 
     bucket: str
     role: SiteRole
@@ -52,6 +55,7 @@ class BucketStatus(msgspec.Struct, frozen=True, kw_only=True):
     behind_ms: int
     lag_s: float
     scanning: bool
+    blocked: bool
     problem: str
     unchecked: str
 
@@ -72,7 +76,8 @@ class ReplicationSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def lines(self) -> list[str]:
         """Describe the summary. There are no lines if no bucket is replicated."""
-        totals = f"replication: {self.pending} pending, {self.refused} refused, lag {format_duration(self.lag_s)}"
+        lag = f", lag {format_duration(self.lag_s)}" if self.pending else ""
+        totals = f"replication: {self.pending} pending, {self.refused} refused{lag}"
         return [totals, *(f"s3://{name}: {text}" for name, text in self.problems.items())] if self.buckets else []
 
 
@@ -113,6 +118,7 @@ async def read_status(client: Client, bucket: Bucket) -> BucketStatus:
         behind_ms=behind_ms,
         lag_s=_age_s(behind_ms),
         scanning=remote is not None and role is not SiteRole.STANDBY and (progress.scanning or not remote.seeded),
+        blocked=remote is not None and bool(progress.problem),
         problem=problem,
         unchecked=progress.unchecked,
     )
