@@ -154,6 +154,7 @@ def test_a_returning_site_loses_no_write_and_overwrites_nothing(sites):
     second.replicate_to(first)
     second.run("failback", "--within", f"{DEADLINE_S}s")
     assert first.contents() == second.contents() == expected
+    assert first.differences("--metadata") == {}
     with refused("InvalidBucketState"):
         second.write(new=None)
     first.write(**{copy: None, "both": b"resolved"})

@@ -134,7 +134,8 @@ class ObjectSender:
         if version.marker:
             await s3.ask("DELETE", path, b"", origin)
             return
-        headers = precedence.portable_headers(version)
+        # Without a content type, the HTTP client would add one that differs from the default of S3.
+        headers = {"content-type": "binary/octet-stream"} | precedence.portable_headers(version)
         if route.peer is None and route.remote.guarded:
             marked = headers | {precedence.FOREIGN_MARK: str(write.mark)}
             if sum(len(f"{name}{value}".encode()) for name, value in marked.items()) <= _AMAZON_METADATA_BYTES:
