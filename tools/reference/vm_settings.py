@@ -26,7 +26,7 @@ def _row(setting: DeclaredSetting) -> list[str]:
     if setting.choices:
         meaning += f" One of {', '.join(f'`{choice}`' for choice in setting.choices)}."
     elif None not in setting.bounds:
-        meaning += " From {} to {}.".format(*map(setting.unit.format if setting.unit else str, setting.bounds))
+        meaning += " From {} to {}.".format(*map(setting.unit.to_text if setting.unit else str, setting.bounds))
     is_kept = setting.default is None or setting.name == "disk_bytes"
     return [
         f"[`{setting.key}`]({about.see})" if about.see else f"`{setting.key}`",

@@ -92,7 +92,7 @@ vm:
 
 @pytest.mark.parametrize("seconds", [0, 0.25, 10, 100, 600, 86400])
 def test_a_formatted_duration_is_parsed_to_the_same_value(seconds):
-    assert Unit.SECONDS.parse(Unit.SECONDS.format(seconds), "key") == seconds
+    assert Unit.SECONDS.parse(Unit.SECONDS.to_text(seconds), "key") == seconds
 
 
 def request_of(command, line, monkeypatch):

@@ -86,7 +86,7 @@ def _option(setting: DeclaredSetting, new_vm: bool, overrides: Mapping[str, Any]
     attributes["multiple"] = setting.kind is tuple and not setting.about.comma_separated
     attributes |= {**_ATTRIBUTES.get(setting.name, {}), **overrides}
     if new_vm and setting.default is not None and not attributes["multiple"]:
-        attributes["default"] = unit.format(setting.default) if unit else setting.default
+        attributes["default"] = unit.to_text(setting.default) if unit else setting.default
     sentences = [
         setting.about.help,
         _NOTES.get(setting.name),

@@ -31,7 +31,7 @@ class Unit(Enum):
             raise ConfigError(f"{key} must be at least 1MiB")
         return size_bytes if self is Unit.BYTES else -(-size_bytes // _MIB)
 
-    def format(self, value: float) -> str:
+    def to_text(self, value: float) -> str:
         """Return the text that `parse` converts to this value."""
         if self is Unit.SECONDS:
             for unit, seconds in (("h", 3600), ("m", 60)):
@@ -121,7 +121,7 @@ class DeclaredSetting:
             value = msgspec.convert(value, self.annotation)
         except msgspec.ValidationError as error:
             if self.unit and (highest := self.bounds[1]):
-                raise ConfigError(f"{self.key} must be from 0 to {self.unit.format(highest)}") from error
+                raise ConfigError(f"{self.key} must be from 0 to {self.unit.to_text(highest)}") from error
             raise ConfigError(f"{self.key}: {str(error)[:1].lower()}{str(error)[1:]}") from error
         return value if value is None or self.about.check is None else self.about.check(value)
 

@@ -67,7 +67,7 @@ def default_text(setting: DeclaredSetting) -> str:
     if setting.about.default_text:
         return setting.about.default_text
     if setting.unit is not None:
-        return setting.unit.format(value)
+        return setting.unit.to_text(value)
     if isinstance(value, int):
         return str(value).lower()
     return (",".join(value) if isinstance(value, tuple) else value) or "none"

@@ -135,11 +135,11 @@ def describe(vm: WantedVm) -> dict[str, Any]:
         if setting.name == "disks":
             value = {
                 name: DescribedDisk(
-                    size=Unit.BYTES.format(it.size_bytes), image=it.image, bus=it.bus, attached=it.attached
+                    size=Unit.BYTES.to_text(it.size_bytes), image=it.image, bus=it.bus, attached=it.attached
                 )
                 for name, it in value.items()
             }
-        table[setting.key] = setting.unit.format(value) if setting.unit else value
+        table[setting.key] = setting.unit.to_text(value) if setting.unit else value
     return msgspec.json.decode(msgspec.json.encode(table), type=dict[str, Any])
 
 

@@ -91,7 +91,7 @@ def current_settings(scene: PageContext, values: Values) -> Values:
 
 def _text(setting: DeclaredSetting, value: Any) -> str:
     if setting.unit is not None:
-        return setting.unit.format(value)
+        return setting.unit.to_text(value)
     if isinstance(value, tuple):
         return ("," if setting.about.comma_separated else "\n").join(value)
     return YES * value if isinstance(value, bool) else str(value)
