@@ -37,7 +37,7 @@ class LocalChannel(Channel):
         connection.client_name = self._client_name
         return connection
 
-    async def _dial(self, address: NumericAddress, wheel: DeadlineWheel) -> ClientConnection:
+    async def _dial(self, address: NumericAddress, wheel: DeadlineWheel, limit: asyncio.Timeout) -> ClientConnection:
         loop = asyncio.get_running_loop()
         ours, theirs = socket.socketpair()
         self._ends += 1
