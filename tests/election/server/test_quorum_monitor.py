@@ -18,8 +18,10 @@ from support.wait import DEADLINE_S, wait_until_async
 
 
 @asynccontextmanager
-async def watching(server: PostgresServer, node: str = "n1", **limits: int | float) -> AsyncIterator[PostgresMonitor]:
-    """A monitor that runs."""
+async def watching(
+    server: PostgresServer, node: str = "n1", timeout_s: float = 20.0, **limits: int | float
+) -> AsyncIterator[PostgresMonitor]:
+    """Run a monitor. Only a test in which probes must time out needs a short `timeout_s`."""
     config = QuorumMonitorConfig(
         backend=url_of(server),
         election="watched",
@@ -27,7 +29,7 @@ async def watching(server: PostgresServer, node: str = "n1", **limits: int | flo
         advertise="http://127.0.0.1:1",
         limits=Limits(**limits),
         interval_s=0.05,
-        timeout_s=1.0,
+        timeout_s=timeout_s,
     )
     watch = PostgresMonitor(config, leadership=lambda: Leadership(node_id=node, role=Role.FOLLOWER))
     task = asyncio.get_running_loop().create_task(watch.run())
@@ -83,7 +85,7 @@ def test_lost_when_postgresql_stops_and_healthy_when_it_returns(tmp_path: Path) 
 
 def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_path: Path) -> None:
     async def scene(server: PostgresServer) -> None:
-        async with watching(server, lost_after_s=1.0) as watch:
+        async with watching(server, timeout_s=1.0, lost_after_s=1.0) as watch:
             await wait_for_health(watch, Health.HEALTHY)
             server.freeze()
             try:
@@ -103,17 +105,16 @@ def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_p
 
 def test_a_session_that_is_ended_is_no_loss_of_quorum(tmp_path: Path) -> None:
     async def scene(server: PostgresServer) -> None:
-        async with watching(server) as watch:
+        async with watching(server, lost_after_s=DEADLINE_S) as watch:
             await wait_for_health(watch, Health.HEALTHY)
-            ended = (
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+            end_session = (
+                f"SELECT pg_terminate_backend(pid, {DEADLINE_S * 1000:.0f}) FROM pg_stat_activity "
                 "WHERE application_name = 'plasma-quorum watched n1'"
             )
             for _ in range(5):
-                rows = await server.fetch(ended)
-                assert rows
-                seen = watch.checked_at
-                await wait_until_async(lambda seen=seen: watch.checked_at != seen)
+                assert [row[0] for row in await server.fetch(end_session)] == [True]
+                await watch.next_probe()  # This probe may have had its answer before the session ended.
+                await watch.next_probe()
             assert len(watch.transitions) == 1
 
     run(tmp_path, scene)
@@ -170,7 +171,7 @@ def test_synchronous_replicas_lost_and_failed_over_to(tmp_path: Path) -> None:
             await copy_from(primary, standby)
             await standby.start()
             await require_synchronous(primary, standby)
-            async with watching(primary, min_sync_replicas=1, lost_after_s=1.0) as watch:
+            async with watching(primary, timeout_s=1.0, min_sync_replicas=1, lost_after_s=1.0) as watch:
                 await wait_for_health(watch, Health.HEALTHY)
                 (replica,) = watch.judge.verdict.replicas
                 assert (replica.name, replica.state, replica.sync_state) == (standby_name(standby), "streaming", "sync")
