@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.risks import Risk
@@ -45,6 +46,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     hosts: tuple[HostVerdict, ...] = ()
     store: StoreHealth | None = None
     zones: tuple[ZoneOutlook, ...] = ()
+    conditions: tuple[Condition, ...] = ()
 
 
 def cluster_report(now: Overview) -> StatusReport:
@@ -67,6 +69,7 @@ def cluster_report(now: Overview) -> StatusReport:
         ),
         store=now.store,
         zones=now.zones,
+        conditions=now.conditions,
     )
 
 

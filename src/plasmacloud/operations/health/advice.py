@@ -14,6 +14,7 @@ import msgspec
 from plasmacloud.control.silence import PAUSED, RESUME_COMMAND
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.sites.status import summary_in
+from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -60,6 +61,7 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
         *_of_suspension(snapshot),
         *_of_vms(snapshot),
         *(each for each in hosts if each.down),
+        *_of_conditions(snapshot),
         *_of_store(snapshot),
         *_of_room(snapshot.inventory, [danger for danger in dangers if danger.kind is Kind.HOST]),
         *_of_storage(snapshot),
@@ -81,6 +83,17 @@ def _of_suspension(snapshot: Snapshot) -> Iterator[Advice]:
             command="plasma cluster failover resume",
             cures=True,
             runbook="failover-suspended",
+        )
+
+
+def _of_conditions(snapshot: Snapshot) -> Iterator[Advice]:
+    for condition in find_conditions(snapshot):
+        yield Advice(
+            subject=condition.machine,
+            says=condition.message,
+            command=condition.command or "plasma host list",
+            down=condition.down,
+            runbook="host-condition",
         )
 
 

@@ -5,8 +5,10 @@ from collections.abc import Mapping
 
 import msgspec
 
+from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.backup.coverage import describe_gaps
 from plasmacloud.operations.health.advice import Advice, advise
+from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
 from plasmacloud.operations.health.risks import Risk, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
@@ -54,6 +56,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     last_tried: dict[str, str] = {}
     """Descriptions of the last drill and the last verified backup. A key is missing if there has been none."""
     zones: tuple[ZoneOutlook, ...] = ()
+    conditions: tuple[Condition, ...] = ()
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
@@ -64,6 +67,7 @@ def build_overview(snapshot: Snapshot) -> Overview:
         hosts=_host_lines(snapshot, dangers, incidents),
         advice=(*advise(snapshot, dangers, incidents), *zone_advice(zones)),
         zones=zones,
+        conditions=tuple(find_conditions(snapshot)),
         dangers=tuple(dangers),
         incidents=tuple(incidents),
         store=snapshot.store,

@@ -7,8 +7,10 @@ from typing import Final
 import msgspec
 
 from plasmacloud.common.network_model.health import judge_networks
+from plasmacloud.control.conditions import Effect
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.health import object_health
+from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
@@ -119,6 +121,9 @@ def _say(
         level = Level.FAIL if any(vm.name in lost for vm in wanted) else Level.WARN
         which = f"disk of {lost[0]} is" if len(lost) == 1 else f"disks of {join_names(lost)} are"
         return level, f"The {which} unavailable", "no server with a complete copy is online", 0
+    conditions = [each for each in find_conditions(snapshot) if each.effect.includes(Effect.WARN)]
+    if conditions and conditions[0].down:
+        return Level.FAIL, conditions[0].sentence, "", 0
     if snapshot.failover_suspended:
         return Level.WARN, "Failover is suspended", "no VM restarts elsewhere if its host dies", 0
     unsafe = unsafe_data(snapshot)
@@ -132,6 +137,8 @@ def _say(
         return Level.WARN, f"The disk of the storage server {failing[0].name} is failing", failing[0].problem, 0
     if damage := [each for server in snapshot.disks.servers.values() if server.scrub for each in server.scrub.damage]:
         return Level.WARN, "A pool has damaged data", f"{damage[0].description}: {damage[0].problem.value}", 0
+    if conditions:
+        return Level.WARN, conditions[0].sentence, "", 0
     return Level.PASS, "Any one host may die", "", 0
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from plasmacloud.client.types import KeyValue
+from plasmacloud.control.conditions import CONDITIONS, Condition, decode_reports
 from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
@@ -137,6 +138,8 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     pools: dict[str, PoolRecord]
     vms: dict[str, Vm]
     zones: dict[str, str] = {}
+    conditions: dict[str, tuple[Condition, ...]] = {}
+    """The conditions of each machine that has any, whether or not it is a host."""
 
 
 _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
@@ -174,7 +177,7 @@ class InventoryReader:
     def read(self, view: View) -> Inventory:
         before, self._known = self._known, {}
         found: dict[type[Any], dict[str, dict[str, Any]]] = {Host: {}, PoolRecord: {}, Vm: {}}
-        zone_records = []
+        zone_records, condition_records = [], []
         for key, kv in view.items():
             known = before.get(key, _NEW)
             if known is _NEW or (known is not None and known.revision != kv.mod_revision):
@@ -183,6 +186,8 @@ class InventoryReader:
             if known is None:
                 if key.startswith(ZONES):
                     zone_records.append(kv)
+                elif key.startswith(CONDITIONS):
+                    condition_records.append(kv)
                 continue
             fields = found[known.of].setdefault(known.name, {})
             if known.record is None:
@@ -195,6 +200,9 @@ class InventoryReader:
             pools={name: fields["record"] for name, fields in pools if "record" in fields},
             vms={name: Vm(name=name, **fields) for name, fields in sorted(found[Vm].items())},
             zones=decode_zones(zone_records),
+            conditions={
+                machine: sum(sources.values(), ()) for machine, sources in decode_reports(condition_records).items()
+            },
         )
 
 

@@ -6,6 +6,7 @@ import msgspec
 
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.common.authorization.project_limits import ProjectError, keys_of
+from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.control.zone_records import ZONES
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.image_catalog import IMAGES
@@ -31,6 +32,7 @@ PREFIXES: Final = (
     records.ARRIVALS,
     records.DEPARTURES,
     ZONES,
+    CONDITIONS,
 )
 """The key prefixes from which an `Inventory` is built."""
 
