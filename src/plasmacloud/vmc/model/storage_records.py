@@ -71,6 +71,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     scrub: ScrubStatus | None = None  # not reported before release 0.4.0
     renames: bool = False  # whether it understands `Copies.original_name`
     histories: bool = False  # whether it understands `Copies.history`
+    links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work
 
 
 class Copies(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ _MAX_OPTIONS: Final = 32
 _OPTIONS_PER_EXPORT: Final = 4
 """A client that has listed the exports may go on to ask about each."""
 _MAX_OPTION_BYTES: Final = 64 << 10
-_PULSE_BYTES: Final = 512
+_PULSE_BYTES: Final = 64 << 10
 
 log = get_logger("pool")
 _Found = tuple[DiskExport, str, Volume]
@@ -207,9 +207,11 @@ def _answer(channel: Channel, option: int, kind: int, data: bytes = b"") -> None
 
 
 def _serve_pulse(channel: Channel) -> None:
-    """Answer reads with zeros, which shows that the server is alive without touching a disk."""
+    """Answer reads with zeros and discard writes, which tests the network and the server without touching a disk."""
     while True:
         magic, _, command, handle, _, length = wire.REQUEST.unpack(channel.read(wire.REQUEST.size))
-        if magic != wire.REQUEST_MAGIC or command != wire.READ or length > _PULSE_BYTES:
+        if magic != wire.REQUEST_MAGIC or command not in (wire.READ, wire.WRITE) or length > _PULSE_BYTES:
             return
-        channel.send(wire.REPLY.pack(wire.REPLY_MAGIC, 0, handle), bytes(length))
+        if command == wire.WRITE:
+            channel.read(length)
+        channel.send(wire.REPLY.pack(wire.REPLY_MAGIC, 0, handle), bytes(length if command == wire.READ else 0))
