@@ -12,7 +12,6 @@ clients dial (RFC 9525). Certificates allow both server and client authenticatio
 import contextlib
 import hashlib
 import ipaddress
-import os
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -27,6 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 
 AUTHORITY = "ca"
 DEFAULT_AUTHORITY_DAYS = 3650
@@ -76,7 +76,7 @@ def init_authority(directory: Path, *, name: str = "PlasmaCloud", days: int = DE
         .sign(key, hashes.SHA256())
     )
     with _writing(directory):
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_directory_durably(directory, mode=0o700)
         _write(key_file, _encode_key(key), secret=True)
         _write(certificate_file, certificate.public_bytes(serialization.Encoding.PEM), secret=False)
     return read_certificate(certificate_file)
@@ -129,7 +129,7 @@ def request_certificate(directory: Path, name: str) -> bytes:
     """
     key_file = _files(directory, name)[1]
     with _writing(directory):
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_directory_durably(directory, mode=0o700)
         if not key_file.exists():
             _write(key_file, _encode_key(ec.generate_private_key(ec.SECP256R1())), secret=True)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -461,11 +461,4 @@ def _writing(directory: Path) -> Iterator[None]:
 
 def _write(file: Path, content: bytes, *, secret: bool) -> None:
     """Replace the file atomically, so that it never has partial content or a wider mode."""
-    new = file.with_name(file.name + ".new")
-    new.unlink(missing_ok=True)
-    fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600 if secret else 0o644)
-    with os.fdopen(fd, "wb") as output:
-        output.write(content)
-        output.flush()
-        os.fsync(output.fileno())
-    os.replace(new, file)
+    write_durably(file, content, mode=0o600 if secret else 0o644)

@@ -3,9 +3,10 @@
 Every role needs the file to start, so it is written atomically and survives a power cut.
 """
 
-import os
 from collections.abc import Iterable
 from pathlib import Path
+
+from plasmacloud.base.files.durable_file import write_durably
 
 
 def read_endpoints(file: Path) -> list[str]:
@@ -18,9 +19,4 @@ def read_endpoints(file: Path) -> list[str]:
 
 def write_endpoints(file: Path, endpoints: Iterable[str]) -> None:
     """Replace the file's endpoints atomically. Raises `OSError`."""
-    new = file.with_suffix(".new")
-    with new.open("w") as output:
-        output.writelines(f"{endpoint}\n" for endpoint in endpoints)
-        output.flush()
-        os.fsync(output.fileno())
-    os.replace(new, file)
+    write_durably(file, "".join(f"{endpoint}\n" for endpoint in endpoints).encode(), mode=0o644)

@@ -1,6 +1,5 @@
 """Writing of the `plasma server` configuration file for `plasma cluster init` and `join`."""
 
-import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -8,6 +7,7 @@ from typing import Any
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.cluster.machine_config import MachineConfig
 
 _HEAD = """\
@@ -30,14 +30,9 @@ def render(machine: MachineConfig, roles: Mapping[str, Mapping[str, Any]]) -> st
 
 def write_machine(file: Path, text: str) -> None:
     """Replace the configuration file atomically and durably. Raises `ConfigError`."""
-    new = file.with_name(file.name + ".new")
     try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as output:
-            output.write(text)
-            output.flush()
-            os.fsync(output.fileno())
-        os.replace(new, file)
+        create_directory_durably(file.parent)
+        write_durably(file, text.encode())
     except OSError as error:
         raise ConfigError(
             f"cannot write {file}: {error.strerror}", hint="run as root, or choose a writable --config"

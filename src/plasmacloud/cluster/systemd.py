@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE
 from plasmacloud.cluster.supervisor.releases import runs_from_package
 
@@ -111,7 +112,7 @@ def _write_if_changed(file: Path, text: str) -> bool:
     if file.exists() and file.read_text() == text:
         return False
     file.parent.mkdir(exist_ok=True)
-    file.write_text(text)
+    write_durably(file, text.encode(), mode=0o644)
     return True
 
 
@@ -135,7 +136,7 @@ def install_unit(text: str, drop_in: str) -> None:
         if text == packaged_unit_text():
             (DIRECTORY / UNIT).unlink(missing_ok=True)  # An earlier installation's unit would override the package's.
         else:
-            (DIRECTORY / UNIT).write_text(text)
+            write_durably(DIRECTORY / UNIT, text.encode(), mode=0o644)
         write_extras(drop_in)
     except OSError as error:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}", hint="run it as root") from error

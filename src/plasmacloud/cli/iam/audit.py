@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
@@ -197,10 +198,8 @@ class _Memory:
 
     def keep(self, log: str, head: Link) -> None:
         """Store the new head atomically."""
-        new = self._path.with_suffix(".new")
         try:
-            new.write_bytes(msgspec.json.encode({**self.heads, log: head}))
-            new.replace(self._path)
+            write_durably(self._path, msgspec.json.encode({**self.heads, log: head}), mode=0o644)
         except OSError as error:
             raise ConfigError(f"cannot write {self._path}: {error.strerror}") from None
 

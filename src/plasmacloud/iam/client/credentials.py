@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.iam.client.errors import NotLoggedIn
 
 
@@ -56,13 +57,9 @@ def read_credentials() -> Credentials:
 def write_credentials(credentials: Credentials) -> None:
     """Store the login atomically, readable only by the user. Raises `ConfigError`."""
     path = credentials_path()
-    new = path.with_suffix(f".{os.getpid()}")
     try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        new.unlink(missing_ok=True)
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(msgspec.json.encode(credentials))
-        new.replace(path)
+        create_directory_durably(path.parent, mode=0o700)
+        write_durably(path, msgspec.json.encode(credentials))
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
 
