@@ -1,5 +1,6 @@
 """Parsing and formatting of ``host:port`` addresses."""
 
+import contextlib
 import ipaddress
 from typing import NamedTuple
 
@@ -43,6 +44,15 @@ def parse_address(text: str, *, what: str = "address") -> Address:
     if not 0 < port < 65536:
         raise ConfigError(f"{what} {text!r} has an invalid port", hint="ports go from 1 to 65535")
     return Address(host, port)
+
+
+def parse_ip(text: str, *, what: str = "address") -> str:
+    """Return the canonical form of a unicast IP address. Raises `ConfigError`; its message calls the value ``what``."""
+    with contextlib.suppress(ValueError):
+        ip = ipaddress.ip_address(text)
+        if not ip.is_unspecified and not ip.is_multicast:
+            return str(ip)
+    raise ConfigError(f"{what} {text!r} is not the IP address of a machine", hint="give it without a prefix or port")
 
 
 def is_loopback(host: str) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 import json
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -13,7 +14,6 @@ from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
-from plasmacloud.vmc.host.agent import migration_source
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
@@ -70,9 +70,13 @@ class Monitor:
 class Store:
     """Takes records, after it has failed a number of times."""
 
-    def __init__(self, fails: int = 0) -> None:
+    def __init__(self, fails: int = 0, bandwidth: int = 0) -> None:
+        self.bandwidth = bandwidth
         self.fails = fails
         self.said: list[Departure] = []
+
+    async def get(self, key: str) -> Mock:
+        return Mock(first=Mock(value=json.dumps({"bandwidth": self.bandwidth})))
 
     async def put(self, key: str, value: bytes) -> None:
         assert key == DEPARTURES + "web"
@@ -181,7 +185,6 @@ MEMORY_WRITER = bytes.fromhex(
 def test_a_guest_that_writes_faster_than_the_network_is_throttled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(migration_source, "_UNLIMITED", 512 << 10)
     monkeypatch.chdir(tmp_path)
     qemu, address = qemu_or_skip(), f"127.0.0.1:{free_ports(1)[0]}"
 
@@ -194,7 +197,7 @@ def test_a_guest_that_writes_faster_than_the_network_is_throttled(
         return ManagedProcess(name, argv, log_path=tmp_path / f"{name}.log", env=qemu.full_environment())
 
     async def main() -> None:
-        store = Store()
+        store = Store(bandwidth=512 << 10)
         async with connect("target") as target:
             await target.execute("migrate-incoming", {"uri": f"tcp:{address}"})
         async with asyncio.TaskGroup() as tasks:

@@ -67,6 +67,7 @@ def host() -> None:
     help="Address for consoles (WebSocket).",
 )
 @click.option("--advertise", metavar="HOST:PORT", help="Console address for clients, if it differs from --listen.")
+@click.option("--migration-address", metavar="IP", help="Address for incoming migrations.  [default: that of --listen]")
 @click.option("--cpus", type=click.IntRange(min=1), help="CPUs available to guests.  [default: all]")
 @click.option("--memory", type=Size(), help="Memory for guests, e.g. 2GiB.  [default: all but 1 GiB, at least half]")
 @click.option(
@@ -99,6 +100,7 @@ def run(
     insecure: bool,
     log_level: str,
     log_format: str,
+    migration_address: str | None = None,
 ) -> None:
     """Run this machine as a VM host, in the foreground.
 
@@ -107,7 +109,7 @@ def run(
     host may start them, and resumes them if it still owns them. If the store itself is down, guests keep running. Logs
     go to stderr.
     """
-    from plasmacloud.base.address import parse_address
+    from plasmacloud.base.address import is_loopback, parse_address, parse_ip
     from plasmacloud.vmc.host.config import HostConfig, StoreConfig
     from plasmacloud.vmc.host.run import run_host
     from plasmacloud.vmc.tls_credentials import speaks_tls
@@ -115,6 +117,10 @@ def run(
     address = parse_address(listen, what="--listen")
     console = parse_address(advertise, what="--advertise") if advertise else address
     secure = speaks_tls(settings.tls, address, console, insecure=insecure, what="consoles and guest memory")
+    if migration_address:
+        migration_address = parse_ip(migration_address, what="--migration-address")
+        if not (secure or insecure or is_loopback(migration_address)):
+            raise ConfigError("--migration-address would receive guest memory without TLS", hint="pass --insecure")
     if lease != int(lease) or not 2 <= lease <= 3600:
         raise ConfigError("--lease must be a whole number of seconds between 2s and 1h")
     tls = settings.tls
@@ -129,6 +135,7 @@ def run(
                 **{kind: str(file.absolute()) for kind, file in files.items() if file is not None},
             ),
             console=str(console),
+            migration_address=migration_address or "",
             tls=secure,
             cpus=cpus or os.cpu_count() or 1,
             memory_mib=(memory or _memory_bytes()) >> 20,

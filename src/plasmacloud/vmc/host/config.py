@@ -39,6 +39,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: str
     store: StoreConfig
     console: str
+    migration_address: str = ""
     tls: bool = False
     cpus: int
     memory_mib: int

@@ -125,7 +125,7 @@ class GuestLoop:
         self._keeper = keeper
         self._data_dir = data_dir
         self._changed = changed
-        self._listen_host = listen_host
+        self._listen_host = config.host.migration_address or listen_host
         self._tls = HostTls(
             self._host,
             config.host.store.tls_files,

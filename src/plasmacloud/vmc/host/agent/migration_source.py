@@ -18,12 +18,11 @@ from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import FINAL, GuestMonitor, MonitorError, connect
+from plasmacloud.vmc.model.migration_settings import MAX_BANDWIDTH, read_bandwidth
 from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, encode_record
 
 _PROGRESS_S: Final = 1.0
 _AGAIN_S: Final = 0.1
-_UNLIMITED: Final = 1 << 40
-"""The bandwidth limit in bytes per second. QEMU's default of 128 MiB/s is below network speed."""
 _PAUSES_MS: Final = ((0, 50), (5, 300), (10, 2000))
 """(pass over memory, allowed downtime in ms). Elapsed time says nothing: a large guest's first pass takes minutes."""
 _THROTTLING: Final = {"cpu-throttle-initial": 30, "cpu-throttle-increment": 20, "cpu-throttle-tailslow": True}
@@ -126,14 +125,23 @@ class OutgoingMigrations:
                 # QEMU may have been upgraded on this host since the guest started.
                 version = (await monitor.execute("query-version"))["qemu"]
                 pause = must_pause(self._accelerator, (version["major"], version["minor"]))
+                await self._limit_bandwidth(monitor)
                 stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause)
                 async for status in _follow(monitor):
                     await self._say(guest, _read(arrival, self._host, status, stopped_ns))
+                    if status.get("status") == "active":
+                        await self._limit_bandwidth(monitor)
             except (asyncio.CancelledError, MonitorError):  # It is no longer wanted, or QEMU is blocked in sending.
                 await monitor.break_migration()
                 with contextlib.suppress(MonitorError):
                     await monitor.execute("migrate_cancel")
                 raise
+
+    async def _limit_bandwidth(self, monitor: GuestMonitor) -> None:
+        """Apply the cluster's current limit. If the store does not answer, QEMU keeps its limit until the next call."""
+        with contextlib.suppress(ClientError):
+            bandwidth = await read_bandwidth(self._client)
+            await monitor.execute("migrate-set-parameters", {"max-bandwidth": bandwidth or MAX_BANDWIDTH})
 
     async def _say(self, guest: GuestView, departure: Departure) -> None:
         """Write the departure record, retrying until it succeeds because the guest may be paused."""
@@ -155,7 +163,7 @@ async def _begin(monitor: GuestMonitor, address: str, credentials: dict[str, obj
     """Start the migration. Return the time at which the guest was paused, or 0 if it keeps running."""
     capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge", "return-path")]
     await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})
-    limits: dict[str, object] = {"max-bandwidth": _UNLIMITED, "downtime-limit": allowed_pause_ms(0)}
+    limits: dict[str, object] = {"downtime-limit": allowed_pause_ms(0)}
     limits |= {**_THROTTLING, **credentials}
     await monitor.execute("migrate-set-parameters", limits)
     stopped_ns = 0
