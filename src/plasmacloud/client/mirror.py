@@ -6,7 +6,7 @@ sort close together are therefore cheapest.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
@@ -27,6 +27,20 @@ _SOON_S: Final = 0.05
 log = get_logger("client")
 
 
+class _CurrentRecords(Mapping[str, KeyValue]):
+    def __init__(self, records: Callable[[], Mapping[bytes, KeyValue]]) -> None:
+        self._records = records
+
+    def __getitem__(self, key: str) -> KeyValue:
+        return self._records()[key.encode(errors="surrogateescape")]
+
+    def __iter__(self) -> Iterator[str]:
+        return (key.decode(errors="surrogateescape") for key in self._records())
+
+    def __len__(self) -> int:
+        return len(self._records())
+
+
 class Mirror:
     """An in-memory copy of the keys under some prefixes. Entering ``async with`` waits for the initial read.
 
@@ -40,6 +54,7 @@ class Mirror:
         self._range = _spanning(self._prefixes)
         self._records: dict[bytes, KeyValue] = {}
         self._view: Mapping[str, KeyValue] | None = None
+        self._subscribers: list[Callable[[Sequence[str]], None]] = []
         self._revision = 0
         self._changed_at = 0  # revision of the last change
         self._heard_at = 0.0  # loop time
@@ -59,6 +74,16 @@ class Mirror:
                 {key.decode(errors="surrogateescape"): kv for key, kv in self._records.items()}
             )
         return self._view
+
+    @property
+    def current(self) -> Mapping[str, KeyValue]:
+        """An unordered mapping that may change at every ``await``. Unlike `view`, it is not rebuilt after a change."""
+        return _CurrentRecords(lambda: self._records)
+
+    def subscribe(self, callback: Callable[[Sequence[str]], None]) -> None:
+        """Call ``callback`` now with all keys, and later with those that may have changed. It must not raise."""
+        self._subscribers.append(callback)
+        callback(list(self.current))
 
     @property
     def revision(self) -> int:
@@ -117,6 +142,11 @@ class Mirror:
         updated, self._updated = self._updated, asyncio.Event()
         updated.set()
 
+    def _notify(self, keys: Iterable[bytes]) -> None:
+        if self._subscribers and (decoded := [key.decode(errors="surrogateescape") for key in keys]):
+            for callback in self._subscribers:
+                callback(decoded)
+
     # Reading and following
 
     async def _read(self) -> None:
@@ -128,7 +158,8 @@ class Mirror:
         for prefix in self._prefixes:
             async for kv in self._client.scan(prefix, prefix=True, revision=revision):
                 records[kv.key] = kv
-        self._records = records
+        previous, self._records = self._records, records
+        self._notify(previous | records)
         self._heard_at = asyncio.get_running_loop().time()
         self._show(revision, changed=True)
 
@@ -167,6 +198,7 @@ class Mirror:
                 self._records[event.kv.key] = event.kv
             else:
                 self._records.pop(event.kv.key, None)
+        self._notify(event.kv.key for event in ours)
         return bool(ours)
 
     async def _compare(self) -> None:
