@@ -84,6 +84,9 @@ CONTROLLER_ELECTION = "vmc-controller"
 POWER_CUT = "ended by the host"
 """The `Report.status` of a guest that its host has powered off, as opposed to one that has shut down."""
 
+DISK_STALL, QEMU_STALL = "disk", "qemu"
+"""The values of `Report.stall`: disk requests get no reply, or QEMU's monitor does not respond."""
+
 MAX_SHUTDOWN_TIMEOUT_S = 24 * 3600.0
 
 MAX_PRIORITY = 100
@@ -148,6 +151,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     cpu_implied_flags: tuple[str, ...] = ()  # those of them that its first model includes
     cpu_vendor: str = ""
     failover_settings: bool = False
+    vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
     started_ns: int = 0
 
 
@@ -374,6 +378,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     plugged: Plugged | None = None  # None in release 0.2.0
     guest: GuestStatus = GuestStatus()
     qemu: str = ""  # the version of its process, which an upgrade of the package does not change; empty if unknown
+    stall: str = ""  # `DISK_STALL` or `QEMU_STALL` if the guest makes no progress although nothing has paused it
 
 
 class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):
