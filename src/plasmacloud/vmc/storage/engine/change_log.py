@@ -5,7 +5,7 @@ Two replicas can therefore differ only in the chunks that one of them has writte
 
 Time is divided into numbered *periods*; each checkpoint begins one. Every chunk of 64 KiB and every region of 64 MiB
 carries the period of its last write. A region's stamp is synced before the first write to it in a period, so it is
-never too old. Chunk stamps are saved only when a period ends. After a crash, all chunks of the regions with a newer
+never too old. Chunk stamps are saved after a period has ended. After a crash, all chunks of the regions with a newer
 stamp count as written::
 
     0             the header: a CRC-32, a length, and `_Header` as MessagePack
@@ -13,22 +13,36 @@ stamp count as written::
     8 KiB         a 32-bit stamp for each region
     8 KiB + 4 MiB for each region, a page with a 32-bit stamp for each chunk
 
+A stamp that is too new is safe, and only makes more work after a crash. So a volume with scattered writes stamps
+regions in advance, instead of syncing once for each: those written in the previous period, and empty neighbours. Data
+that is not being written is never stamped in advance, so it keeps its checksums through a crash.
+
 Without the log, a resync compares the whole volume and its checksums are recomputed. So on any error it is deleted.
 """
 
 import os
+import re
 import secrets
 import struct
 import threading
 import zlib
 from array import array
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.base.files.durable_file import sync_directory
-from plasmacloud.vmc.storage.engine.chunks import REGION_BYTES, REGION_CHUNKS, chunks_of, read_at, write_at
+from plasmacloud.vmc.storage.engine.chunks import (
+    CHUNK_BYTES,
+    REGION_BYTES,
+    REGION_CHUNKS,
+    Range,
+    allocated_units,
+    read_at,
+    write_at,
+)
 from plasmacloud.vmc.storage.engine.shared_file import SharedFile
 
 _HEADER_BYTES: Final = 8192
@@ -40,6 +54,14 @@ _SEAL: Final = struct.Struct("<16sIIq")
 _SEAL_AT: Final = _HEADER_BYTES - _SEAL.size
 _KEPT: Final = 192
 """How many pinned checkpoints, and how many others, are remembered."""
+_BUSY_REGIONS: Final = 16
+"""Once a period has written this many regions, those of the previous period are stamped in advance."""
+_REGIONS_PER_NEIGHBOUR: Final = 32
+"""For this many regions that a period has written, each new stamp extends to one more empty neighbour."""
+_MAX_NEIGHBOURS: Final = 256
+_STAMPS_PER_BLOCK: Final = 1024
+_ALL_CHUNKS: Final = (1 << REGION_CHUNKS) - 1
+_ONES: Final = re.compile("1+")
 
 MAX_VOLUME_BYTES: Final = _MAX_REGIONS * REGION_BYTES
 
@@ -68,14 +90,16 @@ class Seal(NamedTuple):
 
 
 class ChangeLog:
-    """The log of one volume, whose file has the status ``volume``. Methods raise ``OSError``.
+    """The log of the volume whose file is ``data``. Methods raise ``OSError``.
 
-    `mark`, `end_period` and `close` must be serialised with the volume's writes. The others may run in any thread.
+    `prepare`, `mark`, `end_period` and `close` must be serialised with the volume's writes. The others may run in any
+    thread.
     """
 
-    def __init__(self, path: Path, volume: os.stat_result) -> None:
+    def __init__(self, path: Path, data: SharedFile) -> None:
+        volume = os.fstat(data.fileno())
+        self._data = data
         self._file = SharedFile(path, create=True)
-        self._pages: dict[int, array[int]] = {}  # the regions written in this period
         self._saving = threading.Lock()
         header = self._read_header()
         if header.inode != volume.st_ino or header.modified_ns not in (0, volume.st_mtime_ns):
@@ -88,9 +112,13 @@ class ChangeLog:
         count = -(-volume.st_size // REGION_BYTES)
         self._regions = array("I", read_at(self._file.fileno(), _HEADER_BYTES, 4 * count))
         self._period = max(header.saved_below, max(self._regions, default=0) + 1)
+        self._durable = self._regions[:]  # the stamps in the file, including those made in advance
+        self._written: dict[int, int] = {}  # by region: a bit for each chunk that this period has written
+        self._previous: Iterable[int] = ()  # the regions of the last period with writes, until they are stamped again
+        self._unsaved = {self._period: self._written}  # by period: the writes that the file's pages lack
         for region, stamp in enumerate(self._regions):
             if stamp >= header.saved_below:
-                self._pages[region] = array("I", [stamp]) * REGION_CHUNKS
+                self._unsaved.setdefault(stamp, {})[region] = _ALL_CHUNKS
         self.seal = Seal(*_SEAL.unpack(read_at(self._file.fileno(), _SEAL_AT, _SEAL.size)))
         is_edited = (
             not header.modified_ns
@@ -122,41 +150,94 @@ class ChangeLog:
 
     def stamps(self, region: int) -> "array[int]":
         """Return, for each chunk of a region, the last period in which it may have been written."""
-        return self._pages.get(region) or self._read_page(region)
+        unsaved = self._unsaved.copy()  # This comes first, because a period leaves it once its pages are written.
+        page = self._read_page(region)
+        for period in sorted(unsaved):
+            _stamp_chunks(page, unsaved[period].get(region, 0), period)
+        return page
 
     def _period_of(self, checkpoint: int) -> int:
         """Return the first period of a checkpoint. For one that was forgotten meanwhile, everything counts."""
         return next((period for found, period, _ in self._header.checkpoints if found == checkpoint), 0)
 
+    def prepare(self, ranges: Iterable[Range]) -> None:
+        """Stamp the regions of all these ranges with at most one sync, so that `mark` needs none for them."""
+        durable, period = self._durable, self._period
+        regions = {
+            region
+            for offset, length in ranges
+            for region in range(offset // REGION_BYTES, (offset + length - 1) // REGION_BYTES + 1)
+            if region >= len(durable) or durable[region] != period
+        }
+        if not regions:
+            return
+        for stamps in (self._regions, durable):
+            stamps.extend([0] * (max(regions) + 1 - len(stamps)))
+        regions |= self._likely_regions(regions)
+        blocks = {
+            first: durable[first : first + _STAMPS_PER_BLOCK]
+            for first in {region - region % _STAMPS_PER_BLOCK for region in regions}
+        }
+        for region in regions:
+            blocks[region - region % _STAMPS_PER_BLOCK][region % _STAMPS_PER_BLOCK] = period
+        for first, block in blocks.items():
+            self._write(_HEADER_BYTES + 4 * first, block.tobytes())
+        os.fdatasync(self._file.fileno())
+        for region in regions:
+            durable[region] = period
+
+    def _likely_regions(self, regions: set[int]) -> set[int]:
+        """Return the regions to stamp in advance, together with these."""
+        likely: set[int] = set()
+        if len(self._written) >= _BUSY_REGIONS:
+            likely, self._previous = set(self._previous), ()
+        span = min(len(self._written) // _REGIONS_PER_NEIGHBOUR, _MAX_NEIGHBOURS)
+        for region in regions if span > 1 else ():
+            first, stop = region - region % span, min(region - region % span + span, len(self._durable))
+            for neighbour in range(first, stop):
+                if self._durable[neighbour] != self._period and neighbour not in likely and neighbour not in regions:
+                    start, end = neighbour * REGION_BYTES, stop * REGION_BYTES
+                    in_use = next(allocated_units(self._data.fileno(), start, end, REGION_BYTES), stop)
+                    if in_use == neighbour:  # On a full volume, the search would cost more than it saves.
+                        break
+                    likely.update(range(neighbour, in_use))
+        return likely
+
     def mark(self, offset: int, length: int) -> None:
         """Record that a range is about to be written."""
-        chunks, period = chunks_of(offset, length), self._period
-        regions = range(chunks[0] // REGION_CHUNKS, chunks[-1] // REGION_CHUNKS + 1)
-        if len(self._regions) < regions.stop:
-            self._regions.extend([0] * (regions.stop - len(self._regions)))
-        if min(self._regions[regions.start : regions.stop]) != period:
-            stamps = array("I", [period]) * len(regions)
-            self._write(_HEADER_BYTES + 4 * regions.start, stamps.tobytes())
-            os.fdatasync(self._file.fileno())
-            self._regions[regions.start : regions.stop] = stamps
-        for region in regions:
-            page = self._pages.get(region)
-            if page is None:
-                page = self._pages[region] = self._read_page(region)
-            base = region * REGION_CHUNKS
-            first, stop = max(chunks.start - base, 0), min(chunks.stop - base, REGION_CHUNKS)
-            page[first:stop] = array("I", [period]) * (stop - first)
+        chunk, stop = offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES + 1
+        while chunk < stop:
+            region, first = divmod(chunk, REGION_CHUNKS)
+            count = min(stop - chunk, REGION_CHUNKS - first)
+            bits = self._written.get(region, 0)
+            if not bits:
+                if region >= len(self._durable) or self._durable[region] != self._period:
+                    self.prepare([(offset, length)])
+                self._regions[region] = self._period
+            self._written[region] = bits | ((1 << count) - 1) << first
+            chunk += count
 
     def end_period(self) -> int:
-        """Write the chunk stamps without syncing them, and return the number of the new period."""
-        for region, page in self._pages.items():
-            self._write(_PAGES_AT + region * _PAGE_BYTES, page.tobytes())
-        self._pages = {}
+        """Begin a new period, and return its number. This does no I/O, so writes hardly wait for it."""
+        self._previous = array("I", self._written) or self._previous
         self._period += 1
+        self._written = self._unsaved[self._period] = {}
         return self._period
+
+    def save_stamps(self, below: int) -> None:
+        """Write the chunk stamps of the periods before ``below``, without syncing them."""
+        with self._saving:
+            for period, written in sorted(self._unsaved.copy().items()):
+                if period < below and not self._header.modified_ns:
+                    for region in sorted(written):
+                        page = self._read_page(region)
+                        _stamp_chunks(page, written[region], period)
+                        self._write(_PAGES_AT + region * _PAGE_BYTES, page.tobytes())
+                    del self._unsaved[period]
 
     def record(self, checkpoint: int, period: int, *, pinned: bool) -> None:
         """Record a checkpoint durably. The volume's writes before ``period`` must have been synced."""
+        self.save_stamps(period)
         with self._saving:
             if self._header.modified_ns:
                 return  # The log was closed, and another one may be using the file.
@@ -168,6 +249,7 @@ class ChangeLog:
 
     def record_seal(self, period: int, modified_ns: int) -> None:
         """Allow checksums of the writes before ``period``, which must have been synced."""
+        self.save_stamps(period)
         with self._saving:
             if not self._header.modified_ns and period > self.seal.period:
                 os.fdatasync(self._file.fileno())
@@ -188,6 +270,7 @@ class ChangeLog:
     def close(self, volume: os.stat_result) -> None:
         """Save everything. The volume must have been synced. The file closes when the last reader drops the log."""
         period = self.end_period()
+        self.save_stamps(period)
         with self._saving:
             os.fdatasync(self._file.fileno())
             self._save(_Header(self._header.inode, volume.st_mtime_ns, period, self._header.checkpoints))
@@ -212,3 +295,9 @@ class ChangeLog:
 
     def _write(self, offset: int, data: bytes) -> None:
         write_at(self._file.fileno(), offset, len(data), data)
+
+
+def _stamp_chunks(page: "array[int]", bits: int, period: int) -> None:
+    stamp = array("I", [period])
+    for run in _ONES.finditer(f"{bits:b}"[::-1]):
+        page[run.start() : run.end()] = stamp * len(run[0])

@@ -1,15 +1,17 @@
 """A blocking TCP connection, with optional TLS, that one thread reads and any thread writes."""
 
 import contextlib
-import io
 import itertools
+import mmap
 import socket
 import ssl
 import threading
-from typing import Any, Final
+from typing import Final
 
-_BUFFER_BYTES: Final = 128 << 10
-_JOIN_BELOW_BYTES: Final = 64 << 10
+from plasmacloud.vmc.storage.engine.chunks import Buffer
+
+BATCH_BYTES: Final = 256 << 10
+"""The most data that is received or encrypted at once. It fits the processor's cache, and bounds idle buffers."""
 _numbers: Final = itertools.count(1)
 
 
@@ -28,7 +30,8 @@ class Channel:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.settimeout(handshake_s)
         self._tls: _Tls | None = None
-        self._reader: io.BufferedReader[Any] = io.BufferedReader(_Plain(connection), _BUFFER_BYTES)
+        self._buffer = self._standard_buffer = _lazy_buffer()
+        self._start = self._end = 0  # the part of the buffer that has been received but not consumed
         self._sending = threading.Lock()
         self._closing = threading.Lock()
 
@@ -44,24 +47,44 @@ class Channel:
     def start_tls(self, context: ssl.SSLContext, server_hostname: str | None = None) -> None:
         """Negotiate TLS, as the client if ``server_hostname`` is given. Buffered plaintext is discarded."""
         self._tls = _Tls(self._socket, context, server_hostname)
-        self._reader = io.BufferedReader(self._tls, _BUFFER_BYTES)
+        self._start = self._end = 0
 
     def end_handshake(self) -> None:
         """Remove the timeout. From here on, the owner ends a wait with `shut_down`."""
         self._socket.settimeout(None)
 
+    def peek(self, count: int) -> memoryview:
+        """Wait for ``count`` bytes, and return all that have arrived. The next `peek` or `read` overwrites them."""
+        available = self._end - self._start
+        if available < count:
+            buffer = self._standard_buffer if count <= BATCH_BYTES else memoryview(bytearray(count))
+            if available:
+                buffer[:available] = self._buffer[self._start : self._end]
+            self._buffer, self._start, self._end = buffer, 0, available
+            source = self._tls or self._socket
+            while self._end < count:
+                received = source.recv_into(buffer[self._end :])
+                if not received:
+                    raise ConnectionResetError("the connection was closed")
+                self._end += received
+        return self._buffer[self._start : self._end]
+
+    def consume(self, count: int) -> None:
+        """Drop the first bytes that `peek` has returned."""
+        self._start += count
+
     def read(self, count: int) -> bytes:
-        data = self._reader.read(count)
-        if len(data) != count:
-            raise ConnectionResetError("the connection was closed")
+        data = bytes(self.peek(count)[:count])
+        self._start += count
         return data
 
-    def send(self, header: bytes, payload: bytes | bytearray = b"") -> None:
-        """Send both parts without interleaving another thread's message."""
-        parts = (header + payload,) if len(payload) < _JOIN_BELOW_BYTES else (header, payload)
+    def send(self, *parts: Buffer) -> None:
+        """Send the parts without interleaving another thread's message. Small parts share one system call."""
+        if len(parts) > 1 and sum(map(len, parts)) <= BATCH_BYTES:
+            parts = (b"".join(parts),)
         with self._sending:
             for part in parts:
-                self._socket.sendall(part if self._tls is None else self._tls.encrypt(part))
+                (self._tls or self._socket).sendall(part)
 
     def end_tls(self) -> None:
         """Tell the peer that the TLS session ends here, if there is one."""
@@ -81,18 +104,12 @@ class Channel:
             self._socket.close()
 
 
-class _Plain(io.RawIOBase):
-    def __init__(self, connection: socket.socket) -> None:
-        self._receive = connection.recv_into
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        return self._receive(buffer)
+def _lazy_buffer() -> memoryview:
+    """Return a buffer whose pages take memory only once they are used."""
+    return memoryview(mmap.mmap(-1, BATCH_BYTES, mmap.MAP_PRIVATE))
 
 
-class _Tls(io.RawIOBase):
+class _Tls:
     """TLS in memory. OpenSSL allows one call at a time, so the socket is read and written outside of it."""
 
     def __init__(self, connection: socket.socket, context: ssl.SSLContext, server_hostname: str | None) -> None:
@@ -100,7 +117,8 @@ class _Tls(io.RawIOBase):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname is None, server_hostname)
         self._lock = threading.Lock()
-        self._received = memoryview(bytearray(_BUFFER_BYTES))
+        self._has_plaintext = False  # whether OpenSSL holds the rest of a record that did not fit
+        self._received = _lazy_buffer()
         while True:
             try:
                 self._session.do_handshake()
@@ -113,23 +131,33 @@ class _Tls(io.RawIOBase):
                     connection.sendall(self._outgoing.read())
             self._receive()
 
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
+    def recv_into(self, buffer: memoryview) -> int:
+        """Wait for a record, and decrypt all that have arrived and fit. Return 0 at the end of the session."""
+        filled, size, incoming, session = 0, len(buffer), self._incoming, self._session
         while True:
             with self._lock:
-                if self._incoming.pending or self._session.pending():
-                    try:
-                        return self._session.read(len(buffer), buffer)  # type: ignore[return-value]
-                    except ssl.SSLWantReadError:
-                        pass
+                try:
+                    while filled < size and (incoming.pending or self._has_plaintext):
+                        count: int = session.read(size - filled, buffer[filled:])  # type: ignore[assignment,arg-type]
+                        if not count:
+                            return filled
+                        filled += count
+                        self._has_plaintext = filled == size and session.pending() > 0
+                except ssl.SSLWantReadError:
+                    pass
+            if filled:
+                return filled
             self._receive()
 
-    def encrypt(self, data: bytes | bytearray) -> bytes:
-        with self._lock:
-            self._session.write(data)
-            return self._outgoing.read()
+    def sendall(self, data: Buffer) -> None:
+        if len(data) > BATCH_BYTES:
+            for start in range(0, len(data), BATCH_BYTES):
+                self.sendall(memoryview(data)[start : start + BATCH_BYTES])
+        elif data:
+            with self._lock:
+                self._session.write(data)
+                records = self._outgoing.read()
+            self._socket.sendall(records)
 
     def close_notify(self) -> bytes:
         with self._lock:

@@ -2,6 +2,7 @@
 
 import errno
 import hashlib
+import mmap
 import os
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -16,6 +17,7 @@ RUN_CHUNKS: Final = 16
 
 _ZEROS: Final = bytes(CHUNK_BYTES * RUN_CHUNKS)
 
+Buffer = bytes | bytearray | memoryview
 Range = tuple[int, int]
 """An offset and a length in bytes."""
 
@@ -49,9 +51,9 @@ def runs(chunks: Iterable[int], size_bytes: int) -> Iterator[Range]:
         yield first * CHUNK_BYTES, min(count * CHUNK_BYTES, size_bytes - first * CHUNK_BYTES)
 
 
-def marked(marks: bytearray, start: int = 0, end: int | None = None) -> Iterator[int]:
+def marked(marks: bytearray | mmap.mmap, start: int = 0, end: int | None = None) -> Iterator[int]:
     """Yield the indexes at which ``marks`` is 1."""
-    while (start := marks.find(1, start, end)) >= 0:
+    while (start := marks.find(b"\1", start, len(marks) if end is None else end)) >= 0:
         yield start
         start += 1
 
@@ -66,25 +68,10 @@ def digest(data: bytes) -> bytes:
     return b"" if is_zero(data) else hashlib.sha256(data).digest()
 
 
-def extents(descriptor: int, start: int, end: int) -> Iterator[Range]:
-    """Yield the allocated ranges of a file between two offsets."""
-    while start < end:
-        try:
-            start = os.lseek(descriptor, start, os.SEEK_DATA)
-            stop = min(end, os.lseek(descriptor, start, os.SEEK_HOLE))
-        except OSError as error:
-            if error.errno == errno.ENXIO:  # The rest of the file is a hole.
-                return
-            raise
-        if start < stop:
-            yield start, stop - start
-        start = max(stop, start)
-
-
 def allocated_units(descriptor: int, start: int, end: int, unit_bytes: int) -> Iterator[int]:
     """Yield the numbers of the units of a file that have data between two offsets.
 
-    Unlike `extents`, this takes no longer if the file is fragmented, or if the next hole is far away.
+    Unlike ``SEEK_HOLE``, this takes no longer if the file is fragmented, or if the next hole is far away.
     """
     while start < end:
         try:
@@ -106,25 +93,25 @@ def allocated_chunks(descriptor: int, chunks: range) -> Iterator[int]:
 class AllocationScan:
     """Lists the allocated chunks of a whole file, region by region, with two system calls for each long extent.
 
-    It remembers the last extent, so it may also list chunks that have since become holes.
+    It remembers the last extent, so it may also list chunks that have since become holes. Threads may share it.
     """
 
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+    def __init__(self) -> None:
         self._extent = range(0)
 
-    def chunks(self, chunks: range) -> list[int]:
+    def chunks(self, descriptor: int, chunks: range) -> list[int]:
         allocated: list[int] = []
-        start = chunks.start
+        start, extent = chunks.start, self._extent
         while start < chunks.stop:
-            if start not in self._extent:
-                first = next(allocated_chunks(self._descriptor, range(start, chunks.stop)), None)
+            if start not in extent:
+                first = next(allocated_chunks(descriptor, range(start, chunks.stop)), None)
                 if first is None:
                     break
-                hole = os.lseek(self._descriptor, first * CHUNK_BYTES, os.SEEK_HOLE)
-                start, self._extent = first, range(first, max(first + 1, -(-hole // CHUNK_BYTES)))
-            allocated += range(start, min(self._extent.stop, chunks.stop))
-            start = self._extent.stop
+                hole = os.lseek(descriptor, first * CHUNK_BYTES, os.SEEK_HOLE)
+                start, extent = first, range(first, max(first + 1, -(-hole // CHUNK_BYTES)))
+            allocated += range(start, min(extent.stop, chunks.stop))
+            start = extent.stop
+        self._extent = extent
         return allocated
 
 
@@ -136,7 +123,7 @@ def read_at(descriptor: int, offset: int, length: int) -> bytes:
     return data
 
 
-def write_at(descriptor: int, offset: int, length: int, data: bytes | None) -> None:
+def write_at(descriptor: int, offset: int, length: int, data: Buffer | None) -> None:
     """Write a range. Without ``data`` it becomes zeros, and its space is freed if the file system can do that."""
     if data is None:
         _erase(descriptor, offset, length)
@@ -152,10 +139,10 @@ def _erase(descriptor: int, offset: int, length: int) -> None:
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
-        for start, count in list(extents(descriptor, offset, offset + length)):
-            for at in range(start, start + count, len(_ZEROS)):
-                part = _ZEROS[: start + count - at]
-                write_at(descriptor, at, len(part), part)
+        end = offset + length
+        for chunk in allocated_units(descriptor, offset, end, CHUNK_BYTES):
+            start, stop = max(offset, chunk * CHUNK_BYTES), min(end, (chunk + 1) * CHUNK_BYTES)
+            write_at(descriptor, start, stop - start, _ZEROS[: stop - start])
 
 
 def sparse_parts(offset: int, data: bytes) -> Iterator[tuple[int, int, bytes | None]]:

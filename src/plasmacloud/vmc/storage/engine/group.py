@@ -1,6 +1,6 @@
 """The volumes of one disk on this server, and the replication of their writes.
 
-One lock orders all writes of the disk. Under it, a write is sent to each secondary and then applied locally, and a
+One lock orders all writes of the disk. Under it, a batch is sent to each secondary and then applied locally, and a
 secondary applies writes in the order of their arrival. So overlapping writes have the same result on every replica,
 and whatever else happens under the lock happens at the same point on all of them. A write is acknowledged when every
 replica has it, and a flush when every replica has synced; the replicas sync at the same time.
@@ -10,7 +10,7 @@ import errno
 import itertools
 import secrets
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -130,24 +130,42 @@ class VolumeGroup:
         length: int,
         data: bytes | None,
         reply: Callable[[int], object],
+    ) -> int:
+        """Write ``data`` or zeros, as a batch of one."""
+        return self.write_batch(writer, volume, [_write_operation(offset, length, data)], reply)
+
+    def write_batch(
+        self,
+        writer: Writer,
+        volume: Volume,
+        writes: Sequence[wire.Operation],
+        reply: Callable[[int], object],
         *,
         fua: bool = False,
-        allocate: bool = False,
     ) -> int:
-        """Write ``data`` or zeros, and return the errno of the local write. ``reply`` is called when all is done."""
-        command, error = wire.WRITE_ZEROES if data is None else wire.WRITE, 0
+        """Apply writes in their order, and return the local errno. ``reply`` is called once, when all is done.
+
+        The first failure ends the batch, and counts for all of its writes. A batch that has been forwarded is completed
+        even if its writer is closed meanwhile, because the replicas would otherwise differ. Payloads are not kept.
+        """
+        error = 0
         with self.lock:
             if writer.closed:
                 raise ConnectionAbortedError("the export is closed")
             if volume.observers:  # This comes first, while the secondaries can still supply a damaged chunk.
-                volume.preserve(offset, length)
+                for _, _, offset, length, _ in writes:
+                    volume.preserve(offset, length)
             links = self._links.get(volume, ())
-            request = Request(len(links) + 1, reply)
+            request = Request(len(links) * len(writes) + 1, reply)
             for link in links:
-                flags = (wire.FUA if fua and link.strict else 0) | (wire.NO_HOLE if allocate else 0)
-                link.forward(request, command, flags, offset, length, data or b"")
+                link.forward(request, writes, fua=fua and link.strict)
             try:
-                volume.write(offset, length, data, allocate=allocate)
+                if len(writes) > 1:
+                    volume.expect_writes([write[2:4] for write in writes])
+                for _, flags, offset, length, data in writes:
+                    if not links and writer.closed:
+                        raise ConnectionAbortedError("the export is closed")
+                    volume.write(offset, length, data, allocate=flags == wire.NO_HOLE)
             except OSError as problem:
                 error = error_code(problem)
                 for link in links:  # They have a write that this replica lacks.
@@ -170,8 +188,8 @@ class VolumeGroup:
             data = volume.read_verified(offset, length)
             links, parts = [link for link in self.links(volume) if link.strict], list(sparse_parts(offset, data))
             request = Request(len(links) * len(parts) + 1, lambda _: done.set_result(data))
-            for link, (at, count, part) in itertools.product(links, parts):
-                link.forward(request, wire.WRITE if part else wire.WRITE_ZEROES, 0, at, count, part or b"")
+            for link in links:
+                link.forward(request, [_write_operation(*part) for part in parts])
         request.finish()
         return done.get()
 
@@ -180,7 +198,7 @@ class VolumeGroup:
         links = [link for link in self._links.get(volume, ()) if link.strict]
         request = Request(len(links) + 1, reply)
         for link in links:
-            link.forward(request, wire.FLUSH, 0, 0, 0)
+            link.forward(request, [(wire.FLUSH, 0, 0, 0, None)])
         volume.sync_then(request.synced)
 
     def grow(self, volume: Volume, size_bytes: int) -> None:
@@ -219,8 +237,10 @@ class VolumeGroup:
         try:
             with self.lock:
                 for name, volume in volumes.items():
-                    views[name] = VolumeView(volume, since)
+                    views[name] = VolumeView(volume)
                 finish = [self._begin(volume, message) for volume in volumes.values()]
+            for view in views.values():
+                view.list_changes(since)
             for each in finish:
                 each()
         except OSError:
@@ -258,6 +278,10 @@ class VolumeGroup:
 def error_code(error: OSError) -> int:
     """Return the NBD error for a failed file operation."""
     return errno.ENOSPC if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else errno.EIO
+
+
+def _write_operation(offset: int, length: int, data: bytes | None) -> wire.Operation:
+    return wire.WRITE_ZEROES if data is None else wire.WRITE, 0, offset, length, data
 
 
 def _new_checkpoint() -> int:

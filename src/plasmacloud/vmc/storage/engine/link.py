@@ -9,7 +9,7 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -17,6 +17,7 @@ import msgspec
 from plasmacloud.base.address import Address
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.channel import Channel
+from plasmacloud.vmc.storage.engine.chunks import Buffer
 from plasmacloud.vmc.storage.engine.workers import spawn
 
 _HANDSHAKE_S: Final = 3.0
@@ -71,16 +72,25 @@ class Link:
         self._replying = False
         spawn(self._receive)
 
-    def forward(self, waiter: Waiter, command: int, flags: int, offset: int, length: int, data: bytes = b"") -> None:
-        """Send a guest's request. ``waiter`` is finished when it no longer depends on this secondary."""
+    def forward(self, waiter: Waiter, operations: Sequence[wire.Operation], *, fua: bool = False) -> None:
+        """Send a guest's requests together. ``waiter`` is finished for each that no longer needs this secondary."""
+        parts: list[Buffer] = []
+        common_flags = wire.FUA if fua else 0
         with self._lock:
-            handle = 0 if self.is_released else next(self._handles)
-            if handle:
-                self._pending[handle] = waiter, command, time.monotonic()
-        if handle:
-            self._send(wire.REQUEST.pack(wire.REQUEST_MAGIC, flags, command, handle, offset, length), data)
+            if not self.is_released:
+                now = time.monotonic()
+                for command, flags, offset, length, data in operations:
+                    handle = next(self._handles)
+                    self._pending[handle] = waiter, command, now
+                    flags |= common_flags
+                    parts.append(wire.REQUEST.pack(wire.REQUEST_MAGIC, flags, command, handle, offset, length))
+                    if data is not None:
+                        parts.append(data)
+        if parts:
+            self._send(*parts)
         else:
-            waiter.finish()
+            for _ in operations:
+                waiter.finish()
 
     def ask(self, command: int, offset: int = 0, length: int = 0, data: bytes = b"") -> Answer:
         """Send a request of the server itself."""
@@ -151,42 +161,57 @@ class Link:
         if held:
             spawn(finish)
 
-    def _send(self, header: bytes, data: bytes) -> None:
+    def _send(self, *parts: Buffer) -> None:
         try:
-            self._channel.send(header, data)
+            self._channel.send(*parts)
         except OSError as error:
             self.fail(str(error))
 
     def _receive(self) -> None:
         try:
             while True:
-                self._receive_one()
+                if not self._receive_confirmations():
+                    self._receive_answer()
         except OSError as error:
             self.fail(str(error))
         finally:
             self.fail("internal error")
             self._channel.close()
 
-    def _receive_one(self) -> None:
+    def _receive_confirmations(self) -> int:
+        """Handle the replies that have arrived, as far as they confirm guests' requests, and return their number."""
+        arrived = self._channel.peek(wire.REPLY.size)
+        waiters: list[Waiter] = []
+        with self._lock:
+            for magic, error, handle in wire.REPLY.iter_unpack(
+                arrived[: len(arrived) - len(arrived) % wire.REPLY.size]
+            ):
+                request = self._pending.get(handle)
+                if magic != wire.REPLY_MAGIC or error or request is None or isinstance(request[0], Answer):
+                    break
+                waiters.append(request[0])
+                del self._pending[handle]
+        self._channel.consume(len(waiters) * wire.REPLY.size)
+        self._replying = True
+        for waiter in waiters:
+            waiter.finish()
+        self._replying = False
+        return len(waiters)
+
+    def _receive_answer(self) -> None:
+        """Handle an error, or the reply to a request of the server itself."""
         magic, error, handle = wire.REPLY.unpack(self._channel.read(wire.REPLY.size))
-        found = self._pending.get(handle)
-        if magic != wire.REPLY_MAGIC or found is None:
-            raise ConnectionError("the secondary sent an unexpected reply")
-        if error:
+        answer, command, _ = self._pending.get(handle, (None, 0, 0.0))
+        if magic == wire.REPLY_MAGIC and answer is not None and error:
             raise OSError(error, "its disk is full" if error == errno.ENOSPC else "its disk has failed")
-        data = b""
-        if isinstance(found[0], Answer):
-            length = int.from_bytes(self._channel.read(4)) if found[1] in _MESSAGES else found[0].read_bytes
-            data = self._channel.read(length)
+        if magic != wire.REPLY_MAGIC or not isinstance(answer, Answer):
+            raise ConnectionError("the secondary sent an unexpected reply")
+        length = int.from_bytes(self._channel.read(4)) if command in _MESSAGES else answer.read_bytes
+        data = self._channel.read(length)
         with self._lock:
             if self._pending.pop(handle, None) is None:
                 return
-        if isinstance(found[0], Answer):
-            found[0].set_result(data)
-        else:
-            self._replying = True
-            found[0].finish()
-            self._replying = False
+        answer.set_result(data)
 
 
 @contextlib.contextmanager

@@ -9,6 +9,7 @@ file: it is saved in small pieces, outside the write lock, and the chunks that w
 
 import contextlib
 import fcntl
+import mmap
 import struct
 import tempfile
 import threading
@@ -25,6 +26,7 @@ from plasmacloud.vmc.storage.engine.chunks import (
     AllocationScan,
     Range,
     allocated_chunks,
+    allocated_units,
     chunk_range,
     chunks_of,
     digest,
@@ -59,28 +61,33 @@ def parse_checkpoint(text: str) -> int:
 class VolumeView:
     """One volume as it is now. It must be created under the write lock. Methods raise ``OSError``."""
 
-    def __init__(self, volume: Volume, since: int = 0) -> None:
+    def __init__(self, volume: Volume) -> None:
         self.size_bytes = volume.size_bytes
         self.changed: list[Range] | None = None
-        if since and since in volume.checkpoints():
-            written = (chunk for region in volume.regions(since) for chunk in volume.chunks(since, region))
-            self.changed = list(runs(written, self.size_bytes))
         self._volume = volume
         self._live = volume.file()
         self._kept = tempfile.TemporaryFile(dir=volume.path.parent, buffering=0)  # noqa: SIM115 - until `close`
         self._lock = threading.Lock()  # never held while the volume is read, because a repair needs the write lock
         self._error: OSError | None = None
-        self._preserved = bytearray(-(-self.size_bytes // CHUNK_BYTES))
+        # One byte for each chunk. Unlike a bytearray, a mapping costs time and memory only where it is written.
+        self._preserved = mmap.mmap(-1, max(1, -(-self.size_bytes // CHUNK_BYTES)), mmap.MAP_PRIVATE)
         reserve.register(self, self._kept.fileno())
         with _observing:
             volume.observers = (*volume.observers, self)
+
+    def list_changes(self, since: int) -> None:
+        """Set `changed` if the checkpoint is known. This needs no lock: later writes only add to the list."""
+        volume = self._volume
+        if since and since in volume.checkpoints():
+            written = (chunk for region in volume.regions(since) for chunk in volume.chunks(since, region))
+            self.changed = list(runs(written, self.size_bytes))
 
     def preserve(self, offset: int, length: int) -> None:
         chunks = chunks_of(offset, length)
         start = chunks.start
         try:
-            while self._error is None and (start := self._preserved.find(0, start, chunks.stop)) >= 0:
-                stop = self._preserved.find(1, start, chunks.stop)
+            while self._error is None and (start := self._preserved.find(b"\0", start, chunks.stop)) >= 0:
+                stop = self._preserved.find(b"\1", start, chunks.stop)
                 stop = min(chunks.stop, len(self._preserved)) if stop < 0 else stop
                 self._keep(range(start, stop))
                 self._preserved[start:stop] = b"\1" * (stop - start)
@@ -199,10 +206,15 @@ class VolumeView:
 
     def _regions(self) -> Iterator[tuple[int, list[int]]]:
         """Yield each region that may hold data, with those of its chunks that may."""
-        scan = AllocationScan(self._live.fileno())
-        for region in range(-(-self.size_bytes // REGION_BYTES)):
+        scan, checksums = AllocationScan(), self._volume.checksums
+        regions = set(allocated_units(self._live.fileno(), 0, self.size_bytes, REGION_BYTES))
+        regions.update(() if checksums is None else checksums.file.regions())
+        with self._lock:  # Data that was trimmed before the live volume was listed has been kept by now.
+            self._check()
+            regions.update(allocated_units(self._kept.fileno(), 0, self.size_bytes, REGION_BYTES))
+        for region in sorted(regions):
             chunks = region_chunks(region, self.size_bytes)
-            live = self._live_chunks(chunks, set(scan.chunks(chunks)))
+            live = self._live_chunks(chunks, set(scan.chunks(self._live.fileno(), chunks)))
             with self._lock:
                 self._check()
                 kept = list(allocated_chunks(self._kept.fileno(), chunks))

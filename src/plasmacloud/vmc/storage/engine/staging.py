@@ -7,6 +7,7 @@ from pathlib import Path
 from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.chunks import (
     CHUNK_BYTES,
+    Buffer,
     Range,
     chunks_of,
     is_zero,
@@ -32,7 +33,7 @@ class Stage:
         self._lock = threading.Lock()
         reserve.register(self, self.file.fileno())
 
-    def write(self, volume: int, offset: int, length: int, data: bytes | None) -> None:
+    def write(self, volume: int, offset: int, length: int, data: Buffer | None) -> None:
         """Write a range. The rest of a chunk that is new here is copied from the descriptor ``volume``."""
         if not self.sealed and reserve.spare_bytes(volume) < len(data or b""):
             self.has_overflowed = True
@@ -57,7 +58,7 @@ class Stage:
                 self.file.truncate(0)
             return size_bytes
 
-    def _write(self, volume: int, offset: int, length: int, data: bytes | None) -> None:
+    def _write(self, volume: int, offset: int, length: int, data: Buffer | None) -> None:
         if not self.sealed:
             chunks = chunks_of(offset, length)
             self._staged.extend(bytes(max(0, chunks.stop - len(self._staged))))

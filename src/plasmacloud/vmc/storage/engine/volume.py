@@ -15,8 +15,9 @@ from typing import Final, Protocol, TypeVar
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.engine import chunks, reserve
+from plasmacloud.vmc.storage.engine.backlog import BACKLOG_BYTES, WriteCosts
 from plasmacloud.vmc.storage.engine.change_log import MAX_VOLUME_BYTES, ChangeLog
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, read_at, write_at
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, Buffer, Range, read_at, write_at
 from plasmacloud.vmc.storage.engine.shared_file import SharedFile
 from plasmacloud.vmc.storage.engine.staging import Stage
 from plasmacloud.vmc.storage.engine.workers import spawn
@@ -25,9 +26,6 @@ from plasmacloud.vmc.storage.integrity.damage_log import DamageLog
 from plasmacloud.vmc.storage.integrity.drive_reads import BLOCK_BYTES, read_blocks
 from plasmacloud.vmc.storage.integrity.volume_checksums import VolumeChecksums
 
-_BACKLOG_BYTES: Final = 64 << 20
-"""A background sync starts at this much unsynced data, and writes wait at twice as much. Each write counts as a chunk
-more than its length, for its seek. So no flush takes long enough to make a slow disk look hung."""
 _SEAL_BYTES: Final = 1 << 20
 """With less free space, a seal is not attempted, because its failure would cost the change log."""
 _QEMU_WRITE_LOCKS: Final = (101, 201)
@@ -118,8 +116,11 @@ class Volume:
         self._is_served = False
         self._written = 1  # An earlier process may have left unsynced writes.
         self._synced = 0
-        self._sync_due = _BACKLOG_BYTES
-        self._has_nowait = True
+        self._costs = WriteCosts()
+        self._scan = chunks.AllocationScan()
+        self._sync_due = BACKLOG_BYTES
+        self.has_nowait = True
+        """Whether the file system supports `read_cached`."""
 
     def file(self) -> SharedFile:
         """Return the open file. After a failed sync it is refused until `reset`, because its content is unknown."""
@@ -138,7 +139,7 @@ class Volume:
             return self._file
 
     def _open_log(self, file: SharedFile) -> ChangeLog:
-        changes = ChangeLog(self.path.with_suffix(".changes"), os.fstat(file.fileno()))
+        changes = ChangeLog(self.path.with_suffix(".changes"), file)
         self.checksums = VolumeChecksums(self.path.with_suffix(SUFFIX), file, changes)
         return changes
 
@@ -192,17 +193,19 @@ class Volume:
                 return checksums.valid(numbers, size_bytes)
         return {}
 
-    def read_cached(self, offset: int, length: int) -> bytearray | None:
-        """Return a range if that does not have to wait for the disk."""
+    def read_cached(self, offset: int, target: memoryview) -> bool:
+        """Fill ``target`` from the page cache, and return whether that was possible.
+
+        Otherwise the kernel begins to read the range from the drive, but this call does not wait for it.
+        """
         file = self._file
-        if file is None or self._error is not None or not self._has_nowait:
-            return None
-        data = bytearray(length)
+        if file is None or self._error is not None or not self.has_nowait:
+            return False
         try:
-            return data if os.preadv(file.fileno(), [data], offset, os.RWF_NOWAIT) == length else None
+            return os.preadv(file.fileno(), (target,), offset, os.RWF_NOWAIT) == len(target)
         except OSError as error:
-            self._has_nowait = error.errno != errno.EOPNOTSUPP
-            return None
+            self.has_nowait = error.errno != errno.EOPNOTSUPP
+            return False
 
     def checkpoints(self) -> list[int]:
         self.file()
@@ -211,19 +214,19 @@ class Volume:
     def regions(self, checkpoint: int) -> list[int]:
         """Return the regions written since a checkpoint or, if that is 0, those that hold data."""
         file, changes = self.file(), self._log
+        self._scan = chunks.AllocationScan()  # A pass over the volume begins.
         every = range(-(-self.size_bytes // REGION_BYTES))
         if checkpoint:
             return list(every) if changes is None else changes.regions_since(checkpoint)
         return list(chunks.allocated_units(file.fileno(), 0, self.size_bytes, REGION_BYTES))
 
     def chunks(self, checkpoint: int, region: int) -> list[int]:
-        """Return the chunks of a region that were written since a checkpoint or, if that is 0, that hold data."""
+        """Return the chunks of a region that were written since a checkpoint or, if that is 0, may hold data."""
         file, changes = self.file(), self._log
-        start, end = region * REGION_BYTES, min((region + 1) * REGION_BYTES, self.size_bytes)
+        every = chunks.region_chunks(region, self.size_bytes)
         if checkpoint and changes is not None:
-            return [each for each in changes.chunks_since(checkpoint, region) if each * CHUNK_BYTES < end]
-        ranges = [(start, end - start)] if checkpoint else chunks.extents(file.fileno(), start, end)
-        return sorted({chunk for each in ranges for chunk in chunks.chunks_of(*each)})
+            return [each for each in changes.chunks_since(checkpoint, region) if each < every.stop]
+        return list(every) if checkpoint else self._scan.chunks(file.fileno(), every)
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
@@ -232,11 +235,23 @@ class Volume:
         for observer in self.observers:
             observer.preserve(offset, length)
 
+    def expect_writes(self, ranges: list[Range]) -> None:
+        """Let the writes to these ranges share one sync of the change log."""
+        if (changes := self._log) is not None and self.stage is None and self._error is None:
+            try:
+                self.call(changes.prepare, ranges)
+            except OSError as error:
+                try:
+                    self._lose_log(error)
+                except OSError as problem:
+                    self.on_fault(Fault.WRITE, problem)
+                    raise
+
     def write(
-        self, offset: int, length: int, data: bytes | None, *, staged: bool = True, allocate: bool = False
+        self, offset: int, length: int, data: Buffer | None, *, staged: bool = True, allocate: bool = False
     ) -> None:
         """Write ``data`` or zeros, which take space only with ``allocate``. Without ``staged``, bypass the stage."""
-        if self._written - self._synced > 2 * _BACKLOG_BYTES:
+        if self._written - self._synced > 2 * BACKLOG_BYTES:
             self.sync()
         file = self.file()
         arguments = file, offset, length, data, self.stage if staged else None, allocate
@@ -253,9 +268,9 @@ class Volume:
             self.on_fault(Fault.WRITE, error)
             raise
         finally:
-            self._written += CHUNK_BYTES + (0 if data is None else length)
-        if self._written > max(self._sync_due, self._synced + _BACKLOG_BYTES):
-            self._sync_due = self._written + _BACKLOG_BYTES
+            self._written += CHUNK_BYTES if data is None else self._costs.charge(offset, length)
+        if self._written > self._sync_due and self._written > self._synced + BACKLOG_BYTES:
+            self._sync_due = self._written + BACKLOG_BYTES
             spawn(self.sync_quietly)
 
     def _remedy(self, error: OSError, offset: int, length: int) -> bool:
@@ -272,7 +287,7 @@ class Volume:
         return self.damage.repaired_chunks > repaired_chunks
 
     def _write(
-        self, file: SharedFile, offset: int, length: int, data: bytes | None, stage: Stage | None, allocate: bool
+        self, file: SharedFile, offset: int, length: int, data: Buffer | None, stage: Stage | None, allocate: bool
     ) -> None:
         if stage is not None:
             stage.write(file.fileno(), offset, length, data)
@@ -344,6 +359,7 @@ class Volume:
             if self._synced >= wanted and self._error is None:
                 return
             file, stage, written = self.file(), self.stage, self._written
+            seeks, began = self._costs.begin_sync(), time.monotonic()
             try:
                 for each in (file,) if stage is None else (file, stage.file):
                     self.call(os.fdatasync, each.fileno())
@@ -352,6 +368,7 @@ class Volume:
                 self.on_fault(Fault.SYNC, error)
                 raise
             self._synced = written
+            self._costs.end_sync(seeks, time.monotonic() - began)
 
     def sync_then(self, done: Callable[[OSError | None], None]) -> None:
         """Sync and call ``done`` in another thread, which serves all waiting callers. This does not block."""
@@ -390,13 +407,14 @@ class Volume:
         period, self.is_changed = 0, False
         with self._logging():
             self._log = self._log or self.call(self._open_log, file)
-            period = self.call(self._log.end_period)
+            period = self._log.end_period()
         changes = self._log
 
         def record() -> None:
             self.sync()
             if period and changes is self._log:
                 with self._logging():
+                    changes.save_stamps(period)  # Many short writes must not count as one that hangs.
                     self.call(lambda: changes.record(checkpoint, period, pinned=pinned))
 
         return record
@@ -415,8 +433,9 @@ class Volume:
             if (checksums := self.checksums) is not None and not checksums.file.path.exists():
                 self.call(changes.record_complete, 0)
                 self.call(checksums.file.create)
-            period, modified_ns = self.call(changes.end_period), os.fstat(file.fileno()).st_mtime_ns
+            period, modified_ns = changes.end_period(), os.fstat(file.fileno()).st_mtime_ns
         self.sync()
+        changes.save_stamps(period)
         try:
             changes.record_seal(period, modified_ns)
         except OSError as error:

@@ -12,6 +12,8 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.vmc.storage.engine.chunks import Buffer
+
 GREETING: Final = struct.Struct(">8s8sH")
 OPTION: Final = struct.Struct(">8sII")
 OPTION_REPLY: Final = struct.Struct(">QIII")
@@ -44,6 +46,9 @@ NO_HOLE: Final = 2
 TRANSMISSION_FLAGS: Final = 1 | 4 | 8 | 32 | 64
 """HAS_FLAGS, SEND_FLUSH, SEND_FUA, SEND_TRIM and SEND_WRITE_ZEROES. A volume has one writing connection at a time."""
 MAX_PAYLOAD_BYTES: Final = 32 << 20
+
+Operation = tuple[int, int, int, int, Buffer | None]
+"""The command, flags, offset, length and payload of a request."""
 
 
 class Resize(msgspec.Struct, frozen=True, tag=True):

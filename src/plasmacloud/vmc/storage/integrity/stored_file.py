@@ -52,7 +52,7 @@ class StoredFile:
         self.size_bytes = status.st_size
         self._subject = subject
         self._descriptor = descriptor
-        self._scan = AllocationScan(descriptor)
+        self._scan = AllocationScan()
         self._status = status
         self._checksums = checksums
         self._others = others
@@ -66,7 +66,7 @@ class StoredFile:
     def data_chunks(self, region: int) -> list[int]:
         """Return the chunks of a region that hold data, or that should."""
         chunks = region_chunks(region, self.size_bytes)
-        if len(allocated := self._scan.chunks(chunks)) == len(chunks):
+        if len(allocated := self._scan.chunks(self._descriptor, chunks)) == len(chunks):
             return allocated
         nonzero = (chunk for chunk, checksum in self.checksums(chunks).items() if checksum)
         return sorted({*allocated, *nonzero})
