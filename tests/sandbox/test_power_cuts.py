@@ -5,6 +5,7 @@ import os
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -89,6 +90,10 @@ def cut(folder: Path, *programs: str, io_uring: bool = False) -> Dropped:
     return asyncio.run(life())
 
 
+def without_names(dropped):
+    return msgspec.structs.replace(dropped, rolled_back=())
+
+
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
     if problem := syncs_problem():
@@ -119,7 +124,7 @@ def test_every_kind_of_change_is_dropped_unless_it_was_synced(data: Path) -> Non
 
 def test_every_kind_of_sync_keeps_what_came_before_it_and_nothing_after_it(data: Path) -> None:
     statements = {name: f"{sync}; os.pwrite(fd, b'late', 8)" for name, sync in SYNCS.items()}
-    assert cut(data.parent, on_files(data, statements)) == Dropped(4 * len(SYNCS), len(SYNCS))
+    assert without_names(cut(data.parent, on_files(data, statements))) == Dropped(4 * len(SYNCS), len(SYNCS))
     assert contents(data) == dict.fromkeys(SYNCS, b"a123456789")
 
 
@@ -136,14 +141,14 @@ def test_directory_operations_are_kept_and_the_log_follows_the_file(data: Path) 
         "deleted": "os.write(fd, b'abc'); os.unlink(name)",
         "replaced": "os.write(file('temporary'), b'ab'); os.rename('temporary', name); os.fsync(os.open('.', 0))",
     }
-    assert cut(data.parent, on_files(data, statements)) == Dropped(3, 2)
+    assert without_names(cut(data.parent, on_files(data, statements))) == Dropped(3, 2)
     assert contents(data) == {"new-name": OLD, "replaced": b""}
     assert (data / "new-name").stat().st_mode & 0o777 == 0o444
 
 
 def test_unsynced_writes_outlive_a_restart_of_the_process_but_not_the_power_cut(data: Path) -> None:
     first = on_files(data, {"forgotten": "os.write(fd, b'a')", "recovered": "os.write(fd, b'a')"})
-    assert cut(data.parent, first, "os.fsync(file('recovered'))") == Dropped(1, 1)
+    assert without_names(cut(data.parent, first, "os.fsync(file('recovered'))")) == Dropped(1, 1)
     assert contents(data) == {"forgotten": OLD, "recovered": b"a123456789"}
 
 
@@ -185,7 +190,7 @@ def test_asynchronous_io_leaves_all_files_alone(data: Path, call: str, named: st
 def test_a_program_that_is_refused_io_uring_is_tracked(data: Path) -> None:
     number = call_numbers(os.uname().machine)["io_uring_setup"]
     refused = f"libc.syscall({number}, 0, 0); assert os.strerror(ctypes.get_errno()) == 'Function not implemented'"
-    assert cut(data.parent, on_files(data, {"file": f"{refused}; os.write(fd, b'a')"})) == Dropped(1, 1)
+    assert without_names(cut(data.parent, on_files(data, {"file": f"{refused}; os.write(fd, b'a')"}))) == Dropped(1, 1)
 
 
 def test_durable_writes_survive_whatever_other_threads_do_to_the_same_file(data: Path) -> None:
@@ -270,3 +275,15 @@ def test_evidence_from_before_the_rollback_existed_claims_no_more_than_killed_pr
     assert totals is not None
     assert short_summary(totals) == "only processes were killed"
     assert total_power_cuts([FaultInjected(at_ns=1, fault="kill", nodes=("n1",))]) is None
+
+
+def test_the_files_that_lost_writes_are_named(tmp_path):
+    program = """
+for name, synced, unsynced in (("log", b"a", b"b"), ("snapshot", b"", b"c"), ("safe", b"d", b"")):
+    fd = os.open(name, os.O_WRONLY | os.O_CREAT)
+    os.write(fd, synced)
+    os.fsync(fd)
+    if unsynced:
+        os.write(fd, unsynced)
+"""
+    assert cut(tmp_path, program).rolled_back == ("log", "snapshot (now empty)")

@@ -66,6 +66,6 @@ def _judgement(
         stall_ms=case.longest_stall_ms(),
         checks=checks,
         distributions={name: [round(v, 3) for v in values] for name, values in distributions.items()},
-        faults=sum(len(trial.faults) for trial in case.trials if trial.complete),
+        faults=sum(len(trial.faults) for trial in case.trials),
         power_cuts=total_power_cuts(case.record.events),
     )

@@ -69,6 +69,7 @@ class UnsyncedDropped(Event, frozen=True, tag="unsynced-dropped"):
     ``untracked`` lists the files that were skipped, each with the reason. If ``problem`` is set, it says why all files
     were skipped, so that the fault only killed processes. ``gap`` gives the cause and the remedy if the lab tried to
     track the node's data and could not. Evidence of 0.3.0 and earlier never has it, and so keeps its verdict.
+    ``rolled_back`` names the files that lost writes.
     """
 
     node: str
@@ -77,6 +78,7 @@ class UnsyncedDropped(Event, frozen=True, tag="unsynced-dropped"):
     untracked: tuple[str, ...] = ()
     problem: str = ""
     gap: str = ""
+    rolled_back: tuple[str, ...] = ()
 
 
 class ServiceResumed(Event, frozen=True, tag="service-resumed"):

@@ -72,7 +72,7 @@ class Cluster:
         names = [f"n{number}" for number in range(1, count + spares + 1)]
         ports = zip(target.client_ports(len(names)), free_ports(len(names), HOST), strict=True)
         specs = [
-            NodeSpec(name, Address(HOST, client), Address(HOST, peer), data_dir / name)
+            NodeSpec(name, Address(HOST, client), Address(HOST, peer), data_dir / name, _named_ports(target))
             for name, (client, peer) in zip(names, ports, strict=True)
         ]
         self.target = target
@@ -92,6 +92,13 @@ class Cluster:
                 self.disks[spec.name] = SmallDisk(spec.name, spec.data_dir, log_dir)
                 process.argv = [*self.disks[spec.name].inside(process.cwd), *process.argv]
             self.nodes[spec.name] = Node(spec, process)
+            self._write_initial_files(spec)
+
+    def _write_initial_files(self, spec: NodeSpec) -> None:
+        directory = self.disks[spec.name].directory if spec.name in self.disks else spec.data_dir
+        for name, text in self.target.initial_files(spec).items():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).write_text(text, encoding="utf-8")
 
     def _inside(self, spec: NodeSpec, cuts_power: bool) -> tuple[str, ...]:
         """Return the wrapper arguments that precede the command line of a node."""
@@ -134,10 +141,11 @@ class Cluster:
             shutil.rmtree(node.spec.data_dir)
 
     def ended(self) -> list[str]:
-        """Describe each member that has exited, with its exit status, last log line and log path."""
+        """Describe each member that has exited, with its exit status, last log line, lost writes and log path."""
         return [
             f"{name} exited with status {node.process.returncode}: "
             + (f"{words}; " if (words := last_log_line(node.process.log_path)) else "")
+            + (f"its last power cut rolled back {files}; " if (files := self.power_cuts.rolled_back(name)) else "")
             + f"see {node.process.log_path}"
             for name, node in ((name, self.nodes[name]) for name in self.members)
             if node.incarnation and not node.running
@@ -160,6 +168,10 @@ class Cluster:
             raise PlasmaError("; ".join(problems))
 
 
+def _named_ports(target: Target) -> tuple[tuple[str, int], ...]:
+    return tuple((name, free_ports(1, HOST)[0]) for name in target.port_names)
+
+
 def _open_network(
     target: Target,
     specs: Sequence[NodeSpec],
@@ -172,7 +184,7 @@ def _open_network(
     if mechanism != NAMESPACES and not target.behind_proxies:
         return None
     log_dir.mkdir(parents=True, exist_ok=True)
-    members = {spec.name: (spec.client.port, spec.peer.port) for spec in specs}
+    members = {spec.name: (spec.client.port, spec.peer.port, *dict(spec.named_ports).values()) for spec in specs}
     network = make_network(mechanism, {**members, **beside}, log_dir)
     network.open()
     return network
@@ -183,4 +195,5 @@ def _seen_from(node: NodeSpec, other: NodeSpec, network: Network | None) -> Node
     if network is None or (node == other and network.listen(node.name) == HOST):
         return other
     client, peer = (Address(*network.reach(node.name, other.name, each.port)) for each in (other.client, other.peer))
-    return msgspec.structs.replace(other, client=client, peer=peer)
+    named = tuple((name, network.reach(node.name, other.name, port)[1]) for name, port in other.named_ports)
+    return msgspec.structs.replace(other, client=client, peer=peer, named_ports=named)

@@ -61,7 +61,7 @@ class ScenarioResult(msgspec.Struct, frozen=True):
     checks: list[Check]
     distributions: dict[str, list[float]]
     faults: int = 0
-    """The number of faults injected in completed trials. Older reports lack this field."""
+    """The number of faults injected, also in trials that did not complete. Older reports lack this field."""
     degraded: list[DegradedState] = []
     power_cuts: PowerCutTotals | None = None
 

@@ -67,13 +67,15 @@ class StatusPoller:
         parts = []
         for node in self._cluster.nodes.values():
             sample = self.latest.get(node.name)
+            files = self._cluster.power_cuts.rolled_back(node.name)
+            damage = f" after a power cut that rolled back {files}" if files else ""
             if not node.running:
                 status = node.process.returncode
                 why = f": status {status}, {last_log_line(node.process.log_path)}" if status and status > 0 else ""
-                parts.append(f"{node.name} is not running{why}")
+                parts.append(f"{node.name} is not running{damage}{why}")
             elif sample is None:
                 problem = self._problems.get(node.name, "")
-                parts.append(f"{node.name} is not responding" + (f" ({problem})" if problem else ""))
+                parts.append(f"{node.name} is not responding{damage}" + (f" ({problem})" if problem else ""))
             elif not sample.term:
                 parts.append(f"{node.name} {'is the leader' if sample.claims_leadership else 'is responding'}")
             else:

@@ -26,6 +26,8 @@ class NodeSpec(msgspec.Struct, frozen=True):
     client: Address
     peer: Address
     data_dir: Path
+    named_ports: tuple[tuple[str, int], ...] = ()
+    """Further ports on the host of ``peer``, each with its name."""
 
 
 class Target(ABC):
@@ -62,6 +64,9 @@ class Target(ABC):
     behind_proxies = False
     """Whether each node can be given its own addresses for its peers, so that every link can have a proxy."""
 
+    port_names: tuple[str, ...] = ()
+    """The names of the ports that each node needs beside its client and peer ports."""
+
     io_uring = False
     """Whether supervised nodes may use io_uring. If not, it appears unavailable, so that writes can be tracked."""
 
@@ -95,6 +100,10 @@ class Target(ABC):
     def process(self, node: NodeSpec, argv: Sequence[str], log_path: Path) -> ManagedProcess:
         """Create the process of a node without starting it."""
         return ManagedProcess(node.name, argv, log_path=log_path)
+
+    def initial_files(self, node: NodeSpec) -> Mapping[str, str]:
+        """Return the text of each file that the data directory holds before the first start, by relative path."""
+        return {}
 
     def connect(self, node: NodeSpec) -> Connection:
         return NodeApi(node.client.host, node.client.port)

@@ -21,6 +21,7 @@ class PowerCuts:
         self.supervisor: SupervisedSyncs | None = None
         self._log = logs / "supervisor.log"
         self._otherwise = NOT_TRACKED
+        self._last_cut: dict[str, Dropped] = {}
 
     def enable(self, *, failing_syncs: bool = False, socket_path: Path | None = None) -> None:
         """Start the supervisor. This must happen on the main thread, before the first call of `inside`."""
@@ -42,7 +43,14 @@ class PowerCuts:
 
     async def drop_unsynced(self, node: str) -> Dropped:
         """Roll the files of a node back to their last sync. All of its processes must have been killed."""
-        return (await self.supervisor.power_off(node)).dropped if self.supervisor is not None else self._otherwise
+        if self.supervisor is None:
+            return self._otherwise
+        self._last_cut[node] = (await self.supervisor.power_off(node)).dropped
+        return self._last_cut[node]
+
+    def rolled_back(self, node: str) -> str:
+        """Name the files that lost writes in a node's last power cut. The text is empty if there were none."""
+        return ", ".join(self._last_cut.get(node, NOT_TRACKED).rolled_back)
 
     def close(self) -> None:
         """Stop the supervisor. Stop the nodes first, because they cannot write without it."""
@@ -57,4 +65,6 @@ def describe(dropped: Dropped) -> str:
     text = (
         f"{dropped.dropped_bytes:,} unsynced bytes were dropped from {dropped.files} file{'s' * (dropped.files != 1)}"
     )
+    if dropped.rolled_back:
+        text += f": {', '.join(dropped.rolled_back)}"
     return f"{text}; only processes were killed for {', '.join(dropped.untracked)}" if dropped.untracked else text

@@ -40,7 +40,8 @@ class Dropped(msgspec.Struct, frozen=True):
 
     ``untracked`` names the files that were left alone, each with the reason. ``problem`` says why all files were left
     alone, so that only processes were killed. ``gap`` gives the cause and the remedy if data that should have been
-    tracked was not. It is empty for lock files, and for data that a scenario leaves alone by design.
+    tracked was not. It is empty for lock files, and for data that a scenario leaves alone by design. ``rolled_back``
+    names the files that lost writes.
     """
 
     dropped_bytes: int = 0
@@ -48,6 +49,7 @@ class Dropped(msgspec.Struct, frozen=True):
     untracked: tuple[str, ...] = ()
     problem: str = ""
     gap: str = ""
+    rolled_back: tuple[str, ...] = ()
 
 
 class SyncRequest(msgspec.Struct, frozen=True):

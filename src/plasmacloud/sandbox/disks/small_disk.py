@@ -47,6 +47,8 @@ class SmallDisk:
             self.close()
             raise ConfigError(f"cannot mount a tmpfs for {node}: {log.read_text(errors='replace').strip()[-300:]}")
         self._lab.setblocking(False)
+        self.directory = Path(f"/proc/{self._holder.pid}/root{folder.resolve()}")
+        """The path at which the lab, which is outside the mount namespace, sees the disk."""
 
     def inside(self, folder: Path | None) -> tuple[str, ...]:
         """Return the wrapper arguments that run a command in ``folder`` with this disk mounted."""

@@ -81,16 +81,16 @@ class WriteTracker:
         """Roll every tracked file back to its last sync. All processes of the node must have ended."""
         self._prune()
         untracked = sorted(description for _, description in self._untracked.values())
-        dropped_bytes = files = 0
+        dropped_bytes = 0
+        rolled_back = []
         for log in self._logs.values():
             try:
                 dropped_bytes += log.roll_back()
-                files += 1
+                emptied = os.stat(log.link).st_size == 0
+                rolled_back.append(self._name(log.link) + (" (now empty)" if emptied else ""))
             except OSError as error:
                 untracked.append(f"{self._name(log.link)} (rollback failed: {error.strerror})")
         gap = _gap_in(untracked)
-        if len(untracked) > _NAMED_FILES:
-            untracked[_NAMED_FILES:] = [f"{len(untracked) - _NAMED_FILES} more files"]
         problem, remedy = self._problem, self._remedy
         if not self._roots:
             problem = "the node's files are not tracked, because programs outside the node may write to them"
@@ -105,7 +105,8 @@ class WriteTracker:
         self._sync_writes.clear()
         self._mappers.clear()
         self._problem = ""
-        return Dropped(dropped_bytes, files, tuple(untracked), problem, f"{problem}; {remedy}" if problem else gap)
+        gap = f"{problem}; {remedy}" if problem else gap
+        return Dropped(dropped_bytes, len(rolled_back), _first(untracked), problem, gap, _first(sorted(rolled_back)))
 
     def _dispatch(self, call: Call) -> None:
         arguments = call.arguments
@@ -264,6 +265,12 @@ class WriteTracker:
             self._sync(inode)
         for inode in [inode for inode, (fd, _) in self._untracked.items() if not os.fstat(fd).st_nlink]:
             os.close(self._untracked.pop(inode)[0])
+
+
+def _first(files: list[str]) -> tuple[str, ...]:
+    """Shorten a list of files so that it fits into one message."""
+    omitted = len(files) - _NAMED_FILES
+    return (*files[:_NAMED_FILES], f"{omitted} more files") if omitted > 0 else tuple(files)
 
 
 def _gap_in(untracked: Iterable[str]) -> str:

@@ -17,6 +17,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.cli.lab.commands import lab
 from plasmacloud.lab import examples
+from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import FULL
 from plasmacloud.lab.engine.run_request import RunRequest
@@ -398,3 +399,36 @@ def test_a_node_that_cannot_be_read_back_says_why(tmp_path: Path) -> None:
 
     with pytest.raises(AttemptFailed, match="connection refused"):
         asyncio.run(read_back())
+
+
+def test_templates_get_each_nodes_values_and_the_named_ports_of_all(tmp_path):
+    settings = r"""
+nodes = 2
+ports = ["election"]
+member = "{node}:{election_port}"
+member_separator = "\n"
+files = { "conf/node.cfg" = "id={number} ${home} é\n{members}" }
+"""
+    cluster = Cluster(make_target(settings + GOOD, tmp_path, "target.toml"), 2, tmp_path / "data", tmp_path / "logs")
+    specs = [node.spec for node in cluster.nodes.values()]
+    first, second = (dict(spec.named_ports)["election"] for spec in specs)
+    assert len({first, second, *(address.port for spec in specs for address in (spec.client, spec.peer))}) == 6
+    assert (tmp_path / "data/n2/conf/node.cfg").read_text() == f"id=2 ${{home}} é\nn1:{first}\nn2:{second}"
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ('ports = ["peer"]', "{peer_port} already exists"),
+        ('ports = ["Admin"]', "lower-case letters"),
+        ('files = { conf = "{admin_port}" }', 'add "admin"'),
+        ('files = { conf = "{port:n2}" }', "node n2"),
+        ('files = { zoo.cfg = "" }', "needs quotes"),
+        ('files = { "../conf" = "" }', "relative to the node's directory"),
+        ('files = { "{dir}/conf" = "" }', "relative to the node's directory"),
+        ('files = { conf = "", "conf/a" = "" }', "folder of another file"),
+    ],
+)
+def test_errors_in_ports_and_templates_are_explained(setting, message):
+    (mistake,) = mistakes(f"{setting}\n{GOOD}")
+    assert message in mistake

@@ -137,6 +137,12 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True):
     env: dict[str, str] = {}
     port: Port = 0
     member: str = ""
+    member_separator: str = ","
+    """The text between the entries of ``{peers}`` and ``{members}``."""
+    ports: tuple[str, ...] = ()
+    """The names of further ports. The name ``election`` gives the placeholder ``{election_port}``."""
+    files: dict[str, str] = {}
+    """The templates of the files that a node's directory holds before its first start, by relative path."""
     clean_exit: tuple[int, ...] = (0, -15, 143)
     quorum: bool = False
     python: str = ""
@@ -154,6 +160,10 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True):
     leader: Leader | None = None
     load: Load = Load()
     thresholds: Thresholds = Thresholds()
+
+    @property
+    def port_placeholders(self) -> tuple[str, ...]:
+        return tuple(f"{name}_port" for name in self.ports)
 
     @property
     def setup_step(self) -> Setup | None:

@@ -37,14 +37,16 @@ def nodes_named(text: str) -> list[str]:
     return [match[2] for match in _PLACEHOLDER.finditer(text) if match[2]]
 
 
-def values_for(node: NodeSpec, cluster: Sequence[NodeSpec], member: str, here: Path, python: str) -> dict[str, str]:
+def values_for(
+    node: NodeSpec, cluster: Sequence[NodeSpec], member: str, here: Path, python: str, separator: str = ","
+) -> dict[str, str]:
     """Return the placeholder values for one node, including those that refer to other nodes, like ``{port:n2}``."""
     values = {"here": str(here), "python": python, **_own(node, cluster)}
     for other in cluster:
         values |= {f"{name}:{other.name}": value for name, value in _own(other, cluster).items()}
     entries = {other.name: fill(member, _own(other, cluster)) for other in cluster}
-    values["members"] = ",".join(entries.values())
-    values["peers"] = ",".join(entry for name, entry in entries.items() if name != node.name)
+    values["members"] = separator.join(entries.values())
+    values["peers"] = separator.join(entry for name, entry in entries.items() if name != node.name)
     return values
 
 
@@ -55,5 +57,6 @@ def _own(node: NodeSpec, cluster: Sequence[NodeSpec]) -> dict[str, str]:
         "host": node.client.host,
         "port": str(node.client.port),
         "peer_port": str(node.peer.port),
+        **{f"{name}_port": str(port) for name, port in node.named_ports},
         "dir": str(node.data_dir.absolute()),
     }

@@ -28,7 +28,9 @@ class Capabilities:
 def has_own_addresses(definition: Definition) -> bool:
     """Return whether the nodes listen on ``{host}`` and reach each other without hard-coded loopback addresses."""
     setup = definition.setup_step or Setup()
-    texts = " ".join([*words(definition.start), *definition.env.values(), definition.member])
+    texts = " ".join(
+        [*words(definition.start), *definition.env.values(), *definition.files.values(), definition.member]
+    )
     joining = " ".join([*words(setup.command), *words(setup.redis), setup.body, setup.sql, setup.member])
     return "host" in named(texts) and not _LOOPBACK.search(f"{texts} {joining}")
 

@@ -40,6 +40,7 @@ class ServiceTarget(Target):
         self.describe = f"described in a file in {here}"
         # A setup step gives all nodes one list of addresses, whereas proxies need a different list for each node.
         self.behind_proxies = definition.setup_step is None
+        self.port_names = definition.ports
         self.io_uring = definition.io_uring
         self.rate_per_s = definition.load.rate
         self.op_timeout_ms = milliseconds(definition.load.timeout)
@@ -144,6 +145,12 @@ class ServiceTarget(Target):
             node.name, argv, log_path=log_path, env=env, folder=node.data_dir.absolute(), started=self.context.started
         )
 
+    def initial_files(self, node: NodeSpec) -> Mapping[str, str]:
+        return {
+            name: fill(template, self._values(node.name, self._seen_from[node.name]))
+            for name, template in self.definition.files.items()
+        }
+
     def connect(self, node: NodeSpec) -> ServiceConnection:
         """Return a connection from the lab, which reaches every node on loopback."""
         names = [*self._seen_from]
@@ -162,7 +169,9 @@ class ServiceTarget(Target):
     def _values(self, name: str, cluster: Sequence[NodeSpec], member: str = "") -> dict[str, str]:
         """Return the placeholder values for a node."""
         node = next(each for each in cluster if each.name == name)
-        return values_for(node, cluster, member or self.definition.member or MEMBER, self._here, sys.executable)
+        separator = "," if member else self.definition.member_separator
+        member = member or self.definition.member or MEMBER
+        return values_for(node, cluster, member, self._here, sys.executable, separator)
 
     def _program(self) -> str:
         """Return the program's name or path. A relative path is resolved against the target file's folder."""

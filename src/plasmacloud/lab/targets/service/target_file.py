@@ -42,10 +42,10 @@ SECTIONS: Final[Mapping[str, type[msgspec.Struct]]] = {
     "load": Load,
     "thresholds": Thresholds,
 }
-_DATABASE: Final = re.compile(r"postgres(ql)?://([^/@]+@)?(\{host\}|127\.0\.0\.1|localhost):\{(peer_)?port\}(/\S*)?")
+_DATABASE: Final = re.compile(r"postgres(ql)?://([^/@]+@)?(\{host\}|127\.0\.0\.1|localhost):\{([a-z_]+_)?port\}(/\S*)?")
 _A_DATABASE: Final = "postgres://USER@{host}:{port}/NAME"
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
-_PORT: Final = r":(\d{1,5}|\{(peer_)?port(:[\w-]+)?\})"
+_PORT: Final = r":(\d{1,5}|\{([a-z_]+_)?port(:[\w-]+)?\})"
 _HTTP: Final = re.compile(rf"[A-Z]+ +({_PORT})?/\S*")
 _REDIS: Final = re.compile(rf"(?!:)|{_PORT} ")
 _DURATIONS: Final = ("within", "timeout", "outage", "rejoin")
@@ -134,6 +134,8 @@ def _schema_errors(table: Mapping[str, Any], section: str, kind: type[msgspec.St
             close = difflib.get_close_matches(name, fields, n=1)
             hint = f"did you mean {close[0]!r}?" if close else f"the keys allowed there are {', '.join(fields)}"
             yield Mistake(line, f"{where}unknown key {name!r}: {hint}")
+        elif name == "files" and isinstance(value, dict) and any(isinstance(each, dict) for each in value.values()):
+            yield Mistake(line, '[files] a name with a dot needs quotes, as in "service.conf" = "..."')
         elif section or name not in SECTIONS:
             try:
                 msgspec.convert(value, fields[name].type)
@@ -156,6 +158,8 @@ def _semantic_errors(said: Definition, text: str, here: Path) -> Iterator[Mistak
     if not _NAME.fullmatch(said.name):
         yield mistake("", "name", f"{said.name!r} must consist of lower-case letters, digits and hyphens")
     yield from _check_command_line(said, here, mistake)
+    yield from _check_ports(said, mistake)
+    yield from _check_files(said, mistake)
     if said.database and not _DATABASE.fullmatch(said.database):
         yield mistake("", "database", f"must be the URL of a node's database, such as {_A_DATABASE}")
     if said.port and said.port + said.nodes > 65_535:
@@ -166,7 +170,7 @@ def _semantic_errors(said: Definition, text: str, here: Path) -> Iterator[Mistak
     for section, request in said.requests.items():
         yield from _check_request(section, request, said, mistake)
     if said.setup_step is not None:
-        yield from _check_setup(said.setup_step, mistake)
+        yield from _check_setup(said.setup_step, said.port_placeholders, mistake)
     for section in SECTIONS:
         for name in _DURATIONS:
             duration = getattr(getattr(said, section), name, "")
@@ -189,19 +193,51 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
     if not line or not line[0]:
         yield mistake("", "start", "the command is empty")
     for word in line[1:]:
-        if not said.shell and word and not Path(word).is_absolute() and (here / word).is_file():
+        if (
+            not said.shell
+            and word
+            and word not in said.files
+            and not Path(word).is_absolute()
+            and (here / word).is_file()
+        ):
             what = f"each node runs in its own folder, which does not contain {word}: write {{here}}/{word}"
             yield mistake("", "start", what)
     places = [*named(" ".join(line)), *(name for value in said.env.values() for name in named(value))]
+    known = (*NODE_PLACEHOLDERS, *said.port_placeholders)
     for name in places:
-        if name not in NODE_PLACEHOLDERS:
-            yield mistake("", "start", f"unknown placeholder {{{name}}}; choose from {', '.join(NODE_PLACEHOLDERS)}")
+        if name not in known:
+            yield mistake("", "start", f"unknown placeholder {{{name}}}; choose from {', '.join(known)}")
     texts = [*line, *said.env.values(), *(text for request in said.requests.values() for text in _all_texts(request))]
+    texts += said.files.values()
+    places += named(" ".join(said.files.values()))
     strangers = {*nodes_named(" ".join(texts))} - {f"n{number}" for number in range(1, said.nodes + 1)}
     if strangers:
         yield mistake("", "nodes", f"a placeholder refers to node {min(strangers)}, which does not exist")
     if not said.port and not {"port", "members", "peers"} & {*places, *named(said.member)}:
         yield mistake("", "start", "the service is not given its port: use {port} in start or env, or set port")
+
+
+def _check_ports(definition: Definition, mistake: Named) -> Iterator[Mistake]:
+    for index, name in enumerate(definition.ports):
+        if not re.fullmatch(r"[a-z][a-z_]*", name):
+            yield mistake("", "ports", f"{name!r} must consist of lower-case letters and underscores")
+        elif name in ("peer", *definition.ports[:index]):
+            yield mistake("", "ports", f"{{{name}_port}} already exists")
+    # Templates may contain the service's own variables in braces, so only port names are checked.
+    texts = " ".join([definition.member, definition.database, *definition.files.values()])
+    for name in dict.fromkeys(named(texts)):
+        if name.endswith("_port") and name not in ("peer_port", *definition.port_placeholders):
+            yield mistake("", "ports", f'{{{name}}} is used, so add "{name.removesuffix("_port")}" to this list')
+
+
+def _check_files(definition: Definition, mistake: Named) -> Iterator[Mistake]:
+    folders = {folder for name in definition.files for folder in Path(name).parents}
+    for name in definition.files:
+        path = Path(name)
+        if path.is_absolute() or ".." in path.parts or not path.name or "{" in name or "\0" in name:
+            yield mistake("files", name, "write a path relative to the node's directory, without placeholders or '..'")
+        elif path in folders:
+            yield mistake("files", name, "this is also the folder of another file")
 
 
 def _check_request(section: str, request: NodeRequest, said: Definition, mistake: Named) -> Iterator[Mistake]:
@@ -235,7 +271,7 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
         yield mistake(section, "redis", "write a port as :{peer_port}, followed by a command")
     for way in ("http", "redis", "sql"):
         for name in named(" ".join(_texts(getattr(request, way)))):
-            if name not in (*NODE_PLACEHOLDERS, "key", "value"):
+            if name not in (*NODE_PLACEHOLDERS, *said.port_placeholders, "key", "value"):
                 yield mistake(section, way, f"unknown placeholder {{{name}}}; choose from key, value, port and others")
     everything = " ".join(_all_texts(request))
     for needed in {"write": ("key", "value"), "read": ("key",), "local": ("key",)}.get(section, ()) if given else ():
@@ -243,14 +279,14 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
             yield mistake(section, given[0], f"the request must contain {{{needed}}}")
 
 
-def _check_setup(setup: Setup, mistake: Named) -> Iterator[Mistake]:
+def _check_setup(setup: Setup, ports: tuple[str, ...], mistake: Named) -> Iterator[Mistake]:
     for name in ("key", "value"):
         if setup.transports and name in named(" ".join(_all_texts(setup))):
             yield mistake(
                 "setup", setup.transports[0], f"{{{name}}} has no value here, because this step writes no key"
             )
     for name in named(setup.member):
-        if name not in MEMBER_PLACEHOLDERS:
+        if name not in (*MEMBER_PLACEHOLDERS, *ports):
             yield mistake(
                 "setup", "member", f"unknown placeholder {{{name}}}; choose from {', '.join(MEMBER_PLACEHOLDERS)}"
             )

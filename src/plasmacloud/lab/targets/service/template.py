@@ -81,6 +81,8 @@ start = {start}
 # The command must stay in the foreground. No shell runs it unless you set shell = true (then begin with exec).
 nodes = {nodes}
 # port = 8000                   # if the port is not configurable: the port of n1; n2 uses the next one
+# ports = ["admin"]             # further free ports; this one is {{admin_port}}
+# files = {{ "service.conf" = "port={{port}}" }}  # written into {{dir}} before the first start
 # env = {{ LOG_LEVEL = "info" }}  # added to your environment
 # io_uring = false              # hides io_uring from the service, so that a power cut can drop its unsynced writes
 # quorum = true                 # nothing is acknowledged without a majority
