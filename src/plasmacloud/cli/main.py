@@ -1,6 +1,7 @@
 """`plasma`: the root command. It imports only the subcommand that is used."""
 
 import gc
+import inspect
 import io
 import sys
 from collections.abc import Sequence
@@ -9,8 +10,9 @@ from typing import Any, NoReturn
 import click
 from click.core import ParameterSource
 
+from plasmacloud.cli.command_table import COMMANDS_BY_TOPIC
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.local_endpoints import default_endpoint_hint, own_cluster
 from plasmacloud.cli.common.settings import make_settings, print_version, root_options
 
@@ -20,6 +22,27 @@ _YOUNG_OBJECTS = 50_000
 
 class PlasmaGroup(LazyGroup):
     """The root command group, which maps every outcome to an exit code."""
+
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the examples and commands first, and the details that apply to all commands last."""
+        summary, _, details = inspect.cleandoc(self.help or "").partition("\n\n")
+        self.format_usage(ctx, formatter)
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_text(summary)
+        self.format_epilog(ctx, formatter)
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
+        formatter.write_paragraph()
+        formatter.write_text(details)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by topic."""
+        width = max(map(len, self.lazy))
+        with formatter.section("Commands"):
+            for topic, commands in COMMANDS_BY_TOPIC.items():
+                with formatter.section(topic):
+                    formatter.write_dl([(name.ljust(width), command.summary) for name, command in commands.items()])
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command and detect a closed standard output."""
@@ -56,61 +79,12 @@ class PlasmaGroup(LazyGroup):
 
 @click.group(
     cls=PlasmaGroup,
-    lazy={
-        "up": Lazy("plasmacloud.cli.up.commands:up", "Start a three-node cluster on this machine."),
-        "status": Lazy(
-            "plasmacloud.cli.status.commands:status", "Show whether the cluster can survive a host failure."
-        ),
-        "top": Lazy("plasmacloud.cli.status.top:top", "Watch hosts, tasks and VMs on one screen."),
-        "doctor": Lazy("plasmacloud.cli.status.doctor:doctor", "Find upcoming problems and suggest fixes."),
-        "notify": Lazy("plasmacloud.cli.status.notify:notify", "Send alerts by webhook or email."),
-        "cluster": Lazy(
-            "plasmacloud.cli.cluster.commands:cluster", "Manage a cluster of several machines: init, join, leave."
-        ),
-        "server": Lazy("plasmacloud.cli.cluster.server:server", "Run all roles of this machine."),
-        "upgrade": Lazy("plasmacloud.cli.cluster.maintenance:upgrade", "Upgrade this machine, with rollback."),
-        "console": Lazy("plasmacloud.cli.status.console:console", "Serve the web console."),
-        "vm": Lazy("plasmacloud.cli.vm.commands:vm", "Launch and manage virtual machines."),
-        "host": Lazy(
-            "plasmacloud.cli.host.commands:host",
-            "Run this machine as a VM host; list and drain hosts.",
-        ),
-        "network": Lazy(
-            "plasmacloud.cli.network.commands:network",
-            "Manage VM networks, routers, security groups and load balancers.",
-        ),
-        "quota": Lazy("plasmacloud.cli.vm.quota:quota", "Show and set the quotas of projects."),
-        "s3": Lazy("plasmacloud.cli.s3.commands:s3", "Run S3-compatible object storage: keys, buckets, disks."),
-        "flaredb": Lazy("plasmacloud.cli.flaredb.commands:flaredb", "Run a Prometheus-compatible metrics store."),
-        "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long-running VM and host tasks."),
-        "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Serve and manage storage pools for VM disks."),
-        "disk": Lazy("plasmacloud.cli.storage.disk:disk", "Accept a replaced disk for a data directory."),
-        "image": Lazy("plasmacloud.cli.storage.image:image", "Import and manage VM images."),
-        "backup": Lazy("plasmacloud.cli.backup.commands:backup", "Create, verify and restore backups."),
-        "kv": Lazy("plasmacloud.cli.kv.commands:kv", "Read and write keys."),
-        "lock": Lazy("plasmacloud.cli.kv.lock:lock", "Run a command on one machine at a time."),
-        "chainfire": Lazy("plasmacloud.cli.chainfire.commands:chainfire", "Run and manage the key-value store."),
-        "election": Lazy("plasmacloud.cli.ha.election:election", "Run a leader election server."),
-        "ha": Lazy("plasmacloud.cli.ha.commands:ha", "Manage leader election: status, failover, split brain, backup."),
-        "iam": Lazy("plasmacloud.cli.iam.commands:iam", "Manage users, roles and access policies."),
-        "audit": Lazy("plasmacloud.cli.iam.audit:audit", "Show, verify and export the audit log."),
-        "login": Lazy("plasmacloud.cli.iam.login:login", "Log in."),
-        "logout": Lazy("plasmacloud.cli.iam.login:logout", "Log out."),
-        "whoami": Lazy("plasmacloud.cli.iam.login:whoami", "Show the logged-in user."),
-        "token": Lazy("plasmacloud.cli.iam.token:token", "Create and revoke API tokens."),
-        "lab": Lazy("plasmacloud.cli.lab.commands:lab", "Test high availability by injecting faults."),
-        "pki": Lazy("plasmacloud.cli.cluster.pki:pki", "Manage certificates for members and clients."),
-        "sim": Lazy("plasmacloud.cli.lab.sim:sim", "Run simulated clusters and check their invariants."),
-        "completion": Lazy("plasmacloud.cli.about:completion", "Print a shell completion script."),
-        "version": Lazy("plasmacloud.cli.about:version", "Print the version."),
-    },
+    lazy={name: command for commands in COMMANDS_BY_TOPIC.values() for name, command in commands.items()},
     context_settings={"auto_envvar_prefix": "PLASMA", "help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=examples(
-        "plasma up                                  # a three-node cluster on this machine",
-        "plasma kv put greeting hello",
-        "plasma kv get greeting",
-        "plasma chainfire status -o json",
-        "plasma --endpoints 10.0.0.1:2379,10.0.0.2:2379 kv get --prefix /config/",
+        "plasma up --vms                # a cloud of three hosts on this machine",
+        "plasma vm launch linux db1     # in another terminal",
+        "plasma status                  # would the VM survive the loss of its host?",
     ),
 )
 @root_options
