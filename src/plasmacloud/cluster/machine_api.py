@@ -20,6 +20,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client, ClientError
+from plasmacloud.cluster.conditions import MachineChecks
 from plasmacloud.cluster.join.admission import JoinAnswer, JoinRequest, Refused
 from plasmacloud.cluster.join.server import JoinService
 from plasmacloud.cluster.machine_metrics import collect
@@ -204,6 +205,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
         log.info("serving", url=machine.url)
         beside = [
             asyncio.create_task(keep_registered(client, machine)),
+            asyncio.create_task(MachineChecks(client, machine).run()),
             asyncio.create_task(keep_endpoints(client, machine.run_dir / "endpoints")),
             asyncio.create_task(keep_leader_off_witness(client, machine)),
             asyncio.create_task(keep_roster(client, machine)),

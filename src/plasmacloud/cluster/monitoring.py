@@ -60,6 +60,14 @@ ALERTS: Final = (
         "plasma host list",
     ),
     Alert(
+        "PlasmaMachineUnhealthy",
+        "max(plasma_vmc_failing_checks) > 0",
+        "1m",
+        False,
+        "{{ $value }} health checks fail on machines that are alive",
+        "plasma status",
+    ),
+    Alert(
         "PlasmaVmsDown",
         'max(plasma_vmc_vms{state=~"waiting|failed"}) > 0',
         "1m",

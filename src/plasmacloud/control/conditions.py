@@ -45,10 +45,17 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     message: str
     """What follows the machine's name in a sentence. It omits fluctuating numbers, since each change is a write."""
     effect: Effect = Effect.WARN
+    blocks_starts: bool = False
+    """Whether the host is unable to start guests, so that it gets no VM even as a last resort."""
     down: bool = False
     """Whether something is unavailable now, which makes the verdict a failure."""
     command: str = ""
     """A command that repairs or explains the problem."""
+
+    @property
+    def summary(self) -> str:
+        """The message without the details that follow its first colon."""
+        return self.message.partition(": ")[0]
 
     @property
     def sentence(self) -> str:

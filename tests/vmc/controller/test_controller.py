@@ -211,13 +211,13 @@ def test_a_crashed_vm_starts_again_at_once_then_later_and_later_and_then_no_more
     cluster.settle()
     assert cluster.where() == {"web": "running h1"}
     assert cluster.moves("web")[-1].cause == "ended by itself"
-    for backoff_s in (1, 2, 5, 10):
+    for backoff_s, host in ((1, "h2"), (2, "h1"), (5, "h2"), (10, "h1")):
         cluster.guest_ends("web", "signal 11")
         cluster.settle(after_s=backoff_s - 0.5)
         assert cluster.where() == {"web": "waiting"}
         assert "times in a row, the last time: signal 11" in cluster.owner("web").reason
         cluster.settle(after_s=1)
-        assert cluster.where() == {"web": "running h1"}
+        assert cluster.where() == {"web": f"running {host}"}
     cluster.guest_ends("web", "signal 11")
     cluster.settle(after_s=3600)
     assert cluster.where() == {"web": "failed"}

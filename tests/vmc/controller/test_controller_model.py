@@ -13,6 +13,7 @@ import pytest
 from plasmacloud.sim.vms.controllers import (
     ComparesNothing,
     ForgetsDrains,
+    IgnoresRecovery,
     Mutant,
     TakesAnyExportForProof,
     UsesGenerationAgain,
@@ -138,6 +139,8 @@ def test_at_most_one_instance_writes_and_the_vm_recovers(faults: Faults, check_a
         Faults(migrations=1, pools=1),
         Faults(migrations=1, orders=1),
         Faults(lost_leases=1, pauses=2),
+        Faults(conditions=2),
+        Faults(conditions=1, copies=1),
     ],
     ids=in_words,
 )
@@ -149,6 +152,12 @@ def test_a_controller_that_uses_the_number_of_a_migration_again_is_caught() -> N
     start = new_world(Faults(migrations=2, lost_leases=1), controllers=1)
     with pytest.raises(Violation, match=r"with memory that is older than its disk$"):
         for _ in search(start, Controllers(UsesNumbersOfMigrationsAgain)):
+            pass
+
+
+def test_a_controller_that_restarts_the_vm_of_a_recovered_host_is_caught() -> None:
+    with pytest.raises(Violation, match=r"has recovered, but its VM is restarted$"):
+        for _ in search(new_world(Faults(conditions=2), controllers=1), Controllers(IgnoresRecovery)):
             pass
 
 

@@ -94,6 +94,7 @@ def test_where_it_cannot_go_it_does_not_go_and_says_why(wanted: str, why: str) -
 @pytest.mark.parametrize("side", ["arrival", "departure"])
 def test_a_copy_that_fails_leaves_the_vm_where_it_is_and_the_next_one_has_another_number(side: str) -> None:
     cluster = running()
+    cluster.order("a", migrate_to="h2")
     cluster.decide()
     owner = cluster.owner("a")
     kind, key = (MigrationTarget, records.ARRIVALS) if side == "arrival" else (Departure, records.DEPARTURES)
@@ -125,6 +126,7 @@ def test_the_number_of_a_migration_is_not_used_again_also_when_the_vm_has_to_wai
 def test_when_the_next_host_dies_it_runs_on_and_when_its_own_dies_it_starts_anew() -> None:
     for lost, where in (("h2", "running h1"), ("h1", "running h2")):
         cluster = running()
+        cluster.order("a", migrate_to="h2")
         cluster.decide()
         cluster.lose(lost)
         cluster.settle(after_s=1)

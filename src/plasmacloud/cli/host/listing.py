@@ -25,6 +25,7 @@ def list_hosts(settings: CloudSettings) -> None:
 
     \b
     STATE    ready
+             unhealthy: alive, but a check fails; see `plasma host show`
              starting: alive, but its agent has not registered yet
              lost: its lease has expired, and its VMs fail over
              dead: lost, and confirmed dead by an operator

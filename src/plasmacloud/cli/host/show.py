@@ -45,6 +45,7 @@ def _facts(host: "HostDetails") -> list[tuple[str, str | None]]:
     return [
         ("name", host.name),
         ("state", host.state),
+        *(("condition", condition.message) for condition in host.conditions),
         ("drained for", host.drain.reason if host.drain else None),
         ("declared by", f"{host.death.operator}: {host.death.reason}" if host.death else None),
         ("accelerator", host.accelerator),

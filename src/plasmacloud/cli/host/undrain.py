@@ -36,6 +36,8 @@ def undrain(settings: CloudSettings, name: str, bring_back: bool) -> None:
 
     Its former VMs return only with --bring-back, one at a time. After Ctrl-C, VMs that have not moved yet stay where
     they are. The exit code is 9 if a VM could not move.
+
+    The command also ends a host's probation, whether or not the host is drained.
     """
 
     async def work(cloud: "Cloud") -> tuple[bool, tuple[str, ...]]:

@@ -9,6 +9,7 @@ import click
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.cluster.monitoring import RUNBOOKS
+from plasmacloud.control.conditions import Effect
 from plasmacloud.operations.api.status import StatusReport
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import steps
@@ -26,7 +27,13 @@ def screen(now: Overview) -> list[str]:
     tried = [
         line for what, when in now.last_tried.items() for line in _wrapped(safe(f"last {what}: {when}"), indent="  ")
     ]
-    parts = [list(_verdict(now)), list(_hosts(now)), list(_zones(now)), tried, list(advice_lines(now.advice))]
+    notes = [
+        line
+        for each in now.conditions
+        if each.effect is Effect.NOTE
+        for line in _wrapped(safe(f"note: {each.sentence}"), indent="  ")
+    ]
+    parts = [list(_verdict(now)), list(_hosts(now)), notes, list(_zones(now)), tried, list(advice_lines(now.advice))]
     lines: list[str] = []
     for part in filter(None, parts):
         lines += [*([""] if lines else []), *part]

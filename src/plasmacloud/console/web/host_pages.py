@@ -8,11 +8,19 @@ from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.overview import HostLine
 from plasmacloud.operations.health.verdict import Figure, Level
 from plasmacloud.vmc.controller.drain import plan_failover
 
 _SHOWN = 20
+_EFFECTS = {
+    Effect.NOTE: "Note",
+    Effect.WARN: "Warning",
+    Effect.AVOID: "Other hosts get VMs first",
+    Effect.MIGRATE: "VMs migrate to healthy hosts",
+    Effect.EVACUATE: "VMs migrate to healthy hosts, or restart there",
+}
 
 
 def hosts_page(scene: PageContext) -> Page:
@@ -27,6 +35,8 @@ def hosts_page(scene: PageContext) -> Page:
             Level.WARN,
             f"{len(alive) - safe} of {len(alive)} hosts must not die" if alive else "No host is alive",
         )
+    elif unhealthy := sum(line.status.state == "unhealthy" for line in alive):
+        level, said = Level.WARN, f"{unhealthy} of {len(alive)} hosts {'is' if unhealthy == 1 else 'are'} unhealthy"
     count = [f"{len(alive)} of {len(lines)} ", el("small", "alive")]
     rows: list[list[Child]] = [
         [
@@ -67,6 +77,9 @@ def host_page(scene: PageContext, name: str) -> Page | None:
     headline = (
         f"{name} {'is ' + status.state if line.may_die is None else 'may die' if line.may_die else 'must not die'}"
     )
+    conditions = [each for each in scene.overview.conditions if each.machine == name]
+    if line.may_die is not None and conditions and conditions[0].effect.includes(Effect.WARN):
+        level, headline = Level.FAIL if conditions[0].down else Level.WARN, f"{name} {conditions[0].summary}"
     count = [f"{len(status.vms)} ", el("small", "VM" if len(status.vms) == 1 else "VMs")]
     happened = [each for each in scene.events if each.kind == "host" and each.name == name]
     lost = tuple(each for each in scene.overview.incidents if each.host == name)
@@ -82,6 +95,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
             ),
             "actions": _actions(scene, line),
             "hosts": components.host_map((line,)),
+            "conditions": components.panel("Conditions", _conditions(conditions)),
             **viewers.host_parts(scene, name),
             "what-if": components.panel(f"If {name} died now", _what_if(scene, name)),
         },
@@ -90,6 +104,13 @@ def host_page(scene: PageContext, name: str) -> Page | None:
             {"events": components.panel("Events", components.event_list(happened[:_SHOWN], now_ns))},
         ),
     )
+
+
+def _conditions(conditions: list[Condition]) -> Markup:
+    if not conditions:
+        return el("p", "No problems are reported.", class_="soft")
+    rows: list[list[Child]] = [[each.kind, each.sentence, _EFFECTS[each.effect]] for each in conditions]
+    return components.table(["check", "problem", "effect"], rows, label="Conditions of this host")
 
 
 def _figures(line: HostLine) -> Markup:

@@ -64,6 +64,7 @@ def _of_own_vms(report: Report, actor: Actor) -> Report:
 
 def _without_vms(overview: Overview, hidden: set[str]) -> Overview:
     """Remove the VMs that a policy hides from a user who otherwise sees the whole cluster."""
+    messages = {each.message for each in overview.conditions if each.subject in hidden}
     return replace(
         overview,
         hosts=tuple(
@@ -74,7 +75,8 @@ def _without_vms(overview: Overview, hidden: set[str]) -> Overview:
             replace(incident, returns=tuple(each for each in incident.returns if each.vm not in hidden))
             for incident in overview.incidents
         ),
-        advice=tuple(each for each in overview.advice if each.subject not in hidden),
+        advice=tuple(each for each in overview.advice if each.subject not in hidden and each.says not in messages),
+        conditions=tuple(each for each in overview.conditions if each.subject not in hidden),
     )
 
 

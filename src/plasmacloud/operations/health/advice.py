@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.control.conditions import Effect
 from plasmacloud.control.silence import PAUSED, RESUME_COMMAND
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.sites.status import summary_in
@@ -19,9 +20,9 @@ from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
-from plasmacloud.vmc.controller.capacity import host_capacities
+from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
 from plasmacloud.vmc.controller.migration import can_migrate
-from plasmacloud.vmc.controller.placement import HostCapacity
+from plasmacloud.vmc.controller.placement import HostCapacity, fits
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase
 from plasmacloud.vmc.model.replica_status import format_progress
@@ -88,10 +89,14 @@ def _of_suspension(snapshot: Snapshot) -> Iterator[Advice]:
 
 def _of_conditions(snapshot: Snapshot) -> Iterator[Advice]:
     for condition in find_conditions(snapshot):
+        if condition.effect is Effect.NOTE:
+            continue
+        is_host = condition.machine in snapshot.inventory.hosts
+        details = f"plasma host show {quote(condition.machine)}" if is_host else "plasma cluster members"
         yield Advice(
             subject=condition.machine,
             says=condition.message,
-            command=condition.command or "plasma host list",
+            command=condition.command or details,
             down=condition.down,
             runbook="host-condition",
         )
@@ -137,7 +142,7 @@ def find_remedy(inventory: Inventory) -> tuple[str, str]:
         (vm, room.host)
         for vm in running
         for room in hosts
-        if _has_room(vm, room) and can_migrate(vm, inventory, room.host)
+        if _can_take(room, vm, inventory) and can_migrate(vm, inventory, room.host)
     )
     for vm, to in itertools.islice(moves, max(1, _WORK // len(inventory.vms)) if running else 0):
         if not vms_without_failover(_moved(inventory, vm, to)):
@@ -146,10 +151,9 @@ def find_remedy(inventory: Inventory) -> tuple[str, str]:
     return "", ""
 
 
-def _has_room(vm: Vm, room: HostCapacity) -> bool:
+def _can_take(room: HostCapacity, vm: Vm, inventory: Inventory) -> bool:
     assert vm.owner is not None
-    needs = vm.spec.memory_mib if vm.spec is not None else 0
-    return room.host != vm.owner.host and room.memory_mib - room.memory_taken_mib >= needs
+    return room.host != vm.owner.host and vm.spec is not None and fits(demand_of_running(inventory, vm), room)
 
 
 def _moved(inventory: Inventory, vm: Vm, to: str) -> Inventory:

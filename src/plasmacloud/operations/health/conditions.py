@@ -5,6 +5,8 @@ from typing import Final
 
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED
+from plasmacloud.vmc.model.records import RunState
 
 
 def _reported(snapshot: Snapshot) -> Iterator[Condition]:
@@ -12,9 +14,25 @@ def _reported(snapshot: Snapshot) -> Iterator[Condition]:
         yield from conditions
 
 
+def _failed_devices(snapshot: Snapshot) -> Iterator[Condition]:
+    for name, vm in snapshot.inventory.vms.items():
+        report = vm.current_report
+        if report is None or report.plugged is None or report.state is RunState.ENDED:
+            continue
+        if report.plugged.problem == STATE_PROCESS_DIED:
+            yield Condition(
+                machine=report.host,
+                kind="vm-device",
+                subject=name,
+                message=f"runs {name} with a failed device: {STATE_PROCESS_DIED}",
+                command=f"plasma vm restart {name}",
+            )
+
+
 _FINDERS: Final[tuple[Callable[[Snapshot], Iterable[Condition]], ...]] = (
     # Only reported conditions affect placement. The others appear in the status alone.
     _reported,
+    _failed_devices,
 )
 
 

@@ -3,6 +3,7 @@
 import msgspec
 
 from plasmacloud.client.ops import Put, Txn
+from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.control.reconciler import Decision, Reconciler, View
 from plasmacloud.sim.vms.ownership import (
     EXPORT,
@@ -24,7 +25,14 @@ def impatient() -> Controller:
 
 
 def _controller(start_within_s: float) -> Controller:
-    rules = Rules(backoff_s=(0.0,) * 5, steady_s=0.0, start_within_s=start_within_s)
+    rules = Rules(
+        backoff_s=(0.0,) * 5,
+        steady_s=0.0,
+        start_within_s=start_within_s,
+        evacuate_after_s=0.0,
+        restart_after_s=0.0,
+        evacuation_retry_s=0.0,
+    )
     return Controller("h1", rules=rules, margin_s=0.0, many_margin_s=0.0, wall_clock_ns=lambda: 0)
 
 
@@ -86,6 +94,14 @@ class ForgetsDrains(Mutant):
 
     def writes(self, txn: Txn, view: View) -> Txn:
         compares = tuple(each for each in txn.compares if not each.key.decode().startswith(DRAINS))
+        return msgspec.structs.replace(txn, compares=compares)
+
+
+class IgnoresRecovery(Mutant):
+    """Does not check that a host is still unhealthy when it restarts the host's VM elsewhere."""
+
+    def writes(self, txn: Txn, view: View) -> Txn:
+        compares = tuple(each for each in txn.compares if not each.key.decode().startswith(CONDITIONS))
         return msgspec.structs.replace(txn, compares=compares)
 
 

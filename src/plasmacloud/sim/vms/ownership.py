@@ -16,8 +16,11 @@ import msgspec
 
 from plasmacloud.client.ops import CompareTarget, Delete, Put, Relation, Txn
 from plasmacloud.client.types import KeyValue
+from plasmacloud.control.conditions import Condition, Effect, encode_report, report_key
 from plasmacloud.control.reconciler import Reconciler
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
+from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import (
     Departure,
     Drain,
@@ -42,8 +45,11 @@ SPEC, OWNER, EXPORT, REPORT, DEPARTURE = (
 HOSTS = ("h1", "h2")
 LEASES = tuple(records.ALIVE + host for host in HOSTS)
 DRAINS = tuple(records.DRAINS + host for host in HOSTS)
-KEYS = (SPEC, OWNER, EXPORT, REPORT, DEPARTURE, *LEASES, *DRAINS)
+CONDITIONS = tuple(report_key(host, HEARTBEAT_SOURCE) for host in HOSTS)
+KEYS = (SPEC, OWNER, EXPORT, REPORT, DEPARTURE, *LEASES, *DRAINS, *CONDITIONS)
 """The keys that change and that a controller reads."""
+
+_UNHEALTHY = encode_report([Condition(kind="system-disk", message="hangs", effect=Effect.EVACUATE, blocks_starts=True)])
 
 Values = tuple[bytes | None, ...]  # in the order of KEYS; None: the key does not exist
 
@@ -80,6 +86,7 @@ class Faults(NamedTuple):
     migrations: int = 0
     copies: int = 0  # the memory copy of a migration fails
     pauses: int = 0  # the user pauses or resumes the VM
+    conditions: int = 0  # a host becomes unhealthy or recovers; its guests keep running and writing
 
 
 class World(NamedTuple):
@@ -106,7 +113,15 @@ NOTHING = Sent()
 def new_world(faults: Faults, controllers: int = 2) -> World:
     """Return the initial state, in which a VM has been requested and no controller has seen it."""
     spec = VmSpec(name=VM, uuid=UUID, image="ticker")
-    store: Values = (encode_record(spec), None, None, None, None, *(_lease(1) for _ in HOSTS), *(None for _ in HOSTS))
+    store: Values = (
+        encode_record(spec),
+        None,
+        None,
+        None,
+        None,
+        *(_lease(1) for _ in HOSTS),
+        *(None for _ in DRAINS + CONDITIONS),
+    )
     return World(store, (NOTHING,) * controllers, tuple(Host() for _ in HOSTS), Pool(), faults)
 
 
@@ -348,6 +363,13 @@ def _fault_steps(world: World) -> Iterator[tuple[str, World]]:
             faults = left._replace(copies=left.copies - 1)
             broken = _departure(name, owner.next_generation, problem="broken off")
             yield f"{name} cannot copy the guest", write(world, {DEPARTURE: broken})._replace(faults=faults)
+        if left.conditions:
+            faults = left._replace(conditions=left.conditions - 1)
+            report = None if is_unhealthy(world, name) else _UNHEALTHY
+            yield (
+                f"{name} {'becomes unhealthy' if report else 'recovers'}",
+                write(world, {CONDITIONS[at]: report})._replace(faults=faults),
+            )
         if left.drains:
             faults = left._replace(drains=left.drains - 1)
             drained = None if is_drained(world, name) else encode_record(Drain())
@@ -393,6 +415,10 @@ def is_drained(world: World, host: str) -> bool:
     return host in HOSTS and world.store[KEYS.index(records.DRAINS + host)] is not None
 
 
+def is_unhealthy(world: World, host: str) -> bool:
+    return host in HOSTS and world.store[KEYS.index(CONDITIONS[HOSTS.index(host)])] is not None
+
+
 def wrong_step(before: World, after: World) -> str:
     """Describe the invariant that the step between two worlds violates, or return an empty string."""
     for name, old_host, new_host in zip(HOSTS, before.hosts, after.hosts, strict=True):
@@ -402,6 +428,10 @@ def wrong_step(before: World, after: World) -> str:
     if before.store[at] == after.store[at]:
         return ""
     old, new = read(before, OWNER, Owner), read(after, OWNER, Owner)
+    if old and new and new.host and new.cause == Cause.HOST_UNHEALTHY.value:
+        restarted = new.generation > max(old.generation, old.next_generation)
+        if restarted and not is_unhealthy(after, old.host):
+            return f"{old.host} has recovered, but its VM is restarted"
     if new is None or new.generation <= (old.generation if old else 0) or not is_drained(after, new.host):
         return ""
     return f"{new.host} is drained but gets generation {new.generation}"
@@ -477,11 +507,17 @@ class Calm:
             )
         if not spec.running or (owner is not None and owner.phase is Phase.FAILED):  # A crash loop ends in FAILED.
             return f"the VM should be stopped, but these guests run: {can_write}" if can_write else ""
-        takers = [name for name in HOSTS if name != self._dead and not is_drained(world, name)]
+        takers = [
+            name
+            for name in HOSTS
+            if name != self._dead and not is_drained(world, name) and not is_unhealthy(world, name)
+        ]
         if not takers:  # The VM stays where it is, or waits.
             return ""
         if owner is not None and is_drained(world, owner.host):
             return f"{owner.host} is drained but still owns the VM"
+        if owner is not None and is_unhealthy(world, owner.host):
+            return f"{owner.host} is unhealthy but still owns the VM"
         if owner is None or owner.phase is not Phase.RUNNING or owner.host == self._dead:
             return f"the VM should run, but its owner is {owner}"
         return (

@@ -18,6 +18,7 @@ from plasmacloud.common.authorization.metrics import render_staleness
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.state import read_state
+from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
 from plasmacloud.vmc.model import records
@@ -104,6 +105,10 @@ def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:
     hosts = host_statuses(inventory)
     yield _vms_by_state(inventory.vms.values(), inventory)
     yield _by_state("hosts", HOST_STATES, (host.state for host in hosts))
+    failing = GaugeMetricFamily(_PREFIX + "failing_checks", "Conditions that machines report, without notes")
+    conditions = (condition for each in inventory.conditions.values() for condition in each)
+    failing.add_metric([], sum(condition.effect.includes(Effect.WARN) for condition in conditions))
+    yield failing
     for name, what in (("memory_bytes", "Memory for guests"), ("memory_taken_bytes", "Memory allocated to guests")):
         family = GaugeMetricFamily(f"{_PREFIX}host_{name}", what, labels=["host"])
         for host in hosts:

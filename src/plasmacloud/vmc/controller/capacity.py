@@ -3,7 +3,9 @@
 from collections import Counter
 from collections.abc import Collection, Mapping
 
+from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.controller.placement import Choice, Demand, HostCapacity, place
+from plasmacloud.vmc.model.host_health import affecting
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, VmSpec
 
@@ -41,6 +43,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
                 cpu_models=host.record.cpu_models,
                 cpu_flags=host.record.cpu_flags,
                 features=host.record.features,
+                conditions=host.conditions,
             )
             found.append(room)
     return tuple(found)
@@ -92,7 +95,14 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
         hardware=vm.running_hardware or vm.spec.hardware,
         cpu_model=running_cpu_model(vm),
         devices=vm.running_devices or vm.spec.devices,
+        optional=not reasons_to_leave(vm, inventory),
     )
+
+
+def reasons_to_leave(vm: Vm, inventory: Inventory) -> list[Condition]:
+    """Return the conditions of a VM's host because of which the VM should move."""
+    host = inventory.hosts.get(vm.owner.host) if vm.owner is not None else None
+    return affecting(host.conditions, vm.bridges, Effect.MIGRATE) if host is not None and host.conditions else []
 
 
 def running_cpu_model(vm: Vm) -> str:

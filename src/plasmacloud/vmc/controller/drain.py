@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.capacity import demands, host_capacities
+from plasmacloud.vmc.controller.capacity import demands, host_capacities, reasons_to_leave
 from plasmacloud.vmc.controller.migration import can_migrate, guest_incompatibility, was_booted
 from plasmacloud.vmc.controller.placement import Choice, Demand, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
@@ -36,6 +36,8 @@ def departures(inventory: Inventory, host: str) -> Mapping[str, Choice]:
     """Like `plan_failover`, but for a drain: live migration is preferred, and a VM that cannot shut down stays."""
     blocked = [vm.name for vm in inventory.vms.values() if _state(vm) is RunState.BLOCKED]
     stuck = dict.fromkeys(blocked, "its disk is unreachable, so the guest cannot shut down")
+    if host in inventory.hosts and inventory.hosts[host].agent_is_silent:
+        stuck = dict.fromkeys(inventory.vms, f"the agent of {host} does not respond")
     return _place_elsewhere(inventory, [host], stuck, prefer_live=True)
 
 
@@ -133,7 +135,10 @@ def _prefer_live(demand: Demand, inventory: Inventory) -> Demand:
         demand = msgspec.structs.replace(demand, priority=MAX_PRIORITY + 1)
     elif _requires_live_migration(vm) and vm.owner.phase is Phase.RUNNING:
         demand = msgspec.structs.replace(demand, among=frozenset(inventory.hosts) - incompatible)
-    return msgspec.structs.replace(demand, needs_restart_on=incompatible, failed_on=vm.owner.drain_targets)
+    optional = vm.owner.phase is Phase.RUNNING and not reasons_to_leave(vm, inventory)
+    return msgspec.structs.replace(
+        demand, optional=optional, needs_restart_on=incompatible, failed_on=vm.owner.drain_targets
+    )
 
 
 def _requires_live_migration(vm: Vm) -> bool:

@@ -79,6 +79,8 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     assert owner is not None
     if not vm.matches_spec:
         return Choice(vm=vm.name, why="its guest is stalled")
+    if owner.host in inventory.hosts and inventory.hosts[owner.host].agent_is_silent:
+        return Choice(vm=vm.name, why=f"the agent of {owner.host} does not respond")
     others = {room.host: room for room in host_capacities(inventory, without=(vm.name,)) if room.host != owner.host}
     if spec.migrate_to == owner.host:
         return Choice(vm=vm.name, why=f"it already runs on {owner.host}")
@@ -88,6 +90,8 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     fitting, reasons = [], []
     for room in candidates:
         reason = guest_incompatibility(vm, inventory.hosts[owner.host], inventory.hosts[room.host])
+        if not spec.migrate_to and room.host in owner.requested_targets:
+            reason = "was tried without success"
         if reason:
             reasons.append(f"{room.host} {reason}")
         else:
@@ -96,6 +100,14 @@ def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     if choice.host:
         return choice
     return Choice(vm=vm.name, why="; ".join([*([choice.why] if fitting else []), *reasons]) or "no other host is alive")
+
+
+def has_untried_target(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a migration whose target the user has left open can be repeated with another host."""
+    spec, owner = vm.spec, vm.owner
+    if spec is None or owner is None or spec.migrations != owner.migrations:
+        return False
+    return 0 < len(owner.requested_targets) < MAX_ATTEMPTS and bool(choose_target(vm, inventory).host)
 
 
 def was_booted(owner: Owner) -> bool:

@@ -29,6 +29,16 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """A VM whose host cannot reach its disk for this long is restarted on a host that can."""
     starts_at_once: int = 8
     """The number of concurrent starts per host. Further VMs wait, in order of priority."""
+    slow_retry_s: tuple[float, ...] = (30.0, 60.0, 120.0, 300.0)
+    """The delays between further attempts for a VM that is failed because no host could start it. The last repeats."""
+    evacuate_after_s: float = 5.0
+    """How long a condition lasts before VMs move. Meanwhile, other hosts may report the same condition."""
+    evacuation_retry_s: float = 10.0
+    """Once every target has been tried, each failed migration adds this to the delay before the next."""
+    restart_after_s: float = 15.0
+    """How long a host is unable to serve guests before those that could not migrate are restarted elsewhere."""
+    unmanaged_s: float = 30.0
+    """The same for a host whose agent is silent. The keeper replaces a hung agent well within this time."""
 
 
 class HostState(Enum):
@@ -61,6 +71,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     cause: Cause | None = None
     failures: int = 0
     next_host: str = ""
+    retry: bool = False  # A migration has failed for a reason that another target may not have.
 
 
 class NeedHost(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,7 +109,7 @@ def next_step(vm: Vm, host: HostState, age_s: float, rules: Rules, *, target_gon
     """Return the next step for a VM.
 
     ``age_s`` is how long the controller has seen the VM in its current phase and generation. ``target_gone`` means that
-    the target of its migration is lost or drained.
+    the target of its migration is lost, drained or unable to run guests.
     """
     if vm.illegible:
         return NOTHING
@@ -137,11 +148,17 @@ def _stopped(vm: Vm, owner: Owner, _host: HostState, _age_s: float, _rules: Rule
     return NOTHING
 
 
-def _failed(vm: Vm, owner: Owner, _host: HostState, _age_s: float, _rules: Rules) -> Step:
+def _failed(vm: Vm, owner: Owner, _host: HostState, age_s: float, rules: Rules) -> Step:
     if not _wanted(vm, owner):
         return Change(event=Event.STOP, keep_host=False)
     assert vm.spec is not None
-    return NeedHost(cause=Cause.STARTED) if vm.spec.starts > owner.starts else NOTHING
+    if vm.spec.starts > owner.starts:
+        return NeedHost(cause=Cause.STARTED)
+    if owner.cause != Cause.NOT_STARTED.value:
+        return NOTHING
+    retries = max(0, owner.failures - len(rules.backoff_s) - 1)  # The guest never ran, so the hosts may be at fault.
+    left_s = rules.slow_retry_s[min(retries, len(rules.slow_retry_s) - 1)] - age_s
+    return Wait(left_s) if left_s > 0 else NeedHost(cause=Cause.NOT_STARTED, failures=owner.failures)
 
 
 def _waiting(vm: Vm, owner: Owner, _host: HostState, age_s: float, rules: Rules) -> Step:
@@ -154,7 +171,9 @@ def _waiting(vm: Vm, owner: Owner, _host: HostState, age_s: float, rules: Rules)
     if left_s > 0:
         return Wait(left_s)
     cause = Cause(owner.cause) if owner.cause in _CAUSES else Cause.STARTED
-    return NeedHost(cause=cause, failures=owner.failures)
+    report = vm.current_report  # A guest that keeps crashing tries another host, since its own may be the cause.
+    avoid = report.host if report is not None and report.running_ns and owner.failures > 1 else ""
+    return NeedHost(cause=cause, avoid=avoid, failures=owner.failures)
 
 
 _CAUSES = {cause.value for cause in Cause}
@@ -206,11 +225,13 @@ def _migrating(vm: Vm, owner: Owner, host: HostState, age_s: float, rules: Rules
     if step := _over(vm, owner, host, owner.failures, rules):
         return step
     if state.problem:
-        return Change(event=Event.STAYED, failures=owner.failures, reason=state.problem)
+        return Change(event=Event.STAYED, failures=owner.failures, reason=state.problem, retry=True)
     if vm.spec is not None and vm.spec.migrations != owner.migrations:
         return Change(event=Event.STAYED, failures=owner.failures, reason="the migration was cancelled or replaced")
     if target_gone:
-        return Change(event=Event.STAYED, failures=owner.failures, reason=f"{owner.next_host} is no longer available")
+        return Change(
+            event=Event.STAYED, failures=owner.failures, reason=f"{owner.next_host} is no longer available", retry=True
+        )
     left_s = time_limit_s(owner.memory_mib) - age_s
     if left_s > 0:
         return Wait(left_s)
@@ -280,7 +301,8 @@ def _ended(owner: Owner, report: Report, failures: int, rules: Rules) -> Step:
     times = f" {failures} times in a row, the last time" if failures > 1 else ""
     reason = f"exited unexpectedly{times}: {report.status or 'for an unknown reason'}"
     if failures > len(rules.backoff_s):
-        return Change(event=Event.GAVE_UP, keep_host=False, reason=reason, failures=failures)
+        cause = Cause.ENDED if report.running_ns else Cause.NOT_STARTED
+        return Change(event=Event.GAVE_UP, keep_host=False, reason=reason, cause=cause, failures=failures)
     if _backoff_s(failures, rules) == 0:
         avoid = "" if report.running_ns else owner.host
         return NeedHost(cause=Cause.ENDED, avoid=avoid, failures=failures)

@@ -14,11 +14,13 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client.ops import Compare, Op, delete, missing, put
+from plasmacloud.control.conditions import report_key
 from plasmacloud.control.reconciler import View
 from plasmacloud.vmc.controller.next_step import Change, NeedHost, new_owner
 from plasmacloud.vmc.controller.observed_times import Moment
 from plasmacloud.vmc.controller.placement import Choice
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event, after
 from plasmacloud.vmc.model.records import Move, Owner, Phase
@@ -26,7 +28,7 @@ from plasmacloud.vmc.model.transactions import Edit, unchanged
 
 KEPT_MOVES: Final = 20
 """The number of move records kept per VM."""
-_KEPT_FAILED_HOSTS: Final = 20
+_KEPT_FAILED_HOSTS: Final = 64
 
 
 class OwnerEditor:
@@ -58,6 +60,10 @@ class OwnerEditor:
             owner = msgspec.structs.replace(owner, starts=vm.spec.starts)
         if change.event is Event.STAYED:
             owner = msgspec.structs.replace(owner, reason="", stayed=change.reason)
+            if change.retry:  # The user's request counts as unhandled again.
+                owner = msgspec.structs.replace(owner, migrations=owner.migrations - 1)
+            else:
+                owner = msgspec.structs.replace(owner, requested_targets=())
         compares = self._still_missing(before) if host_lost else ()
         if change.event is Event.DRAINED:
             compares += unchanged(self._view, records.DRAINS + before.host)
@@ -116,6 +122,8 @@ class OwnerEditor:
         compares = unchanged(self._view, records.ALIVE + choice.host, records.DRAINS + choice.host)
         if host_lost:
             compares += self._still_missing(before)
+        if need.cause is Cause.HOST_UNHEALTHY:
+            compares += self._still_unhealthy(before.host)
         why = f"{need.cause.value}, generation {owner.generation} goes to {owner.host}"
         return self._edit(vm, owner, why, *compares, move=move)
 
@@ -125,7 +133,9 @@ class OwnerEditor:
         before = vm.owner
         assert before is not None
         if not choice.host:
-            owner = msgspec.structs.replace(before, migrations=vm.spec.migrations, stayed=choice.why)
+            owner = msgspec.structs.replace(
+                before, migrations=vm.spec.migrations, stayed=choice.why, requested_targets=()
+            )
             return self._edit(vm, owner, f"stays on {owner.host}: {choice.why}")
         lease = records.decode_record(self._view[records.ALIVE + choice.host].value, records.HostLease)
         owner = msgspec.structs.replace(
@@ -139,6 +149,12 @@ class OwnerEditor:
             drain_attempts=before.drain_attempts + (cause is Cause.HOST_DRAINED),
             drain_targets=before.drain_targets + ((choice.host,) if cause is Cause.HOST_DRAINED else ()),
         )
+        if cause is Cause.HOST_UNHEALTHY:
+            targets = (*before.evacuation_targets, choice.host)[-_KEPT_FAILED_HOSTS:]
+            owner = msgspec.structs.replace(owner, evacuation_targets=targets)
+        elif cause is Cause.MIGRATED:
+            targets = () if vm.spec.migrate_to else (*before.requested_targets, choice.host)
+            owner = msgspec.structs.replace(owner, requested_targets=targets)
         move = Move(
             uuid=owner.uuid,
             generation=owner.next_generation,
@@ -157,6 +173,12 @@ class OwnerEditor:
         assert vm.owner is not None
         owner = msgspec.structs.replace(vm.owner, drain_attempts=0, drain_targets=())
         return self._edit(vm, owner, f"the drain of {owner.host} was cancelled")
+
+    def forget_evacuation(self, vm: Vm) -> Edit:
+        """Forget the failed migrations off a host that is healthy again."""
+        assert vm.owner is not None
+        owner = msgspec.structs.replace(vm.owner, evacuation_targets=())
+        return self._edit(vm, owner, f"{owner.host} is healthy again")
 
     def hand_over(self, vm: Vm) -> Edit:
         """Begin the migration's generation. From here on it is a regular start, but with the guest's memory."""
@@ -178,6 +200,8 @@ class OwnerEditor:
             next_incarnation="",
             drain_attempts=0,
             drain_targets=(),
+            evacuation_targets=(),
+            requested_targets=(),
             after_power_cut=False,
         )
         proof = (records.DEPARTURES + vm.name, records.ALIVE + owner.host, records.DRAINS + owner.host)
@@ -227,6 +251,8 @@ class OwnerEditor:
             if move.generation > KEPT_MOVES and owner.phase is Phase.FENCING:
                 first_kept = records.move_key(vm.name, move.generation - KEPT_MOVES + 1)
                 ops += (delete(f"{records.MOVES}{vm.name}/", range_end=first_kept),)
+            elif owner.phase is Phase.MIGRATING and move.generation - KEPT_MOVES > owner.generation:
+                ops += (delete(records.move_key(vm.name, move.generation - KEPT_MOVES)),)  # an aborted migration
         return Edit(compares=(*unchanged(self._view, *decided_on), *compares), ops=ops, why=f"{vm.name}: {why}")
 
     def _confirmed(self, host: str) -> str:
@@ -241,6 +267,11 @@ class OwnerEditor:
     def _still_missing(owner: Owner) -> tuple[Compare, ...]:
         """Return a comparison that the host still has no lease, so that a host that returns in time keeps its VMs."""
         return (missing(records.ALIVE + owner.host),)
+
+    def _still_unhealthy(self, host: str) -> tuple[Compare, ...]:
+        """Return comparisons that the host's reports are unchanged, so that a host that recovers keeps its VMs."""
+        prefix = report_key(host, "")
+        return unchanged(self._view, prefix + HEARTBEAT_SOURCE, *(key for key in self._view if key.startswith(prefix)))
 
     def _proven(self, vm: Vm) -> tuple[Compare, ...]:
         """Return a comparison that the fence proof is still in the store when the host is told to start the VM."""

@@ -5,6 +5,8 @@ that would be least loaded in memory and CPUs afterwards, so VMs spread out and 
 VMs of an anti-affinity group (`Demand.spread`) go to the host with the fewest of that group, and among those
 to the zone with the fewest. Ties are broken by host name, so the result is deterministic.
 
+A host with a condition or on probation is the last resort, and one that cannot start guests gets none.
+
 Memory is never overcommitted. CPUs are, by up to `CPUS_SHARED` vCPUs per CPU, but no VM has more vCPUs than its host
 has CPUs.
 """
@@ -17,8 +19,10 @@ import msgspec
 
 from plasmacloud.base.zones import crowding
 from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.model.cpu_models import lacking_cpu
 from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.model.host_health import PROBATION, affecting, bridges_used
 from plasmacloud.vmc.model.network_names import bridge_of, lacking_for, network_of
 
 CPUS_SHARED: Final = 4
@@ -47,6 +51,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     cpu_flags: tuple[str, ...] = ()
     features: tuple[str, ...] = ()
     zone: str = ""
+    conditions: tuple[Condition, ...] = ()
 
 
 class Demand(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,6 +75,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     among: frozenset[str] | None = None  # the hosts that reach its disk, if not all do
     failed_on: tuple[str, ...] = ()  # a host for each failed attempt; those with the fewest are preferred
     needs_restart_on: frozenset[str] = frozenset()  # the hosts that it cannot migrate to, which are the last resort
+    optional: bool = False  # it runs well where it is, so it does not move to a host that it would have to leave
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,16 +110,32 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
     occupied = zones_of_group(demand, rooms)
     fitting.sort(
         key=lambda room: (
+            bool(conditions_for(demand, room, Effect.MIGRATE)),
             room.host == demand.avoid,
             room.host in demand.needs_restart_on,
             demand.failed_on.count(room.host),
+            bool(conditions_for(demand, room, Effect.AVOID)),
             _of_its_kind(demand, room),
             crowding(room.zone, occupied),
+            bool(room.conditions) and any(each.kind == PROBATION for each in room.conditions),
             fullness(with_demand(room, demand)),
             room.host,
         )
     )
     return Choice(vm=demand.vm, host=fitting[0].host, why=_why_there(demand, fitting, rooms))
+
+
+def conditions_for(demand: Demand, room: HostCapacity, effect: Effect) -> list[Condition]:
+    """Return the host's conditions that have at least this effect on the VM."""
+    return affecting(room.conditions, bridges_used(demand.segment, demand.devices), effect) if room.conditions else []
+
+
+def _blocking_condition(demand: Demand, room: HostCapacity) -> str:
+    """Describe a condition because of which the host cannot take the VM, or return an empty string."""
+    for condition in conditions_for(demand, room, Effect.AVOID):
+        if condition.blocks_starts or (demand.optional and condition.effect.includes(Effect.MIGRATE)):
+            return condition.summary
+    return ""
 
 
 def _of_its_kind(demand: Demand, room: HostCapacity) -> int:
@@ -130,6 +152,7 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
     """Return whether the host meets all requirements of the VM."""
     return (
         not room.closed
+        and not (room.conditions and _blocking_condition(demand, room))
         and not _lacks_devices(demand, room)
         and (room.certificate or not demand.tls)
         and demand.hardware <= room.hardware
@@ -166,7 +189,7 @@ def _lack(demand: Demand, room: HostCapacity) -> str:
     """Describe why a VM does not fit on a host."""
     if room.closed:
         return "is drained"
-    if lack := _lacks_devices(demand, room):
+    if lack := _blocking_condition(demand, room) or _lacks_devices(demand, room):
         return lack
     if demand.tls and not room.certificate:
         return "has no certificate, and the disk requires TLS"
@@ -220,6 +243,9 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
         f"{room.host} already has {_of_its_kind(demand, room)} of spread group {demand.spread!r}"
         for room in fitting[:_NAMED]
         if _of_its_kind(demand, room)
+    ]
+    parts += [
+        f"{it.host} {each.summary}" for it in fitting[:_NAMED] for each in conditions_for(demand, it, Effect.NOTE)
     ]
     by_zone = Counter(zones_of_group(demand, rooms))
     parts += [f"zone {zone} has {count} of that group" for zone, count in sorted(by_zone.items())[:_NAMED]]

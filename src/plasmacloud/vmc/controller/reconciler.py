@@ -16,9 +16,10 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.control.reconciler import Decision, View
 from plasmacloud.vmc.controller import returning_hosts
-from plasmacloud.vmc.controller.capacity import demands, host_capacities, reserved_host
+from plasmacloud.vmc.controller.capacity import demands, host_capacities, reasons_to_leave, reserved_host
 from plasmacloud.vmc.controller.drain import next_departure
-from plasmacloud.vmc.controller.migration import can_migrate, choose_target
+from plasmacloud.vmc.controller.evacuation import Evacuations
+from plasmacloud.vmc.controller.migration import can_migrate, choose_target, has_untried_target
 from plasmacloud.vmc.controller.next_step import (
     Change,
     HandOver,
@@ -34,6 +35,7 @@ from plasmacloud.vmc.controller.next_step import (
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor, failed_hosts
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, format_cpus, place, provides_cpu_model
+from plasmacloud.vmc.controller.probation import HostHistories
 from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.controller.storage_partition import cut_off_vms
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, failover_settings_in
@@ -46,7 +48,7 @@ from plasmacloud.vmc.model.transactions import Edit, transactions
 MARGIN_S: Final = 0.2
 """The grace period before a host without a lease is lost. A host that gets a new lease at once keeps its VMs."""
 MANY_MARGIN_S: Final = 30.0
-"""The grace period once more hosts are missing than alive.
+"""The grace period once more hosts are missing than alive, and after the store has lost its quorum.
 
 That indicates a power, network or store outage, after which hosts return one by one. The first to return must not take
 over the VMs of all the others. The loss of a single zone does not count, however many hosts it has.
@@ -64,6 +66,7 @@ class Controller:
 
     ``host`` (where it runs) and ``wall_clock_ns`` are only written into records. ``here_s`` returns how long that host
     has been up since its last restart, and ``since_outage_s`` how long ago it regained a lease that it had lost.
+    ``since_quorum_loss_s`` is like the latter, but counts only outages that were longer than a leader election.
     """
 
     def __init__(
@@ -76,6 +79,7 @@ class Controller:
         wall_clock_ns: Callable[[], int] = time.time_ns,
         here_s: Callable[[], float] = lambda: math.inf,
         since_outage_s: Callable[[], float] = lambda: math.inf,
+        since_quorum_loss_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._host = host
         self._rules = rules or Rules()
@@ -84,6 +88,9 @@ class Controller:
         self._wall_clock_ns = wall_clock_ns
         self._here_s = here_s
         self._since_outage_s = since_outage_s
+        self._since_quorum_loss_s = since_quorum_loss_s
+        self._evacuations = Evacuations(self._rules)
+        self._histories = HostHistories()
         self._reader = InventoryReader()
         self._missing: FirstSeen[str] = FirstSeen()
         self._many_s: float | None = None  # when more hosts were missing than alive
@@ -108,13 +115,14 @@ class Controller:
         editor = OwnerEditor(view, self._host, now)
         edits: list[Edit] = []
         needs: dict[str, NeedHost] = {}
-        settled: set[str] = set()
+        settled: dict[str, float] = {}  # the idle VMs, each with its time in its phase
         for vm in inventory.vms.values():
             state = _host_state(vm, inventory, lost)
             since = phases[_phase_of(vm)]
             try:
                 step = next_step(vm, state, now.s - since.s, self._rules, target_gone=_target_gone(vm, inventory))
                 if isinstance(step, Change):
+                    step = replace(step, retry=step.retry and has_untried_target(vm, inventory))
                     edits.append(editor.change(vm, step, since=since, host_lost=state is HostState.LOST))
                 elif isinstance(step, Migrate):
                     edits.append(editor.migrate(vm, choose_target(vm, inventory), Cause.MIGRATED))
@@ -129,19 +137,37 @@ class Controller:
                 edits.append(editor.remove(vm))
             elif isinstance(step, Wait) and _outlasted_drain(vm, inventory):
                 edits.append(editor.forget_drain(vm))
+            elif isinstance(step, Wait) and state is HostState.ALIVE and _outlasted_evacuation(vm, inventory):
+                edits.append(editor.forget_evacuation(vm))
             elif isinstance(step, Wait):
-                settled.add(vm.name)
+                settled[vm.name] = now.s - since.s
                 again += [] if step.again_in_s is None else [step.again_in_s]
         rescues, due_s = self._rescues(inventory, settled, settings, now)
         needs, again = needs | rescues, again + due_s
+        disturbed = self._is_disturbed(settings)
+        again += self._evacuations.observe(inventory, now, lease_s=settings.lease_s, paused=disturbed)
+        histories, due_s = self._histories.update(
+            view, inventory, now, lost=lost, failed_starts=_outdone_hosts(inventory), excused=disturbed
+        )
+        idle, edits, again = not edits, edits + histories, again + due_s
         others_s = returning_hosts.wait_s(inventory, self._here_s()) if needs else 0.0
         if others_s:
             return Decision(tuple(transactions(edits)), min([*again, others_s]))
         placed = list(_place(needs, inventory, editor, lost, now, self._rules.starts_at_once))
         edits += placed
         if not placed and len(lost) == len(missing):  # VMs without a host take precedence over drains
-            edits += _drain(inventory, settled, editor, now)
+            evacuation = self._evacuations.next_edit(view, inventory, settled, editor, now) if idle else None
+            edits += [evacuation] if evacuation else _drain(inventory, settled, editor, now)
         return Decision(tuple(transactions(edits)), min(again, default=None))
+
+    def _is_disturbed(self, settings: FailoverSettings) -> bool:
+        """Return whether the cluster is in maintenance or recovering as a whole, so that no host is to blame."""
+        return (
+            settings.suspension is not None
+            or self._many_s is not None
+            or self._since_quorum_loss_s() < self._many_margin_s
+            or min(self._since_outage_s(), self._here_s()) < RECOVERY_S
+        )
 
     def _rescues(
         self, inventory: Inventory, settled: Collection[str], settings: FailoverSettings, now: Moment
@@ -174,10 +200,14 @@ class Controller:
         # A lease is renewed six times per TTL, so an interruption can end it up to a sixth of the TTL early.
         margin_s = max(self._margin_s, settings.lease_s / 6 + RECONNECT_S if settings.lease_s else 0.0)
         recovered_s = now.s - self._since_outage_s() + RECOVERY_S
-        return {
-            host: max(since.s + margin_s, not_before_s, min(recovered_s, since.s + 2 * RECOVERY_S))
-            for host, since in missing.items()
-        }
+        quorum_s = now.s - self._since_quorum_loss_s()
+        lost_at_s = {}
+        for host, since in missing.items():
+            lost_at_s[host] = max(since.s + margin_s, not_before_s, min(recovered_s, since.s + 2 * RECOVERY_S))
+            # The store extends all leases when it regains its quorum. A host whose lease ends later had returned.
+            if since.s <= quorum_s + settings.lease_s + 2 * RECOVERY_S:
+                lost_at_s[host] = max(lost_at_s[host], min(quorum_s, since.s) + self._many_margin_s)
+        return lost_at_s
 
     def _log_illegible(self, inventory: Inventory, now: Moment) -> None:
         keys = [key for host in inventory.hosts.values() for key in host.illegible]
@@ -234,13 +264,30 @@ def _outlasted_drain(vm: Vm, inventory: Inventory) -> bool:
     return owner.phase is Phase.RUNNING and owner.host in inventory.hosts and not inventory.hosts[owner.host].closed
 
 
+def _outlasted_evacuation(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a VM has failed to leave a host that is healthy again."""
+    if vm.illegible or vm.owner is None or not vm.owner.evacuation_targets:
+        return False
+    return vm.owner.phase is Phase.RUNNING and not reasons_to_leave(vm, inventory)
+
+
+def _outdone_hosts(inventory: Inventory) -> set[str]:
+    """Return the hosts that failed to start a VM which another host has just started at its first attempt."""
+    hosts: set[str] = set()
+    for vm in inventory.vms.values():
+        owner = vm.owner
+        if owner and owner.phase is Phase.STARTING and owner.host not in owner.failed_hosts and vm.matches_spec:
+            hosts.update(owner.failed_hosts)
+    return hosts
+
+
 def _target_gone(vm: Vm, inventory: Inventory) -> bool:
-    """Return whether the target of a VM's migration is lost, restarted or drained."""
+    """Return whether the target of a VM's migration is lost, restarted, drained or unable to run guests."""
     if vm.owner is None or vm.owner.phase is not Phase.MIGRATING:
         return False
     host = inventory.hosts.get(vm.owner.next_host)
     there = host is not None and host.lease is not None and host.lease.incarnation == vm.owner.next_incarnation
-    return not there or (host is not None and host.closed)
+    return not there or (host is not None and (host.closed or any(each.blocks_starts for each in host.conditions)))
 
 
 def _place(
@@ -303,6 +350,11 @@ def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> s
         return "no host is alive"
     if all(room.closed for room in free):
         return "all live hosts are drained"
+    blocked = {it.host: each.summary for it in free if not it.closed for each in it.conditions if each.blocks_starts}
+    if blocked:
+        healthy = [room for room in free if not room.closed and room.host not in blocked]
+        others = f"otherwise, {_why_not(vm, healthy, choice)}" if healthy else "no healthy host is available"
+        return f"{' '.join(min(blocked.items()))}; {others}"
     if all(room.hardware < vm.spec.hardware for room in free if not room.closed):
         return f"no available host supports hardware version {vm.spec.hardware}"
     if not any(provides_cpu_model(room, vm.spec.cpu_model) for room in free if not room.closed):

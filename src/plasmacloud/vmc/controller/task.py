@@ -17,16 +17,19 @@ async def run_controller(
     host_name: str,
     here_s: Callable[[], float] = lambda: math.inf,
     since_outage_s: Callable[[], float] = lambda: math.inf,
+    since_quorum_loss_s: Callable[[], float] = lambda: math.inf,
 ) -> None:
     """Campaign for leadership and run the VM controller while elected, until cancelled.
 
-    See `Controller` for ``here_s`` and ``since_outage_s``.
+    See `Controller` for the three callables.
     """
     loop = ElectedLoop(
         client,
         election=CONTROLLER_ELECTION,
         identity=host_name,
         prefixes=[PREFIX],
-        reconciler=Controller(host_name, here_s=here_s, since_outage_s=since_outage_s),
+        reconciler=Controller(
+            host_name, here_s=here_s, since_outage_s=since_outage_s, since_quorum_loss_s=since_quorum_loss_s
+        ),
     )
     await loop.run()

@@ -53,6 +53,12 @@ TPM_BYTES: Final = 1 << 20
 BASE_FEATURE: Final = "devices"
 """Every host that knows this module has this feature. Hosts of release 0.2.0 have none."""
 
+STATE_PROCESS_DIED: Final = (
+    "the process that stores its UEFI variables and TPM state has exited, so the guest cannot change them; "
+    "restart the VM"
+)
+"""The `Plugged.problem` of such a guest."""
+
 
 class Disk(msgspec.Struct, frozen=True, kw_only=True):
     """The attachment of a volume other than the root disk."""

@@ -9,10 +9,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from plasmacloud.client.types import KeyValue
-from plasmacloud.control.conditions import CONDITIONS, Condition, decode_reports
+from plasmacloud.control.conditions import CONDITIONS, Condition, Effect, decode_reports
 from plasmacloud.control.zone_records import ZONES, decode_zones
-from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model import host_health, records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
+from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
 from plasmacloud.vmc.model.records import (
     ConfirmedDeath,
     Departure,
@@ -40,6 +41,13 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     drain: Drain | None = None
     death: ConfirmedDeath | None = None
     illegible: tuple[str, ...] = ()
+    history: HostHistory | None = None
+    conditions: tuple[Condition, ...] = ()
+    """The conditions that affect placement. A host that is not `ready` has none."""
+
+    @property
+    def agent_is_silent(self) -> bool:
+        return any(each.kind == host_health.AGENT for each in self.conditions)
 
     @property
     def ready(self) -> bool:
@@ -104,6 +112,13 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         """What its host knows about the guest's operating system."""
         report = self.current_report
         return report.guest if report is not None and report.state is not RunState.ENDED else GuestStatus()
+
+    @property
+    def bridges(self) -> set[str]:
+        """The bridges that its guest is attached to, or will be when it starts."""
+        if self.owner is not None and (devices := self.running_devices) is not None:
+            return host_health.bridges_used(self.owner.segment, devices)
+        return host_health.bridges_used(self.spec.segment, self.spec.devices) if self.spec is not None else set()
 
     def has_tags(self, tags: Iterable[str]) -> bool:
         return set(tags) <= set(self.spec.tags if self.spec is not None else ())
@@ -195,15 +210,44 @@ class InventoryReader:
             else:
                 fields[known.field] = known.record
         pools = sorted(found[PoolRecord].items())
-        return Inventory(
-            hosts={name: Host(name=name, **fields) for name, fields in sorted(found[Host].items())},
+        inventory = Inventory(
+            hosts={
+                name: Host(name=name, history=_history(view, name), **fields)
+                for name, fields in sorted(found[Host].items())
+            },
             pools={name: fields["record"] for name, fields in pools if "record" in fields},
             vms={name: Vm(name=name, **fields) for name, fields in sorted(found[Vm].items())},
             zones=decode_zones(zone_records),
-            conditions={
-                machine: sum(sources.values(), ()) for machine, sources in decode_reports(condition_records).items()
-            },
         )
+        return _with_conditions(inventory, decode_reports(condition_records))
+
+
+def _history(view: View, host: str) -> HostHistory | None:
+    try:
+        return msgspec.json.decode(view[HISTORIES + host].value, type=HostHistory)
+    except (KeyError, msgspec.MsgspecError):
+        return None
+
+
+def _with_conditions(inventory: Inventory, reports: Mapping[str, Mapping[str, tuple[Condition, ...]]]) -> Inventory:
+    """Add the reported conditions, and those that follow from a missing heartbeat or from a host's history."""
+    conditions = {machine: [it for each in sources.values() for it in each] for machine, sources in reports.items()}
+    if any(it.kind == host_health.UPLINK for each in conditions.values() for it in each):
+        used = {bridge for vm in inventory.vms.values() for bridge in vm.bridges}  # Other bridges are not ours.
+        conditions = {machine: host_health.affecting(each, used, Effect.NOTE) for machine, each in conditions.items()}
+    hosts = dict(inventory.hosts)
+    for name, host in inventory.hosts.items():
+        if host.record is None or not host.ready:
+            continue
+        own = conditions.setdefault(name, [])
+        if host.record.heartbeat and host_health.HEARTBEAT_SOURCE not in reports.get(name, ()):
+            own.append(host_health.silent_agent(name))
+        if host.history is not None and (reason := host.history.probation_reason(host.record.incarnation)):
+            own.append(host_health.probation(name, reason))
+        if placing := [it for it in own if it.effect.includes(Effect.AVOID) or it.kind == host_health.PROBATION]:
+            hosts[name] = msgspec.structs.replace(host, conditions=tuple(placing))
+    by_machine = {machine: tuple(each) for machine, each in conditions.items() if each}
+    return msgspec.structs.replace(inventory, hosts=hosts, conditions=by_machine)
 
 
 _NEW: Final = _Known(-1, Vm, "", "", None)

@@ -35,6 +35,7 @@ class Cause(Enum):
     HOST_LOST = "host lost"  # its keeper has no lease any more
     HOST_RESTARTED = "host restarted"  # its keeper has a new incarnation, without the earlier VMs
     HOST_DRAINED = "host drained"
+    HOST_UNHEALTHY = "host unhealthy"  # it is alive, but has a condition
     MIGRATED = "migrated"  # by live migration
     ENDED = "ended by itself"
     STORE_RESTORED = "store restored"  # to a time before the VM's current generation

@@ -152,6 +152,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     cpu_vendor: str = ""
     failover_settings: bool = False
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
+    heartbeat: bool = False  # whether its agent keeps a heartbeat; see `host_health`
     started_ns: int = 0
 
 
@@ -359,6 +360,8 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     stayed: str = ""  # why the last migration did not happen
     drain_attempts: int = 0  # how often a drain has tried to live-migrate this generation
     drain_targets: tuple[str, ...] = ()  # the targets of those attempts
+    evacuation_targets: tuple[str, ...] = ()  # the targets of the attempts to migrate off an unhealthy host
+    requested_targets: tuple[str, ...] = ()  # those of the attempts for a user's request that names no target
     after_power_cut: bool = False  # this generation is a planned restart of a guest that did not shut down
 
 

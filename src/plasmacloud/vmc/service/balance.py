@@ -13,9 +13,18 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.zones import spread_gain
+from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
 from plasmacloud.vmc.controller.migration import guest_incompatibility
-from plasmacloud.vmc.controller.placement import Demand, HostCapacity, fits, fullness, with_demand, zones_of_group
+from plasmacloud.vmc.controller.placement import (
+    Demand,
+    HostCapacity,
+    conditions_for,
+    fits,
+    fullness,
+    with_demand,
+    zones_of_group,
+)
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.protection import vms_without_failover
@@ -79,7 +88,7 @@ def _candidates(inventory: Inventory, without: Collection[str]) -> Iterator[Bala
             if target.closed:
                 continue
             for demand in sorted(movable[source.host], key=lambda each: (-each.memory_mib, -each.cpus, each.vm)):
-                if _crowds_a_zone(demand, source, target, there):
+                if _crowds_a_zone(demand, source, target, there) or conditions_for(demand, target, Effect.AVOID):
                     continue
                 hosts = inventory.hosts[source.host], inventory.hosts[target.host]
                 if not guest_incompatibility(inventory.vms[demand.vm], *hosts) and _makes_equal(demand, source, target):

@@ -4,11 +4,12 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.controller.capacity import host_capacities
 from plasmacloud.vmc.controller.placement import HostCapacity
 from plasmacloud.vmc.model.inventory import Host, Inventory
 
-HOST_STATES: Final = ("ready", "starting", "draining", "drained", "lost", "dead", "unreadable")
+HOST_STATES: Final = ("ready", "starting", "draining", "drained", "lost", "dead", "unreadable", "unhealthy")
 
 
 class DrainNote(msgspec.Struct, frozen=True):
@@ -28,7 +29,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a host. ``state`` is one of `HOST_STATES`. A field is null if it is unknown or does not apply.
 
     ``tunnels``: its VMs can join networks that span hosts. ``bridges``: the bridges that they can attach to.
-    ``hardware``: the newest hardware version that it supports.
+    ``hardware``: the newest hardware version that it supports. ``conditions``: those that affect placement.
     """
 
     name: str
@@ -47,6 +48,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: str | None = None
     tunnels: bool | None = None
     bridges: tuple[str, ...] = ()
+    conditions: tuple[Condition, ...] = ()
 
 
 def host_statuses(inventory: Inventory) -> list[HostStatus]:
@@ -75,6 +77,7 @@ def _status(host: Host, room: HostCapacity | None, inventory: Inventory) -> Host
         incarnation=record.incarnation if record else None,
         tunnels=record.tunnels if record else None,
         bridges=record.bridges if record else (),
+        conditions=host.conditions,
     )
 
 
@@ -85,4 +88,6 @@ def _state(host: Host, vms: list[str]) -> str:
         return "dead"
     if host.drain is not None and host.lease is not None:
         return "draining" if vms else "drained"
+    if any(each.effect.includes(Effect.AVOID) for each in host.conditions):
+        return "unhealthy"
     return "ready" if host.ready else "lost" if host.lease is None else "starting"

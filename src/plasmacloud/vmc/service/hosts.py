@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from plasmacloud.client import Txn, missing
 from plasmacloud.client.ops import delete
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.host_health import HISTORIES
 from plasmacloud.vmc.model.records import Drain
 from plasmacloud.vmc.service.vms import NoSuchHost as NoSuchHost
 from plasmacloud.vmc.service.vms import VmError, read_inventory
@@ -44,7 +45,7 @@ async def undrain(client: "Client", host: str) -> bool:
     inventory = await read_inventory(client)
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
-    await client.delete(records.DRAINS + host)
+    await client.txn(Txn().then(delete(records.DRAINS + host), delete(HISTORIES + host)))
     return inventory.hosts[host].closed
 
 
@@ -56,6 +57,8 @@ async def remove(client: "Client", host: str) -> None:
     vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host]
     if vms:
         raise HostInUse(f"{host} still has VMs: {', '.join(vms)}", hint=f"move them with `plasma host drain {host}`")
-    forget = [delete(prefix + host) for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS)]
+    forget = [
+        delete(prefix + host) for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS, HISTORIES)
+    ]
     if not (await client.txn(Txn().when(missing(records.ALIVE + host)).then(*forget))).succeeded:
         raise HostInUse(f"{host} is alive", hint="stop its `plasma host run` first")

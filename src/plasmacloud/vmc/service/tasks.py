@@ -37,7 +37,7 @@ _KINDS: Final = {
     "deleting": "delete",
 }
 """The kind of task for each VM state."""
-_MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value)
+_MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value, Cause.HOST_UNHEALTHY.value)
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):

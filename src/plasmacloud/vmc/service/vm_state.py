@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from plasmacloud.vmc.controller.capacity import reasons_to_leave
 from plasmacloud.vmc.controller.migration import transfer
 from plasmacloud.vmc.model.admission import host_refusals
 from plasmacloud.vmc.model.devices import hot_plugged
@@ -75,6 +76,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"{host.name} is drained; the VM moves when {condition}"
     if vm.spec.paused and state_of(vm, inventory) == RunState.PAUSED.value:
         return "paused by the user"
+    if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and (conditions := reasons_to_leave(vm, inventory)):
+        return f"{vm.owner.host} {conditions[0].summary}"
     if vm.owner.phase is Phase.MIGRATING and not vm.owner.reason:
         return f"migrating to {vm.owner.next_host}{_how_far(vm)}"
     if not vm.owner.reason and vm.owner.phase in (Phase.FENCING, Phase.STARTING) and (failure := last_failure(vm)):

@@ -25,6 +25,8 @@ from plasmacloud.vmc.host.agent.networks import Networks
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
+from plasmacloud.vmc.host.checks.host_checks import HostChecks
+from plasmacloud.vmc.host.checks.store_outage import StoreOutages
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
@@ -67,12 +69,16 @@ async def run_agent(config: AgentConfig) -> None:
             await registration.done.wait()
             await guests.run()
 
+        checks, outages = HostChecks(config, qemu, keeper, plugged), StoreOutages(lambda: keeper.view)
         parts = {
             "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
             "lease support": LeaseSupport(config, client, keeper).run,
             "consoles": lambda: consoles.run(listener.dup()),
             "usage": usage.run,
             "registration": registration.run,
+            "heartbeat": lambda: registration.then(registration.heartbeat.run),
+            "health checks": lambda: registration.then(checks.run),
+            "store outages": outages.run,
             "storage reachability": reach.run,
             "guests": look_after_guests,
             "networks": networks.run,
@@ -81,6 +87,7 @@ async def run_agent(config: AgentConfig) -> None:
                 config.host.name,
                 lambda: boottime_s() - keeper.view.since_s,
                 lambda: keeper.view.since_outage_s(boottime_s()),
+                outages.since_s,
             ),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +12,7 @@ from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import open_authority
+from plasmacloud.vmc.host.checks.heartbeat import Heartbeat
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, cpu_model
@@ -40,6 +42,7 @@ class Registration:
         authority = open_authority(config.host.store.tls_files, Path(config.host.data_dir))
         self._guest_ca = "" if authority is None else authority.certificate
         self._started_ns = time.time_ns()
+        self.heartbeat = Heartbeat(client, config.host.name)
         self.done = asyncio.Event()
 
     async def run(self) -> None:
@@ -51,6 +54,11 @@ class Registration:
                 said = record
                 self.done.set()
             await asyncio.sleep(_LOOK_EVERY_S if record == said else _STORE_AGAIN_S)
+
+    async def then(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run a task once the host is registered, and so owns its name."""
+        await self.done.wait()
+        await task()
 
     def _record(self) -> HostRecord:
         host = self._config.host
@@ -67,6 +75,7 @@ class Registration:
             cpu_implied_flags=self._cpu.implied_flags,
             cpu_vendor=cpu_vendor(),
             failover_settings=True,
+            heartbeat=True,
             qemu=".".join(map(str, self._qemu.version)),
             cpus=host.cpus,
             memory_mib=host.memory_mib,
@@ -89,5 +98,7 @@ class Registration:
         found = (await self._client.get(alive)).kvs
         if not found or decode_record(found[0].value, HostLease).incarnation != record.incarnation:
             return False
+        if not self.done.is_set():
+            await self.heartbeat.publish()  # Without it, the record would describe a host whose agent is silent.
         write = put(HOSTS + record.name, encode_record(record))
         return (await self._client.txn(Txn().when(mod_revision(alive) == found[0].mod_revision).then(write))).succeeded

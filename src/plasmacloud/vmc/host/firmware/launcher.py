@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -22,13 +21,10 @@ from plasmacloud.vmc.host.firmware.tpm import swtpm_command
 from plasmacloud.vmc.host.guest_files import private_directory
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
+from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED as STATE_PROCESS_DIED
 from plasmacloud.vmc.model.devices import VARIABLES_VOLUMES, Devices
 from plasmacloud.vmc.model.records import Export
 
-STATE_PROCESS_DIED: Final = (
-    "the process that stores its UEFI variables and TPM state has exited, so the guest cannot change them; "
-    "restart the VM"
-)
 """The process cannot be replaced under a running guest, because the TPM's volatile state has ended with it."""
 
 

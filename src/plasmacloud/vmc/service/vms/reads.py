@@ -9,6 +9,7 @@ from plasmacloud.common.authorization.project_limits import ProjectError, keys_o
 from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.control.zone_records import ZONES
 from plasmacloud.vmc.model import records, replica_status
+from plasmacloud.vmc.model.host_health import HISTORIES
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import Move
@@ -33,6 +34,7 @@ PREFIXES: Final = (
     records.DEPARTURES,
     ZONES,
     CONDITIONS,
+    HISTORIES,
 )
 """The key prefixes from which an `Inventory` is built."""
 

@@ -1,0 +1,153 @@
+"""The conditions that every machine checks, whether or not it runs VMs: its roles, its clock and its certificate."""
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base import pki
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.client import Client, ClientError
+from plasmacloud.client.leases import boottime_s
+from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.registration import Machine
+from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
+from plasmacloud.cluster.supervisor.policy import RoleState
+from plasmacloud.cluster.supervisor.readiness import ask
+from plasmacloud.control.condition_publisher import publish_conditions
+from plasmacloud.control.conditions import Condition, Effect
+
+CLOCK_TOLERANCE_S: Final = 30.0
+_POLL_S: Final = 2.0
+_UNREADY_POLLS: Final = 4
+_FIRST_START_POLLS: Final = 60
+_RESTART_NOTE_POLLS: Final = 150
+_CLOCK_POLLS: Final = 150
+_RECHECK_POLLS: Final = 3
+_PEERS: Final = 4
+_DETAILS: Final = "plasma cluster members"
+
+
+class RoleCheck:
+    """Reports roles that stay unready or were restarted. It counts polls, so time without the CPU is no evidence."""
+
+    def __init__(self) -> None:
+        self._polls = 0
+        self._good_at: dict[str, int] = {}
+        self._has_run: set[str] = set()
+        self._restarts: dict[str, int] = {}
+        self._noted_until: dict[str, int] = {}
+        self._problems: dict[str, str] = {}
+
+    def poll(self, state: MachineState | None) -> list[Condition]:
+        self._polls += 1
+        conditions = []
+        for role in state.roles if state is not None and not state.stopping else ():
+            name = role.name
+            if role.restarts > self._restarts.get(name, role.restarts):
+                self._noted_until[name] = self._polls + _RESTART_NOTE_POLLS
+            self._restarts[name] = role.restarts
+            if role.state in (RoleState.READY, RoleState.ENDED):
+                self._has_run.add(name)
+            elif role.state is not RoleState.STARTING:
+                self._has_run.discard(name)
+            if role.state not in (RoleState.STARTING, RoleState.ENDED):
+                self._good_at[name] = self._polls
+                self._problems.pop(name, None)
+            unready = self._polls - self._good_at.setdefault(name, self._polls)
+            is_hung = "is not responding" in role.problem  # The supervisor has already waited for it.
+            if is_hung or unready >= (_UNREADY_POLLS if name in self._has_run else _FIRST_START_POLLS):
+                if role.problem != "starting":  # A crash loop keeps its reason.
+                    self._problems[name] = role.problem
+                message = f"has a problem with its {name} role: {self._problems.get(name) or 'it is not ready'}"
+                conditions.append(Condition(kind="role", subject=name, message=message, command=_DETAILS))
+            elif self._polls < self._noted_until.get(name, 0):
+                message = f"has recently restarted its {name} role"
+                conditions.append(Condition(kind="role", subject=name, message=message, effect=Effect.NOTE))
+        return conditions
+
+
+def check_certificate(file: Path, now: datetime) -> list[Condition]:
+    """Check the machine's certificate. Established connections outlive it, but new ones fail."""
+    try:
+        certificate = pki.read_certificate(file)
+    except ConfigError:
+        problem = "cannot be read"
+    else:
+        if certificate.not_before <= now <= certificate.not_after:
+            return []
+        problem = "has expired" if now > certificate.not_after else "is not valid yet"
+    message = f"has a certificate that {problem}: check its clock and {file}"
+    return [Condition(kind="certificate", message=message, effect=Effect.AVOID, command=_DETAILS)]
+
+
+def certain_offset_s(sent_s: float, received_s: float, peer_s: float) -> float:
+    """Return how far the local clock is certainly ahead of a peer's. A slow answer widens the doubt, not the offset."""
+    return max(0.0, sent_s - peer_s) + min(0.0, received_s - peer_s)
+
+
+def check_clock(offsets_s: Sequence[float]) -> list[Condition]:
+    """Blame the local clock if it differs in the same direction from those of most peers."""
+    for sign, direction in ((1, "ahead of"), (-1, "behind")):
+        if 2 * sum(sign * offset_s > CLOCK_TOLERANCE_S for offset_s in offsets_s) > len(offsets_s):
+            message = f"has a clock that is more than {CLOCK_TOLERANCE_S:g} s {direction} the other machines"
+            return [Condition(kind="clock", message=message, command="timedatectl set-ntp true")]
+    return []
+
+
+class MachineChecks:
+    """Runs the checks and publishes their conditions."""
+
+    def __init__(self, client: Client, machine: Machine) -> None:
+        self._client = client
+        self._machine = machine
+        self._local: list[Condition] = []
+        self._clock: list[Condition] = []
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._check_locally())
+            tasks.create_task(self._compare_clocks())
+            await publish_conditions(self._client, self._machine.name, "machine", lambda: self._local + self._clock)
+
+    async def _check_locally(self) -> None:
+        roles, machine = RoleCheck(), self._machine
+        while True:
+            self._local = roles.poll(read_state(machine.run_dir))
+            if machine.pki is not None:
+                self._local += check_certificate(machine.pki / f"{machine.name}.crt", datetime.now(UTC))
+            await asyncio.sleep(_POLL_S)
+
+    async def _compare_clocks(self) -> None:
+        """Ask a few peers rarely, but promptly after the local clock was set, and often while it is wrong."""
+        while True:
+            boot_s, polls = time.time() - boottime_s(), _RECHECK_POLLS
+            with contextlib.suppress(ClientError, msgspec.MsgspecError):
+                peers = [each for each in await list_machines(self._client) if each.name != self._machine.name]
+                urls = [each.status.url for each in peers if each.status is not None]
+                answers = await asyncio.gather(*map(self._offset_s, random.sample(urls, min(_PEERS, len(urls)))))
+                offsets_s = [each for each in answers if each is not None]
+                self._clock = check_clock(offsets_s)
+                if not self._clock and (offsets_s or not peers):
+                    polls = _CLOCK_POLLS
+            for _ in range(polls):
+                await asyncio.sleep(_POLL_S)
+                if abs(time.time() - boottime_s() - boot_s) > CLOCK_TOLERANCE_S / 2:
+                    break
+
+    async def _offset_s(self, url: str) -> float | None:
+        sent_s = time.time()
+        try:
+            answer = await ask("GET", f"{url}/livez", self._machine.tls)
+            peer_s = parsedate_to_datetime(answer.headers.get("date", "")).timestamp()
+        except (PlasmaError, OSError, ValueError):
+            return None
+        return certain_offset_s(sent_s, time.time(), peer_s)

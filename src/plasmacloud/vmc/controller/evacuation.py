@@ -1,0 +1,187 @@
+"""Move VMs off hosts that are alive but unhealthy. No I/O.
+
+A VM moves only to a host that is better for it, so a condition that all hosts share moves nothing. Live migration
+comes first, and is retried for as long as the condition lasts. A restart is the last resort, for conditions with
+`Effect.EVACUATE`. It does not rely on the unhealthy host: as in a failover, the next generation fences the disk.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.control.conditions import Condition, Effect
+from plasmacloud.control.reconciler import View
+from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities, reasons_to_leave
+from plasmacloud.vmc.controller.migration import guest_incompatibility, transfer, was_booted
+from plasmacloud.vmc.controller.next_step import Change, NeedHost, Rules
+from plasmacloud.vmc.controller.observed_times import Moment, ObservedDurations
+from plasmacloud.vmc.controller.ownership import OwnerEditor
+from plasmacloud.vmc.controller.placement import Choice, HostCapacity, place
+from plasmacloud.vmc.controller.start_order import held_back
+from plasmacloud.vmc.model.host_health import AGENT, HISTORIES, Interruption, affecting
+from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
+from plasmacloud.vmc.model.lifecycle import Cause, Event
+from plasmacloud.vmc.model.records import EXPORTS, Phase
+from plasmacloud.vmc.model.transactions import Edit
+
+MIGRATIONS_PER_HOST: Final = 2
+_MIGRATION_BEGINS_WITHIN_S: Final = 10.0
+_LONGEST_RETRY_S: Final = 300.0
+_TICK_S: Final = 1.0
+_IDLE_TICK_S: Final = 5.0
+
+
+class Evacuations:
+    """Decides the next step of all evacuations. Call `observe` first in every round of the controller."""
+
+    def __init__(self, rules: Rules) -> None:
+        self._rules = rules
+        self._durations: ObservedDurations[tuple[str, str, str, int]] = ObservedDurations(2 * _TICK_S)
+        self._ages_s: dict[tuple[str, str, str], float] = {}
+
+    def observe(self, inventory: Inventory, now: Moment, *, lease_s: int, paused: bool) -> list[float]:
+        """Measure how long each condition has lasted, and return the delays after which to look again.
+
+        ``lease_s`` is the cluster's lease setting: an interruption of that length silences an agent, but moves nothing.
+        """
+        present = [
+            (name, each.kind, each.subject, host.history.interruptions if host.history else 0)
+            for name, host in inventory.hosts.items()
+            for each in host.conditions
+            if each.effect.includes(Effect.MIGRATE)
+        ]
+        self._ages_s = {
+            (name, kind, subject): age_s - (lease_s if kind == AGENT else 0)
+            for (name, kind, subject, _), age_s in self._durations.look(() if paused else present, now.s).items()
+        }
+        counting = any(age_s < self._rules.unmanaged_s for age_s in self._ages_s.values())
+        return [_TICK_S if counting else _IDLE_TICK_S] if present else []
+
+    def next_edit(
+        self, view: View, inventory: Inventory, settled: Mapping[str, float], editor: OwnerEditor, now: Moment
+    ) -> Edit | None:
+        """Return one step, so that the next accounts for it. ``settled`` has each idle VM's time in its phase."""
+        leaving = list(self._leaving(inventory, settled)) if self._ages_s else []
+        if not leaving:
+            return None
+        capacities = host_capacities(inventory)
+        owners = (vm.owner for vm in inventory.vms.values() if vm.owner is not None)
+        migrating = Counter(owner.host for owner in owners if owner.phase is Phase.MIGRATING)
+        for vm, reasons in sorted(leaving, key=lambda each: -each[0].spec.priority if each[0].spec else 0):
+            owner = vm.owner
+            assert owner is not None
+            host, targets = inventory.hosts[owner.host], _better_hosts(vm, inventory, reasons, capacities)
+            if owner.phase is Phase.MIGRATING:
+                if _is_stuck(vm, reasons, settled[vm.name]):
+                    abort = Change(event=Event.STAYED, failures=owner.failures, reason=reasons[0].sentence)
+                    return editor.change(vm, abort, since=now, host_lost=False)
+                continue
+            live = _live_target(vm, inventory, targets)
+            must_restart = (live is None or owner.evacuation_targets) and self._may_restart(
+                view, inventory, vm, reasons
+            )
+            if must_restart and (choice := self._restart_target(vm, inventory, targets)):
+                need = NeedHost(cause=Cause.HOST_UNHEALTHY, failures=owner.failures)
+                return editor.begin(vm, need, _explained(choice, reasons), since=now, host_lost=False)
+            if live is not None and migrating[host.name] < MIGRATIONS_PER_HOST:
+                failures = len(owner.evacuation_targets) if live.host in owner.evacuation_targets else 0
+                if settled[vm.name] >= min(failures * self._rules.evacuation_retry_s, _LONGEST_RETRY_S):
+                    return editor.migrate(vm, _explained(live, reasons), Cause.HOST_UNHEALTHY)
+        return None
+
+    def _age_s(self, condition: Condition) -> float:
+        return self._ages_s.get((condition.machine, condition.kind, condition.subject), -1.0)
+
+    def _leaving(self, inventory: Inventory, settled: Collection[str]) -> Iterator[tuple[Vm, list[Condition]]]:
+        """Yield the VMs that should run and whose hosts have had a condition for long enough."""
+        for name in settled:
+            vm = inventory.vms[name]
+            reasons = [it for it in reasons_to_leave(vm, inventory) if self._age_s(it) >= self._rules.evacuate_after_s]
+            spec, owner = vm.spec, vm.owner
+            if not reasons or vm.illegible or spec is None or owner is None:
+                continue
+            if spec.uuid == owner.uuid and spec.running and not spec.deleted:
+                yield vm, reasons
+
+    def _may_restart(self, view: View, inventory: Inventory, vm: Vm, reasons: list[Condition]) -> bool:
+        assert vm.spec is not None
+        assert vm.owner is not None
+        reasons = [it for it in reasons if it.effect is Effect.EVACUATE and not _is_widespread(it.kind, inventory)]
+        if vm.owner.phase in (Phase.FENCING, Phase.STARTING) and was_booted(vm.owner):
+            return bool(reasons)  # The guest has not booted yet, so nothing is lost.
+        if vm.spec.require_live_migration or vm.spec.paused:
+            return False
+        unmanaged_s = 0.0 if _has_lost_its_disk(view, inventory.hosts[vm.owner.host], vm) else self._rules.unmanaged_s
+        return any(
+            self._age_s(each) >= (unmanaged_s if each.kind == AGENT else self._rules.restart_after_s)
+            for each in reasons
+        )
+
+    def _restart_target(self, vm: Vm, inventory: Inventory, targets: list[HostCapacity]) -> Choice | None:
+        choices = place(demands(inventory, {vm.name: ""}), targets)
+        choice = choices.get(vm.name)
+        if choice is None or not choice.host or held_back(inventory, choices, self._rules.starts_at_once):
+            return None
+        return choice
+
+
+def _better_hosts(
+    vm: Vm, inventory: Inventory, reasons: list[Condition], capacities: Collection[HostCapacity]
+) -> list[HostCapacity]:
+    """Return the hosts that the VM would not have to leave, and that have no milder form of the same condition."""
+    kinds, bridges = {each.kind for each in reasons}, vm.bridges
+    return [
+        host
+        for host in capacities
+        if _reaches_disk(inventory.hosts[host.host], vm)
+        and not any(
+            each.effect.includes(Effect.MIGRATE) or each.kind in kinds
+            for each in affecting(host.conditions, bridges, Effect.AVOID)
+        )
+    ]
+
+
+def _reaches_disk(host: Host, vm: Vm) -> bool:
+    export = vm.current_export
+    return host.record is None or export is None or host.record.reaches.get(export.address, True)
+
+
+def _live_target(vm: Vm, inventory: Inventory, targets: list[HostCapacity]) -> Choice | None:
+    assert vm.owner is not None
+    source = inventory.hosts[vm.owner.host]
+    if vm.owner.phase is not Phase.RUNNING or not vm.matches_spec or source.agent_is_silent:
+        return None
+    compatible = [each for each in targets if not guest_incompatibility(vm, source, inventory.hosts[each.host])]
+    demand = replace(demand_of_running(inventory, vm), failed_on=vm.owner.evacuation_targets)
+    choice = place([demand], compatible)[vm.name]
+    return choice if choice.host else None
+
+
+def _is_stuck(vm: Vm, reasons: list[Condition], age_s: float) -> bool:
+    """Return whether the source of a migration is too unhealthy to carry it out."""
+    assert vm.owner is not None
+    if any(each.kind == AGENT for each in reasons):
+        return True
+    departure = transfer(vm.owner, vm.arrival, vm.departure).departure
+    has_begun = departure is not None and departure.copied_bytes > 0
+    urgent = any(each.effect is Effect.EVACUATE for each in reasons)
+    return urgent and not has_begun and age_s >= _MIGRATION_BEGINS_WITHIN_S
+
+
+def _is_widespread(kind: str, inventory: Inventory) -> bool:
+    """Return whether most hosts have this condition. Its cause is then a shared one, which no restart removes."""
+    hosts = [host for host in inventory.hosts.values() if host.ready]
+    return 2 * sum(any(each.kind == kind for each in host.conditions) for host in hosts) > len(hosts)
+
+
+def _has_lost_its_disk(view: View, host: Host, vm: Vm) -> bool:
+    """Return whether a VM's export has changed since its agent fell silent. Only the agent can reconnect the guest."""
+    if host.history is None or host.history.current is not Interruption.SILENT or vm.current_export is None:
+        return False
+    return view[EXPORTS + vm.name].mod_revision > view[HISTORIES + host.name].mod_revision
+
+
+def _explained(choice: Choice, reasons: list[Condition]) -> Choice:
+    return replace(choice, why=f"{reasons[0].machine} {reasons[0].summary}; {choice.why}")

@@ -1,0 +1,85 @@
+"""Maintain each host's history of failures, from which its probation follows. No I/O.
+
+The history is in the store, so that it survives a change of controller and `plasma host what-if` places VMs as the
+controller would. It only orders the hosts that fit, so its writes need no comparisons.
+"""
+
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.client.ops import delete, put
+from plasmacloud.control.conditions import Effect
+from plasmacloud.control.reconciler import View
+from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
+from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory, Interruption
+from plasmacloud.vmc.model.inventory import Host, Inventory
+from plasmacloud.vmc.model.transactions import Edit
+
+STABLE_S: Final = 600.0
+"""A host's failures are forgotten when it has been in service for this long without another."""
+
+
+class HostHistories:
+    """Decides the writes to all hosts' histories."""
+
+    def __init__(self) -> None:
+        self._stable: FirstSeen[tuple[str, int]] = FirstSeen()
+
+    def update(
+        self,
+        view: View,
+        inventory: Inventory,
+        now: Moment,
+        *,
+        lost: Collection[str],
+        failed_starts: Collection[str],
+        excused: bool,
+    ) -> tuple[list[Edit], list[float]]:
+        """Return the edits, and the delays until histories expire.
+
+        ``excused`` means that the whole cluster is disturbed or in maintenance, so no single host is to blame.
+        """
+        edits, stable = [], []
+        for name, host in inventory.hosts.items():
+            history = _next_history(host, name in lost, name in failed_starts, excused or host.closed)
+            if history is not None and history != host.history:
+                write = put(HISTORIES + name, msgspec.json.encode(history))
+                edits.append(Edit(compares=(), ops=(write,), why=f"host {name}: {history.current or 'in service'}"))
+            elif history is not None and not history.current:
+                stable.append((name, view[HISTORIES + name].mod_revision))
+        delays_s = []
+        for (name, _), since in self._stable.look(stable, now).items():
+            if (left_s := since.s + STABLE_S - now.s) > 0:
+                delays_s.append(left_s)
+            else:
+                edits.append(Edit(compares=(), ops=(delete(HISTORIES + name),), why=f"host {name}: stable again"))
+        return edits, delays_s
+
+
+def _next_history(host: Host, lost: bool, failed_start: bool, excused: bool) -> HostHistory | None:
+    current = _interruption(host)
+    if host.record is None or (host.history is None and (excused or not (current or failed_start))):
+        return host.history
+    history = host.history or HostHistory(incarnation=host.record.incarnation)
+    restarted = history.incarnation != host.record.incarnation
+    begins = not excused and not history.current and (restarted or bool(current))
+    return replace(
+        history,
+        incarnation=host.record.incarnation,
+        interruptions=history.interruptions + begins,
+        current=current,
+        failed_over=(lost and not excused) or (history.failed_over and not restarted),
+        failed_start=history.failed_start or (failed_start and not excused),
+    )
+
+
+def _interruption(host: Host) -> Interruption:
+    if not host.ready:
+        return Interruption.ABSENT
+    if host.agent_is_silent:
+        return Interruption.SILENT
+    unhealthy = any(each.effect.includes(Effect.MIGRATE) for each in host.conditions)
+    return Interruption.UNHEALTHY if unhealthy else Interruption.NONE

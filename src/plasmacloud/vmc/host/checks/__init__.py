@@ -1,0 +1,1 @@
+"""The checks with which a host finds out whether it can really run VMs."""

@@ -1,0 +1,116 @@
+"""Checks that the host's bridges exist and that their uplinks have a carrier.
+
+The links come from rtnetlink(7), because ``/sys/class/net`` may show another network namespace.
+"""
+
+import os
+import socket
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from plasmacloud.control.conditions import Condition, Effect
+from plasmacloud.vmc.model.host_health import BRIDGE, UPLINK
+
+_HEADER: Final = struct.Struct("IHHII")  # struct nlmsghdr
+_LINK: Final = struct.Struct("BxHiII")  # struct ifinfomsg
+_ATTRIBUTE: Final = struct.Struct("HH")  # struct rtattr
+_RTM_GETLINK, _NLM_F_REQUEST_DUMP, _NLMSG_ERROR, _NLMSG_DONE = 18, 0x301, 2, 3
+_IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND, _NLA_TYPE_MASK = 3, 10, 18, 1, 0x3FFF
+_IFF_UP, _IFF_LOWER_UP = 0x1, 0x10000
+_TIMEOUT_S: Final = 5.0
+
+
+class Link(NamedTuple):
+    """A network interface. ``master`` is the ``number`` of its bridge or bond, or 0."""
+
+    number: int
+    name: str
+    kind: str = ""
+    master: int = 0
+    up: bool = True
+    carrier: bool = True
+
+
+def read_links() -> Iterator[Link]:
+    """Yield all network interfaces. Raises `OSError`."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
+        kernel.settimeout(_TIMEOUT_S)
+        kernel.send(
+            _HEADER.pack(_HEADER.size + _LINK.size, _RTM_GETLINK, _NLM_F_REQUEST_DUMP, 1, 0) + bytes(_LINK.size)
+        )
+        while True:
+            data = kernel.recv(1 << 16)
+            while data:
+                length, kind, *_ = _HEADER.unpack_from(data)
+                if kind in (_NLMSG_DONE, _NLMSG_ERROR):
+                    if code := -struct.unpack_from("i", data, _HEADER.size)[0]:
+                        raise OSError(code, os.strerror(code))
+                    return
+                yield _parse_link(data[_HEADER.size : length])
+                data = data[_aligned(length) :]
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3
+
+
+def _parse_link(message: bytes) -> Link:
+    _, _, number, flags, _ = _LINK.unpack_from(message)
+    attributes = _parse_attributes(message[_LINK.size :])
+    kind = _parse_attributes(attributes.get(_IFLA_LINKINFO, b"")).get(_IFLA_INFO_KIND, b"")
+    return Link(
+        number=number,
+        name=attributes[_IFLA_IFNAME].rstrip(b"\0").decode(errors="replace"),
+        kind=kind.rstrip(b"\0").decode(errors="replace"),
+        master=struct.unpack("I", attributes.get(_IFLA_MASTER, bytes(4)))[0],
+        up=bool(flags & _IFF_UP),
+        carrier=bool(flags & _IFF_LOWER_UP),
+    )
+
+
+def _parse_attributes(data: bytes) -> dict[int, bytes]:
+    attributes, offset = {}, 0
+    while offset < len(data):
+        length, kind = _ATTRIBUTE.unpack_from(data, offset)
+        attributes[kind & _NLA_TYPE_MASK] = data[offset + _ATTRIBUTE.size : offset + length]
+        offset += _aligned(length)
+    return attributes
+
+
+class UplinkCheck:
+    """Every port of a bridge other than a TAP interface is an uplink. A bridge that never had one is host-only.
+
+    ``in_use`` returns the bridges of the host's guests.
+    """
+
+    def __init__(self, in_use: Callable[[], Iterable[str]], links: Callable[[], Iterable[Link]] = read_links) -> None:
+        self._in_use = in_use
+        self._links = links
+        self._had_uplink: set[str] = set()
+
+    def __call__(self) -> list[Condition]:
+        links, in_use = list(self._links()), set(self._in_use())
+        bridges = {link.name: link for link in links if link.kind == "bridge"}
+        self._had_uplink &= bridges.keys() | in_use
+        problems = {(BRIDGE, name): f"has lost the bridge {name}" for name in in_use - bridges.keys()}
+        for name, bridge in bridges.items():
+            uplinks = [link for link in links if link.master == bridge.number and link.kind != "tun"]
+            if uplinks:
+                self._had_uplink.add(name)
+            if name in self._had_uplink and (problem := _problem(bridge, uplinks)):
+                problems[UPLINK, name] = f"has no working uplink on the bridge {name}: {problem}"
+        return [
+            Condition(kind=kind, subject=name, message=message, effect=Effect.MIGRATE)
+            for (kind, name), message in problems.items()
+        ]
+
+
+def _problem(bridge: Link, uplinks: list[Link]) -> str:
+    if not bridge.up:
+        return "the bridge is down"
+    if not uplinks:
+        return "its uplink was removed"
+    if any(link.carrier for link in uplinks):
+        return ""
+    return f"there is no carrier on {', '.join(sorted(link.name for link in uplinks))}"
