@@ -43,6 +43,24 @@ def read_reports(console: bytes) -> list[Report]:
     return [Report(*_REPORT.unpack(bytes.fromhex(line.decode()))) for line in _LINE.findall(console)]
 
 
+def implied_reports(content: bytes) -> list[Report]:
+    """Return the last report that each boot on a disk is known to have made.
+
+    A boot writes a record only after the previous one was acknowledged. Its last record may still be in flight.
+    """
+    reports: dict[int, Report] = {}
+    first_length = previous_writer = last_writer = 0
+    for length in range(min(len(content), LOG_BYTES) // SECTOR_BYTES - 1):
+        boot, position, drive = _RECORD.unpack_from(content, (length + 1) * SECTOR_BYTES)
+        if not boot or position != length + 1:
+            break
+        if boot != last_writer:
+            first_length, previous_writer = length, last_writer
+        reports[boot] = Report(boot, length, drive, last_writer, first_length, previous_writer)
+        last_writer = boot
+    return list(reports.values())
+
+
 def disk_content(drive: int = 0, log: Log = ()) -> bytes:
     """Return the smallest disk with this log. With the defaults, that is the guest's image."""
     records = b"".join(_RECORD.pack(boot, at, drive).ljust(SECTOR_BYTES, b"\0") for at, boot in enumerate(log, 1))

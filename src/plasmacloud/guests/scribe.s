@@ -10,6 +10,7 @@
 
         .set LOG_SECTORS, 4096
         .set TICKS_PER_WRITE, 9
+        .set READ_SECTORS, 8            # Reads exceed an Ethernet frame, so an MTU black hole stalls this guest too.
 
         # The fields of a report. DI points to the report of the current disk. The first three are also the record.
         .set boot, 0
@@ -173,7 +174,11 @@ transfer:
         push    cx
         push    ds
         push    bx
-        push    1
+        mov     si, 1
+        cmp     ah, 0x42
+        jne     0f
+        mov     si, READ_SECTORS
+0:      push    si
         push    16
         mov     si, sp
         mov     dl, [di + drive]

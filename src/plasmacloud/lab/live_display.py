@@ -3,6 +3,7 @@
 Drawing takes time from the measuring process, so it happens only a few times per second and never in a thread.
 """
 
+import textwrap
 import time
 from collections.abc import Sequence
 
@@ -78,6 +79,7 @@ class PlainDisplay:
 
     def tick(self, rig: AnyRig) -> None:
         """Report progress. The runner calls this a few times per second."""
+        self._print_results(rig)
         now = time.monotonic()
         if now >= self._told + SIGN_OF_LIFE_S:
             self._told = now
@@ -89,6 +91,11 @@ class PlainDisplay:
 
     def close(self) -> None:
         """Report the end of the run."""
+
+    def _print_results(self, rig: AnyRig) -> None:
+        while rig.progress.results:
+            self._print(textwrap.indent(rig.progress.results.pop(0), "      "))
+            self._told = time.monotonic()
 
     def _print(self, text: str) -> None:
         self._console.print(Text(text), soft_wrap=True)
@@ -123,6 +130,7 @@ class LiveDisplay(PlainDisplay):
         self._draw()
 
     def tick(self, rig: AnyRig) -> None:
+        self._print_results(rig)
         self._now = Text(f"{progress_line(rig)}  {time.monotonic() - self._began:.0f} s", overflow="ellipsis")
         self._draw()
 

@@ -148,6 +148,8 @@ async def _run_one(
         while not scenario.done() and not stop.is_set():
             display.tick(rig)
             await asyncio.wait({scenario, stopping}, timeout=TICK_S, return_when=asyncio.FIRST_COMPLETED)
+        if rig.progress.results:
+            display.tick(rig)
         if not scenario.done():
             await cancel_all(scenario)
             rig.record(Stopped, cause="user", reason="interrupted by a signal")

@@ -133,7 +133,7 @@ def lab() -> None:
     "--only",
     multiple=True,
     metavar="NAME",
-    help="val13x: run only this scenario; cluster-storm: draw only this operation or fault. Repeatable.",
+    help="val13x, partial-failures: run only this case; cluster-storm: draw only this operation or fault. Repeatable.",
 )
 @click.option(
     "--store",

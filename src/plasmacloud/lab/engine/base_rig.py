@@ -23,6 +23,8 @@ class Progress(msgspec.Struct):
     doing: str = ""
     trial: int = 0
     last_rto_ms: float | None = None
+    results: list[str] = []
+    """Results of single trials that the display has yet to print."""
 
 
 class Load(Protocol):

@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.lab.engine.fingerprint import difference
 from plasmacloud.lab.engine.suite import Suite
+from plasmacloud.lab.targets.cluster.partial_failures.suite import PartialFailures
 from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
 from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
@@ -82,6 +83,7 @@ _ALL: tuple[Suite, ...] = (
     *NETWORK_SUITES,
     NetworkMigration(),
     *CLUSTER_SUITES,
+    PartialFailures(),
     ClusterStorm(),
     SiteLoss(),
     IamFailover(),

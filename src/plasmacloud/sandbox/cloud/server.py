@@ -49,15 +49,17 @@ class Server:
         self.process = ManagedProcess(f"`plasma server` on {plan.name}", [], log_path=log)
         self.wrappers: dict[str, Sequence[str]] = {}
         """The command through which each role is started. Changes apply from the next `start`."""
+        self.wrapper: Sequence[str] = ()
+        """The same for the supervisor, and thereby for everything that it starts."""
         self._machines = machines
         self._state_file = plan.run_dir / "state.json"
         self._stale_state: tuple[int, int] | None = None
         self._hold: IO[bytes] | None = None
 
-    def command(self, *arguments: str | Path, on: str | None = None) -> list[str]:
+    def command(self, *arguments: str | Path, on: str | None = None, wrapper: Sequence[str] = ()) -> list[str]:
         """Return the command line that runs `plasma` on this machine, or ``on`` another. It needs `environment`."""
         inside = () if self._machines is None else self._machines.inside(on or self.plan.name)
-        return [*inside, self.plan.python, "-m", "plasmacloud", *map(str, arguments)]
+        return [*inside, *wrapper, self.plan.python, "-m", "plasmacloud", *map(str, arguments)]
 
     def environment(self) -> dict[str, str]:
         """Return the environment in which commands act as this machine's root user, who needs no login."""
@@ -76,7 +78,7 @@ class Server:
         """
         self._stale_state = self._state_stamp()
         wrappers = {f"PLASMA_WRAP_{role.upper()}": shlex.join(words) for role, words in self.wrappers.items()}
-        self.process.argv = self.command(*(arguments or ("server", "--config", self.plan.config)))
+        self.process.argv = self.command(*(arguments or ("server", "--config", self.plan.config)), wrapper=self.wrapper)
         self.process.env = self.environment() | wrappers
         self.process.start()
 

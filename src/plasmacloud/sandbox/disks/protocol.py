@@ -18,6 +18,8 @@ class SyncAction(StrEnum):
     """Block the node in a sync until its power is cut."""
     ERROR = "error"
     """Fail every write and sync with EIO."""
+    READ_ONLY = "read-only"
+    """Fail every write and sync with EROFS. Files can still be created, renamed and removed."""
     HANG = "hang"
     """Block every write and sync until the next action."""
     FULL = "full"
@@ -55,13 +57,15 @@ class Dropped(msgspec.Struct, frozen=True):
 class SyncRequest(msgspec.Struct, frozen=True):
     """A request to the supervisor about the disk of one node.
 
-    If ``directory`` is set, the action applies only to the files below it. `ERROR`, `HANG` and `FULL` need one.
+    If ``directory`` is set, the action applies only to the files below it, except for those below ``spared``.
+    `ERROR`, `READ_ONLY`, `HANG` and `FULL` need a directory.
     """
 
     node: str
     do: SyncAction
     delay_ms: float = 0.0
     directory: str = ""
+    spared: str = ""
 
 
 class Syncs(msgspec.Struct):

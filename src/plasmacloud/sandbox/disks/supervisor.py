@@ -31,6 +31,7 @@ from plasmacloud.sandbox.disks.write_tracker import WriteTracker
 _FILE_MAX_BYTES: Final = 1 << 28
 _SECTORS_TO_TEAR: Final = 2
 _NICENESS: Final = -15
+_ERRORS: Final = {SyncAction.ERROR: errno.EIO, SyncAction.READ_ONLY: errno.EROFS, SyncAction.FULL: errno.ENOSPC}
 
 
 class File:
@@ -83,6 +84,8 @@ class Node:
     def handle(self, call: Call) -> None:
         """Record what the call is about to change, and answer it according to the current action."""
         affected = not self.order.directory or changes_file_in(call, self.order.directory)
+        if affected and self.order.spared:
+            affected = not changes_file_in(call, self.order.spared)
         if affected and self._breaks(call):
             return
         self.tracker.before(call)
@@ -107,9 +110,9 @@ class Node:
         if do is SyncAction.HANG:
             self.syncs.delayed += 1
             self.hanging.append(call)
-        elif do is SyncAction.ERROR or (do is SyncAction.FULL and needs_space(call)):
+        elif do in _ERRORS and (do is not SyncAction.FULL or needs_space(call)):
             self.syncs.failed += 1
-            call.answer(errno.EIO if do is SyncAction.ERROR else errno.ENOSPC)
+            call.answer(_ERRORS[do])
         else:
             return False
         return True

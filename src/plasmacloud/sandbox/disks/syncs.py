@@ -70,11 +70,15 @@ class SupervisedSyncs:
             await asyncio.sleep(_POLL_S)
         return await self.request(node, SyncAction.POWER_OFF)
 
-    async def request(self, node: str, do: SyncAction, *, delay_ms: float = 0.0, directory: str = "") -> Syncs:
+    async def request(
+        self, node: str, do: SyncAction, *, delay_ms: float = 0.0, directory: str = "", spared: str = ""
+    ) -> Syncs:
         """Send a request to the supervisor, and return the node's sync counters."""
         loop = asyncio.get_running_loop()
         async with self._turn, asyncio.timeout(_ANSWER_S):
-            await loop.sock_sendall(self._control, msgspec.json.encode(SyncRequest(node, do, delay_ms, directory)))
+            await loop.sock_sendall(
+                self._control, msgspec.json.encode(SyncRequest(node, do, delay_ms, directory, spared))
+            )
             return msgspec.json.decode(await loop.sock_recv(self._control, 1 << 16), type=Syncs)
 
     def close(self) -> None:

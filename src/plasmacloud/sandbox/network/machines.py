@@ -53,6 +53,7 @@ exec "$@"
 _POLL_S = 0.005
 _DEATH_S = 10.0
 _FREEZE_S = 5.0
+_SHELL_S = 60.0
 
 
 class PowerOff(msgspec.Struct, frozen=True):
@@ -162,6 +163,42 @@ class Machines(NamespaceNetwork):
     def reach(self, src: str, dst: str, port: int) -> tuple[str, int]:
         assert src in self.hosts
         return self.address(dst), port
+
+    async def shell(self, host: str, script: str) -> str:
+        """Run a shell script as root of the host, and return its output. Raises `ConfigError` if it fails.
+
+        Its mounts and interfaces are the host's own, and end with the next power cut.
+        """
+        command = [*self.inside(host), "sh", "-e", "-c", script]
+        try:
+            done = await asyncio.to_thread(
+                subprocess.run, command, capture_output=True, text=True, timeout=_SHELL_S, env=environment()
+            )
+        except subprocess.TimeoutExpired:
+            raise ConfigError(f"`{script}` did not finish on {host} within {_SHELL_S:g} s") from None
+        if done.returncode:
+            raise ConfigError(f"`{script}` failed on {host}: {done.stderr.strip()}")
+        return done.stdout
+
+    # -- frame sizes -------------------------------------------------------------------------------------------
+
+    async def set_mtu(self, host: str, mtu: int) -> None:
+        """Set the MTU of the host's NIC and of its switch port, until the next power cut."""
+        await asyncio.to_thread(self._run, SWITCH, f"ip link set {self._port(host)} mtu {mtu}")
+        await asyncio.to_thread(self._run, host, f"ip link set eth0 mtu {mtu}")
+
+    async def limit_packets(self, host: str, size_bytes: int | None) -> None:
+        """Make the host's switch port drop larger packets silently, or end that with None.
+
+        A lower MTU on the port would not suffice, because packets with deferred segmentation are exempt from it.
+        """
+        port = self._port(host)
+        table = f"table bridge plasma_mtu_{port}"
+        script = f"add {table}\ndelete {table}\n"
+        if size_bytes is not None:
+            rules = "".join(f'{side} "{port}" meta length > {size_bytes} drop; ' for side in ("iifname", "oifname"))
+            script += f"{table} {{ chain large {{ type filter hook forward priority 0; {rules}}}; }}\n"
+        await self._nft("-f", "-", script=script)
 
     # -- power -------------------------------------------------------------------------------------------------
 

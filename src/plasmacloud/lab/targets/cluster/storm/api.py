@@ -97,15 +97,25 @@ class Api:
 
     async def keys(self, prefix: str) -> dict[str, bytes]:
         """Return the store's values below a prefix that ends with a slash, by the rest of their keys."""
-        limits = {"key": prefix, "range_end": prefix[:-1] + "0"}
-        request = {name: base64.b64encode(key.encode()).decode() for name, key in limits.items()}
-        response = await self.send("POST", "/v3/kv/range", request, role="store")
-        if not response.is_complete:
-            raise Unavailable(f"cannot read the store: {response}")
         return {
             base64.b64decode(pair["key"]).decode().removeprefix(prefix): base64.b64decode(pair.get("value", ""))
-            for pair in response.json.get("kvs", ())
+            for pair in await self._range(prefix, prefix[:-1] + "0")
         }
+
+    async def versions(self, kind: str, name: str) -> list[Any]:
+        """Return every version that a VM record has had, oldest first. Raises `Unavailable` if one is compacted."""
+        versions, revision = [], 0
+        while pairs := await self._range(f"/plasmacloud/vmc/v1/{kind}/{name}", revision=revision):
+            versions.append(msgspec.json.decode(base64.b64decode(pairs[0]["value"])))
+            revision = int(pairs[0]["mod_revision"]) - 1
+        return versions[::-1]
+
+    async def _range(self, key: str, end: str = "", revision: int = 0) -> list[Any]:
+        limits = {name: base64.b64encode(text.encode()).decode() for name, text in (("key", key), ("range_end", end))}
+        response = await self.send("POST", "/v3/kv/range", {**limits, "revision": revision}, role="store")
+        if not response.is_complete:
+            raise Unavailable(f"cannot read the store: {response}")
+        return list(response.json.get("kvs", ()))
 
     async def records(self, kind: str) -> dict[str, Any]:
         """Return the VM records of one kind by name. Raises `Unavailable`."""

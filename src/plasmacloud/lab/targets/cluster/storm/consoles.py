@@ -3,10 +3,11 @@
 import contextlib
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from plasmacloud.guests.scribe import Report, read_reports
+from plasmacloud.guests.scribe import LOG_BYTES, Report, implied_reports, read_reports
 from plasmacloud.lab.targets.cluster.storm.model.disks import History
 
 _UUID_DIGITS = 8
@@ -19,11 +20,8 @@ class Guest:
     unjudged: list[Report] = field(default_factory=list)
     boots: set[int] = field(default_factory=set)
     hosts: dict[str, float] = field(default_factory=dict)
-    """The monotonic time of its latest progress on each host."""
-
-    @property
-    def progress_s(self) -> float:
-        return max(self.hosts.values(), default=0.0)
+    """The monotonic time of its latest report on each host."""
+    progress_s: float = 0.0
 
 
 class Consoles:
@@ -36,6 +34,7 @@ class Consoles:
         self._guests: defaultdict[str, Guest] = defaultdict(Guest)
         self._deleted_boots: set[int] = set()
         self._stamps: dict[Path, tuple[int, int]] = {}
+        self._hosts_without_logs = 0
 
     def guest(self, uuid: str) -> Guest:
         return self._guests[uuid[:_UUID_DIGITS]]
@@ -47,6 +46,8 @@ class Consoles:
 
     def read(self) -> None:
         """Take in the new reports. Older files come first, so that boots on different hosts keep their order."""
+        if self._hosts_without_logs:
+            self._read_replicas()
         changed = []
         for file in self._directory.glob("h?/host/vms/*.console"):
             with contextlib.suppress(FileNotFoundError):
@@ -56,10 +57,36 @@ class Consoles:
                     changed.append((stamp, file, file.read_bytes()))
         for _, file, content in sorted(changed):
             guest = self.guest(file.stem.rpartition("-")[2])
-            for report in filter(self.history.add, read_reports(content)):
-                if report.boot in self._deleted_boots:
-                    continue
-                guest.unjudged.append(report)
-                guest.boots.add(report.boot)
-                guest.hosts[file.parents[2].name] = time.monotonic()
-                self.writes += report.length > report.first_length
+            for report in read_reports(content):
+                if self._take(guest, report):
+                    guest.hosts[file.parents[2].name] = guest.progress_s
+
+    @contextlib.contextmanager
+    def following_replicas(self) -> Iterator[None]:
+        """Also infer acknowledged writes from the replicas' files, while a host cannot write its console logs."""
+        self._hosts_without_logs += 1
+        try:
+            yield
+            self.read()
+        finally:
+            self._hosts_without_logs -= 1
+
+    def _read_replicas(self) -> None:
+        for uuid, guest in self._guests.items():
+            # A clone's disk begins with the records of another VM's guests.
+            foreign = {boot for other in self._guests.values() if other is not guest for boot in other.boots}
+            for path in self._directory.glob(f"h?/pool/disks/*-{uuid}*.raw"):
+                with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                    for report in implied_reports(file.read(LOG_BYTES)):
+                        if report.boot not in foreign:
+                            self._take(guest, report)
+
+    def _take(self, guest: Guest, report: Report) -> bool:
+        """Record a report, and return whether it is new."""
+        if not self.history.add(report) or report.boot in self._deleted_boots:
+            return False
+        guest.unjudged.append(report)
+        guest.boots.add(report.boot)
+        guest.progress_s = time.monotonic()
+        self.writes += report.length > report.first_length
+        return True

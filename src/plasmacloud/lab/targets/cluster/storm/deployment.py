@@ -1,9 +1,11 @@
 """The machines of a cluster storm: an installed cluster with TLS, and what a person in the server room can do to it."""
 
 import asyncio
+import os
 import shutil
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from enum import Flag, auto
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +22,7 @@ from plasmacloud.sandbox.cloud.plan import (
     roles,
 )
 from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
+from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
 
@@ -32,15 +35,53 @@ _ROLES: Final = {
     "h4": ("pool", "host"),
 }
 _TIMEOUT_S: Final = 300.0
+BRIDGE, UPLINK, UPLINK_PEER = "vmbr0", "uplink", "uplink-peer"
+JUMBO_MTU: Final = 9000
+SYSTEM_DISK_MACHINE: Final = "h3"
+"""Intercepting the writes of all roles is costly, so only this machine's system disk can fail."""
+
+
+class Equipment(Flag):
+    """What a deployment has only if its faults need it."""
+
+    NONE = 0
+    BRIDGES = auto()
+    JUMBO_FRAMES = auto()
+    SYSTEM_DISK = auto()
+    TPM = auto()
+    API_EVERYWHERE = auto()
+
+
+def unavailable_equipment() -> dict[Equipment, str]:
+    """Return the equipment that this computer cannot provide, with the reasons."""
+    reasons = {
+        Equipment.BRIDGES: None if os.access("/dev/net/tun", os.W_OK) else "this user cannot open /dev/net/tun",
+        Equipment.SYSTEM_DISK: syncs_problem(),
+        Equipment.TPM: None if shutil.which("swtpm") else "swtpm is not installed",
+    }
+    return {equipment: reason for equipment, reason in reasons.items() if reason}
 
 
 class Deployment:
     """Three or four machines in namespaces, whose `plasma` runs on the interpreter ``python``."""
 
-    def __init__(self, directory: Path, count: int, python: str, unused_roles: Collection[str]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        count: int,
+        python: str,
+        unused_roles: Collection[str],
+        equipment: Equipment = Equipment.NONE,
+        timers: Mapping[str, str] = LONG_TIMERS,
+    ) -> None:
         self.directory = directory.absolute()
         self.names = tuple(_ROLES)[:count]
         self._roles = {name: [role for role in _ROLES[name] if role not in unused_roles] for name in self.names}
+        self.equipment = equipment
+        for missing in unavailable_equipment():
+            self.equipment &= ~missing
+        if Equipment.API_EVERYWHERE in equipment:
+            self._roles = {name: list(dict.fromkeys([*own, "api"])) for name, own in self._roles.items()}
         self.backups = self.directory / "backups"
         self.backups.mkdir(parents=True)
         self.ports = {name: dict(zip(_PORTS, free_ports(len(_PORTS)), strict=True)) for name in self.names}
@@ -55,7 +96,8 @@ class Deployment:
         self.machines = Machines(self.names, self.directory, forwarded)
         self.power_cuts = PowerCuts(self.directory)
         # Settings in the environment also apply after `plasma cluster join` has written a new configuration.
-        environment = LONG_TIMERS | {
+        environment = {
+            **timers,
             "PLASMA_HOST_RUN_CPUS": "8",
             "PLASMA_HOST_RUN_MEMORY": "2GiB",
             "PLASMA_HOST_RUN_STOP_TIMEOUT": "10s",
@@ -79,8 +121,25 @@ class Deployment:
         self.power_cuts.enable(socket_path=self.directory / "disks.socket")
         for name, server in self.servers.items():
             # One process intercepts all tracked writes. With more roles, it would stall them all on a busy computer.
-            server.wrappers["pool"] = self.power_cuts.inside(name, self.pool(name))
+            if name == SYSTEM_DISK_MACHINE and Equipment.SYSTEM_DISK in self.equipment:
+                server.wrapper = self.power_cuts.inside(name, self.pool(name))
+            else:
+                server.wrappers["pool"] = self.power_cuts.inside(name, self.pool(name))
+            await self._configure_network(name)
         await self.cloud.start()
+
+    async def _configure_network(self, name: str) -> None:
+        if Equipment.JUMBO_FRAMES in self.equipment:
+            await self.machines.set_mtu(name, JUMBO_MTU)
+        if Equipment.BRIDGES in self.equipment:
+            script = f"ip link add name {UPLINK} type veth peer name {UPLINK_PEER}; ip link set dev {UPLINK_PEER} up"
+            await self.machines.shell(name, script)
+            await self.create_bridge(name)
+
+    async def create_bridge(self, name: str) -> None:
+        """Create a machine's bridge for guests, and connect its uplink."""
+        script = f"ip link add name {BRIDGE} up type bridge; ip link set dev {UPLINK} master {BRIDGE} up"
+        await self.machines.shell(name, script)
 
     async def set_up(self, *words: str | Path) -> str:
         """Run a command as soon as the new cluster is available, and return its output. Raises `CloudError`."""
@@ -120,6 +179,11 @@ class Deployment:
         pids = processes_of(pid_namespace(self.machines.pid(name)))
         return [pid for pid in pids if words in " ".join(command_line(pid))]
 
+    def restart_exited_supervisor(self, name: str) -> None:
+        """Do what systemd does if a fault has made `plasma server` exit."""
+        if not self.servers[name].process.running:
+            self.servers[name].start()
+
     async def power_off(self, names: Sequence[str]) -> str:
         """Cut the power of machines at the same instant, drop their unsynced writes, and return the proof."""
         async with self.wiring:
@@ -136,5 +200,6 @@ class Deployment:
         """Boot a machine into `plasma server`, or into a ``cluster init`` or ``cluster join`` command."""
         async with self.wiring:
             await self.machines.power_on(name)
+            await self._configure_network(name)
         own = ("--name", name, "--data-dir", self.directory / name, "--roles", ",".join(self._roles[name]))
         self.servers[name].start(*command, *(own if command else ()))

@@ -31,15 +31,20 @@ def machine_of(server: str) -> str:
     return server.partition("-")[0]
 
 
+def machines_in_sync(record: Any) -> tuple[str, ...]:
+    """Return the machines with a current replica according to a disk's record, beginning with the primary."""
+    servers = [record["server"], *([record["replica"], *record["others"]] if record["in_sync"] else [])]
+    return tuple(map(machine_of, servers))
+
+
 async def read_replicas(api: Api) -> dict[str, Replicas]:
     """Return the replicas of every disk that has been created, by the UUID of its VM."""
     replicas = {}
     for disk, record in (await api.records("copies")).items():
         if not record["deleted"]:
-            servers = [record["server"], *([record["replica"], *record["others"]] if record["in_sync"] else [])]
             sizes = {ROOT: record["size_bytes"], **record["volumes"]}
             joining = record["newcomer" if record["in_sync"] else "replica"]
-            machines = tuple(map(machine_of, servers))
+            machines = machines_in_sync(record)
             replicas[record["uuid"]] = Replicas(disk, record["epoch"], machines, sizes, bool(joining))
     return replicas
 

@@ -10,7 +10,8 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.targets.cluster.storm.api import Unavailable
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
 from plasmacloud.lab.targets.cluster.storm.cleanup import delete_everything
-from plasmacloud.lab.targets.cluster.storm.faults import FAULTS, OLD_DIRECTORY, save_directories
+from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
+from plasmacloud.lab.targets.cluster.storm.faults.disks import OLD_DIRECTORY, save_directories
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     RUNNING,
@@ -129,7 +130,8 @@ class Round:
             step, landed = self._armed.pop(0), asyncio.Event()
             if FAULTS[step.do].destroys:
                 await heal(storm)
-            storm.faults.append(task := asyncio.create_task(self._inject(step, await storm.machine(step), landed)))
+            machine = FAULTS[step.do].machine or await storm.machine(step)
+            storm.faults.append(task := asyncio.create_task(self._inject(step, machine, landed)))
             task.add_done_callback(partial(_set, landed))
             if FAULTS[step.do].destroys or not step.at_s:
                 await landed.wait()
@@ -144,6 +146,7 @@ class Round:
             began_s = time.monotonic()
             self._record(FaultInjected, fault=step.do, nodes=(machine,))
             try:
+                fault.check_equipment()
                 async with fault.inject(storm, step, machine) as proof:
                     self._record(FaultProof, fault=step.do, landed=True, evidence=proof)
                     storm.journal.write(f"  fault {step.do} on {machine} for {step.for_s:g} s: {proof}")

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.targets.cluster.storm.api import Api, Unavailable
 from plasmacloud.lab.targets.cluster.storm.consoles import Consoles
-from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
+from plasmacloud.lab.targets.cluster.storm.deployment import Deployment, Equipment
 from plasmacloud.lab.targets.cluster.storm.inventory import read_replicas
 from plasmacloud.lab.targets.cluster.storm.journal import Journal
 from plasmacloud.lab.targets.cluster.storm.model.causes import Causes
@@ -60,6 +60,8 @@ class Storm:
     api: Api
     consoles: Consoles
     journal: Journal
+    equipment: Equipment = Equipment.NONE
+    """The part of the deployment's equipment that the VMs of this round use."""
     facts: Facts = field(default_factory=Facts)
     disks: dict[str, Disk] = field(default_factory=dict)
     """The disks of the existing VMs, by VM name."""

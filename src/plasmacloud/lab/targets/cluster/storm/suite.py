@@ -28,29 +28,48 @@ if TYPE_CHECKING:
 _ROUND_MINUTES: Final = 2.5
 
 
-class ClusterStorm(Suite):
+class DeploymentSuite(Suite):
+    """A suite whose rig is a `DeploymentRig`."""
+
+    target = TARGET
+    target_is = ClusterShutdown.target_is
+    of_vms = True
+    when_asked = True
+
+    def missing(self) -> str | None:
+        return machines_problem() or find_qemu()[1]
+
+    def substitutions(self) -> list[str]:
+        problem = syncs_problem()
+        return [f"disks cannot fail, and power cuts only kill processes: {problem}"] if problem else []
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        observations = load_observations(directory)
+        return WriteCounts(
+            observations.acknowledged, 0, 0, observations.lost, observations.acknowledged - observations.lost
+        )
+
+    def totals(self, case: Case, directory: Path) -> dict[str, int]:
+        landed = sum(isinstance(event, FaultProof) and event.landed for event in case.record.events)
+        return {"trials": load_observations(directory).rounds, "faults": landed}
+
+    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
+        return {}
+
+
+class ClusterStorm(DeploymentSuite):
     """Each trial is one round."""
 
     name = "cluster-storm"
-    target = TARGET
-    target_is = ClusterShutdown.target_is
     must_hold = (
         "random operations with faults during them: no data is lost, commands and status tell the truth, the cluster "
         "heals, nothing restarts or is copied without cause, and deleted objects leave nothing behind"
     )
     default_trials = 3
-    of_vms = True
-    when_asked = True
     thresholds: ClassVar[dict[str, float]] = {"heal_max_s": 60, "stall_max_s": 20}
 
     def missing(self) -> str | None:
-        return (
-            machines_problem() or find_qemu()[1] or (None if find_spec("pyarrow") else "it needs the extra `flaredb`")
-        )
-
-    def substitutions(self) -> list[str]:
-        problem = syncs_problem()
-        return [f"disks cannot fail, and power cuts only kill processes: {problem}"] if problem else []
+        return super().missing() or (None if find_spec("pyarrow") else "it needs the extra `flaredb`")
 
     def plan(self, request: "RunRequest") -> ScenarioPlan:
         from plasmacloud.lab.targets.cluster.storm.generator import draw_steps
@@ -109,16 +128,3 @@ class ClusterStorm(Suite):
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         times = load_observations(directory).healing_ms
         return {"healing_ms": times} if times else {}
-
-    def counts(self, case: Case, directory: Path) -> WriteCounts:
-        observations = load_observations(directory)
-        return WriteCounts(
-            observations.acknowledged, 0, 0, observations.lost, observations.acknowledged - observations.lost
-        )
-
-    def totals(self, case: Case, directory: Path) -> dict[str, int]:
-        landed = sum(isinstance(event, FaultProof) and event.landed for event in case.record.events)
-        return {"trials": load_observations(directory).rounds, "faults": landed}
-
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
-        return {}

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from plasmacloud.lab.targets.cluster.storm.api import Response
+from plasmacloud.lab.targets.cluster.storm.deployment import BRIDGE, Equipment
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     IMAGE,
@@ -28,11 +29,14 @@ async def launch_vm(
     storm: Storm, step: Step, image: str = IMAGE, root: set[Span] | None = None, root_bytes: int = 3 * MIB
 ) -> None:
     """Create the step's VM from an image whose content is ``root``."""
-    key = f"vm/{step.vm}"
-    settings: dict[str, Value] = {"replicas": step.pick(2, 3, digit=1), "memory_mib": 32, "network": "none"}
+    key, equipment = f"vm/{step.vm}", storm.equipment
+    network = f"bridge:{BRIDGE}" if Equipment.BRIDGES in equipment and "@" not in step.vm else "none"
+    settings: dict[str, Value] = {"replicas": step.pick(2, 3, digit=1), "memory_mib": 32, "network": network}
     sizes = {ROOT: root_bytes} | step.pick({DATA: 4 * MIB}, {DATA: 3 * MIB}, {}, digit=2)
     disks = {name: {"size_bytes": size} for name, size in sizes.items() if name != ROOT}
     body = {"image": image, "disk_bytes": sizes[ROOT], "disks": disks, **settings}
+    if Equipment.TPM in equipment:
+        body["tpm"] = True
     effects = {key: RUNNING, **{f"{key}/{name}": value for name, value in settings.items()}}
     effects |= {f"{key}/disk/{name}": size for name, size in sizes.items()}
     if step.pick(True, False):

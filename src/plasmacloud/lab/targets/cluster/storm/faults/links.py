@@ -1,0 +1,91 @@
+"""Faults of the network between the machines."""
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Final
+
+from plasmacloud.lab.targets.cluster.storm.deployment import (
+    JUMBO_MTU,
+)
+from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
+from plasmacloud.lab.targets.cluster.storm.schedule import Step
+from plasmacloud.lab.targets.cluster.storm.state import Storm
+from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
+from plasmacloud.sandbox.network.impairment import Impairment
+
+_FLAP_S, _SLOW_FLAP_S = 1.5, 4.0
+_DIES_AFTER_S: Final = 5.0
+_STANDARD_MTU: Final = 1500
+_FIRST_PORTS_S, _LAST_PORT_S = 2.0, 10.0
+
+
+@asynccontextmanager
+async def _cut(storm: Storm, links: Sequence[DirectedLink]) -> AsyncIterator[str]:
+    async with storm.deployment.wiring:
+        await storm.deployment.machines.cut(links)
+    yield f"these links are cut: {', '.join(map(str, links))}"
+    async with storm.deployment.wiring:
+        await storm.deployment.machines.mend(links)
+
+
+def disconnect(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
+    return _cut(storm, isolate(machine, storm.deployment.names))
+
+
+def one_way(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
+    return _cut(storm, [it for it in isolate(machine, storm.deployment.names) if step.pick(it.src, it.dst) == machine])
+
+
+def break_pair(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
+    return _cut(storm, both(machine, step.pick(*(name for name in storm.deployment.names if name != machine))))
+
+
+@asynccontextmanager
+async def flap(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
+    period_s = step.pick(_FLAP_S, _SLOW_FLAP_S)
+
+    async def interrupt() -> None:
+        async with disconnect(storm, step, machine):
+            await asyncio.sleep(period_s)
+
+    async with repeating(interrupt, period_s):
+        yield f"its links go down and up every {period_s:g} s"
+
+
+@asynccontextmanager
+async def flap_and_die(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
+    async with disconnect(storm, step, machine):
+        await asyncio.sleep(_FLAP_S)
+    await asyncio.sleep(_DIES_AFTER_S)
+    async with disconnect(storm, step, machine) as proof:
+        yield f"{_DIES_AFTER_S:g} s after an interruption of {_FLAP_S:g} s, {proof}"
+
+
+@asynccontextmanager
+async def lose_packets(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
+    links, impairment = isolate(machine, storm.deployment.names), Impairment(loss=step.pick(0.1, 0.3, 0.2))
+    async with storm.deployment.wiring:
+        await storm.deployment.machines.impair(links, impairment)
+    yield f"its links have {impairment}"
+    async with storm.deployment.wiring:
+        await storm.deployment.machines.repair(links)
+
+
+@asynccontextmanager
+async def drop_jumbo_frames(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
+    await storm.deployment.machines.limit_packets(machine, _STANDARD_MTU)
+    yield f"the machines use an MTU of {JUMBO_MTU}, but its switch port drops packets above {_STANDARD_MTU} bytes"
+    await storm.deployment.machines.limit_packets(machine, None)
+
+
+@asynccontextmanager
+async def reboot_switch(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
+    """Cut all links. The ports return over 12 s, and that of ``machine`` is the last."""
+    others = [name for name in storm.deployment.names if name != machine]
+    async with _cut(storm, [link for name in others for link in isolate(name, storm.deployment.names)]):
+        yield "the links between all machines are cut"
+        await asyncio.sleep(_FIRST_PORTS_S)
+        async with storm.deployment.wiring:
+            await storm.deployment.machines.mend(link for name in others for link in isolate(name, others))
+        await asyncio.sleep(_LAST_PORT_S)
