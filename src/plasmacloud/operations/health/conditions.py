@@ -5,6 +5,7 @@ from typing import Final
 
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.operations.health.storage_links import storage_link_conditions
 from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED
 from plasmacloud.vmc.model.records import RunState
 
@@ -33,6 +34,7 @@ _FINDERS: Final[tuple[Callable[[Snapshot], Iterable[Condition]], ...]] = (
     # Only reported conditions affect placement. The others appear in the status alone.
     _reported,
     _failed_devices,
+    storage_link_conditions,
 )
 
 

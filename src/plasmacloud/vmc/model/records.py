@@ -139,7 +139,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     tunnels: bool = False  # whether its VMs can join networks that span hosts
     bridges: tuple[str, ...] = ()  # bridges that VMs can attach to
     reaches: dict[str, bool] = {}  # by storage server address: whether this host can reach it
-    confirms_outages: bool = False  # whether ``reaches`` leaves out brief failures and servers that are restarting
+    confirms_outages: bool = False  # whether ``reaches`` leaves out brief failures and those of its own link
     ovn: bool = False  # whether its VMs can attach to OVN networks
     tls: bool = False  # whether its console server and incoming migrations use TLS
     certificate: bool = False  # whether it has a certificate for servers that require TLS

@@ -46,12 +46,15 @@ class Definitions:
 
     async def run(self) -> None:
         """Keep the files and the reports up to date until cancelled. Whatever fails is tried again in the next pass."""
+        indexed, specs = None, dict[str, VmSpec]()
         while True:
             await asyncio.sleep(_INTERVAL_S)
             view, placement = self._view()
             if not view:
                 continue
-            specs = {vm.spec.disk: vm.spec for vm in placement.inventory.vms.values() if vm.spec is not None}
+            if placement is not indexed:
+                indexed = placement
+                specs = {vm.spec.disk: vm.spec for vm in placement.inventory.vms.values() if vm.spec is not None}
             replicas = {name: disk.copy.files for name, disk in self._disks.items() if disk.copy.files.history}
             with contextlib.suppress(ClientError):
                 await self._report({name: files for name, files in replicas.items() if COPIES + name not in view})

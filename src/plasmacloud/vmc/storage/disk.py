@@ -88,6 +88,13 @@ class Disk:
     def replica_state(self) -> ReplicaState:
         return self._tasks.add_to(self.copy.state())
 
+    @property
+    def is_blank(self) -> bool:
+        """Whether this server has nothing of the disk: no file, no metadata and no step in progress."""
+        notes = self._files.notes
+        is_busy = self.lock.locked() or self._making is not None or self._exports or self.copy.mirrors
+        return not (is_busy or self._files.sizes or notes.epoch or notes.generation or notes.marks or notes.suspect)
+
     def volumes(self) -> dict[str, Path]:
         """Return the files of the volumes by name."""
         return {name: volume.path for name, volume in self._files.group.volumes.items()}
@@ -113,8 +120,8 @@ class Disk:
                     await self._open(wanted)
                 case steps.Remove():
                     await self._remove()
-                case StepDown(generations):
-                    await self._step_down(generations)
+                case StepDown(generations, reconnects):
+                    await self._step_down(generations, reconnects=reconnects)
                 case MakeVolume() | Grow() | RemoveVolume() | Restore():
                     await self._tasks.start(step)
                 case Adopt():
@@ -238,13 +245,16 @@ class Disk:
         with contextlib.suppress(OSError):  # The replica has been told of the fault.
             await in_thread(self._files.group.close)
 
-    async def _step_down(self, generations: frozenset[int]) -> None:
+    async def _step_down(self, generations: frozenset[int], *, reconnects: bool) -> None:
         """Disconnect the hosts first, so that no write that only this server has is acknowledged."""
         self.disconnect_hosts()
         await self._leave()
         await self.copy.remove_mirrors()
         await self._close(generations)
-        log.warning("another server has taken over as the primary of this disk", disk=self.name)
+        if reconnects:
+            log.info("reconnecting the replicas of a disk after a network interruption", disk=self.name)
+        else:
+            log.warning("another server has taken over as the primary of this disk", disk=self.name)
 
     async def _make(self, image: str, size_bytes: int, generation: int) -> None:
         self._set_progress(f"creating the disk from the image {image}" if image else "creating a blank disk")

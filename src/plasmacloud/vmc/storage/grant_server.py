@@ -56,7 +56,7 @@ class GrantServer:
 
     def follow(self, mirror: Mirror) -> None:
         """Use the mirror on which the server bases its writes. It must include the owners and the replicas."""
-        self._view = lambda: mirror.view
+        self._view = lambda: mirror.current
         self._started_at = self._started_at or mirror.revision
 
     def option_handler(self) -> Callable[[bytes], bytes]:

@@ -4,20 +4,23 @@ https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
 """
 
 import asyncio
+import socket
 import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.storage.tls import PoolTls, parse_server
 
 ANSWER_S: Final = 1.0
 """The timeout for a server's response."""
 PULSE: Final = "pulse"
 """The name of an export without a disk, which peers and hosts read as a health check."""
-_GRACE_S: Final = 0.05
 _SECTOR: Final = 512
+_LARGE_BYTES: Final = 10 << 10
+"""This fills a jumbo frame."""
+_READ, _WRITE = 0, 1
+_RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 _REQUEST_MAGIC: Final = 0x25609513
 _OPTION: Final = b"IHAVEOPT"
 _EXPORT_NAME: Final = 1
@@ -34,25 +37,24 @@ _REPLY: Final = struct.Struct(">IIQ")
 
 
 class NbdReader:
-    """A connection to an export."""
+    """A connection to an export of ``size_bytes``."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, size_bytes: int) -> None:
+        self.socket: socket.socket = writer.get_extra_info("socket")
         self._reader = reader
         self._writer = writer
+        self._size_bytes = size_bytes
 
-    async def read(self) -> None:
-        """Read the first sector as a health check. Raises ``OSError``, ``EOFError`` or ``TimeoutError``."""
-        self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, 0, 1, 0, _SECTOR))
-        waiting = asyncio.ensure_future(self._reader.readexactly(_REPLY.size + _SECTOR))
-        try:
-            done, _ = await asyncio.wait({waiting}, timeout=ANSWER_S)
-            if not done:  # If this process itself was stalled, the response is already waiting.
-                done, _ = await asyncio.wait({waiting}, timeout=_GRACE_S)
-            if not done:
-                raise TimeoutError(f"no answer for {ANSWER_S:g} s")
-            waiting.result()
-        finally:
-            await cancel_all(waiting)
+    async def exchange(self, *, large: bool) -> None:
+        """Probe `PULSE`, without a timeout. Raises ``OSError`` or ``EOFError``.
+
+        A ``large`` probe needs full packets in both directions. Servers up to release 0.3.0 accept only small ones.
+        """
+        large = large and self._size_bytes >= _LARGE_BYTES
+        length = _LARGE_BYTES if large else _SECTOR
+        write = _REQUEST.pack(_REQUEST_MAGIC, 0, _WRITE, 1, 0, length) + bytes(length) if large else b""
+        self._writer.write(write + _REQUEST.pack(_REQUEST_MAGIC, 0, _READ, 2, 0, length))
+        await self._reader.readexactly(_REPLY.size * (2 if large else 1) + length)
 
 
 @asynccontextmanager
@@ -62,8 +64,16 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
         async with asyncio.timeout(ANSWER_S):
             name = export.encode()
             writer.write(_OPTION + struct.pack(">II", _EXPORT_NAME, len(name)) + name)
-            await reader.readexactly(10 if flags & _NO_ZEROES else 134)
-        yield NbdReader(reader, writer)
+            details = await reader.readexactly(10 if flags & _NO_ZEROES else 134)
+        connection = NbdReader(reader, writer, int.from_bytes(details[:8]))
+        try:
+            yield connection
+        finally:
+            # An orderly close would queue behind a large packet that never arrives, and leave a thread on the server.
+            if not writer.is_closing():
+                with suppress(OSError):
+                    connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+                writer.transport.abort()
 
 
 async def describe(address: str, export: str, tls: PoolTls) -> str | None:

@@ -77,12 +77,15 @@ class RecordView:
                 vms.append(Vm(name=name, copies=copies))
         return vms
 
+    def copies(self, key: str) -> Copies | None:
+        return self._read(key, Copies)
+
     def as_seen(self, key: str) -> Compare:
         """Return a compare that holds while the record is the one that `vms` returns."""
         revision, written = self._written.get(key, (0, None))
         if self.mirror is None or revision > self.mirror.revision:
             return mod_revision(key) == (0 if written is None else revision)
-        found = self.mirror.view.get(key)
+        found = self.mirror.current.get(key)
         return mod_revision(key) == (0 if found is None else found.mod_revision)
 
     async def put(self, key: str, record: Export | Copies | VmSpec | None, *seen: Compare) -> bool:
@@ -110,7 +113,7 @@ class RecordView:
         if self.mirror is None or revision > self.mirror.revision:
             assert written is None or isinstance(written, kind)
             return written
-        found = self.mirror.view.get(key)
+        found = self.mirror.current.get(key)
         record = None if found is None else _decode(found.value, kind)
         assert record is None or isinstance(record, kind)
         return record

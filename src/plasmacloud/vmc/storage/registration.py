@@ -50,6 +50,7 @@ class Registration:
         settings: PoolSettings,
         resyncs: Callable[[], dict[str, ResyncProgress]],
         scrub: Callable[[], ScrubStatus | None] = lambda: None,
+        links: Callable[[], dict[str, str]] = dict,
     ) -> None:
         self.held = asyncio.Event()
         self.leads = False
@@ -63,6 +64,7 @@ class Registration:
         self._health = health
         self._resyncs = resyncs
         self._scrub = scrub
+        self._links = links
         self._pool = PoolRecord(
             name=server.pool,
             address=server.address,
@@ -150,6 +152,7 @@ class Registration:
             problem=health.problem,
             resyncs=self._resyncs(),
             scrub=self._scrub(),
+            links=self._links(),
             images=self._pool.images,
         )
         return server, msgspec.structs.replace(self._pool, free_bytes=free)

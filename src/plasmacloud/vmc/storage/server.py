@@ -21,9 +21,23 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, HOSTS, OWNERS, VMS, Copies, DiskServer, Export, decode_record
+from plasmacloud.vmc.model.records import (
+    ALIVE,
+    COPIES,
+    DEATHS,
+    EXPORTS,
+    HOSTS,
+    OWNERS,
+    REPORTS,
+    VMS,
+    Copies,
+    DiskServer,
+    Export,
+    decode_record,
+)
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import PROTOCOL, REPLICA_HOLD, ResyncProgress
 from plasmacloud.vmc.qemu_programs import Qemu
@@ -41,8 +55,9 @@ from plasmacloud.vmc.storage.pool import Pool
 from plasmacloud.vmc.storage.record_view import RETRY_S, RecordView, vm_of
 from plasmacloud.vmc.storage.registration import Registration
 from plasmacloud.vmc.storage.replication import hangs
-from plasmacloud.vmc.storage.replication.membership import secondaries
-from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
+from plasmacloud.vmc.storage.replication.membership import members
+from plasmacloud.vmc.storage.replication.peer_monitor import PeerMonitor
+from plasmacloud.vmc.storage.replication.peers import SETTLE_S
 from plasmacloud.vmc.storage.replication.resync import RateLimit
 from plasmacloud.vmc.storage.replication.state import AmendSpec, Commit, MirrorState, PoolView, Step, StepDown
 from plasmacloud.vmc.storage.replication.steps import is_surplus, next_step
@@ -52,11 +67,12 @@ from plasmacloud.vmc.storage.settings import PoolSettings
 from plasmacloud.vmc.storage.shared_directory import watch_lock
 from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.steps import Vm, Write
-from plasmacloud.vmc.storage.tls import PoolTls, address_of, log_hosts_without_certificates
+from plasmacloud.vmc.storage.tls import PoolTls, log_hosts_without_certificates
 
+_PREFIXES: Final = (*placement.PREFIXES, ALIVE, DEATHS, EXPORTS, FAILOVER, HOSTS, REPLICA_HOLD)
+_VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 _LOOK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
-_SETTLE_S: Final = 5.0
 _RESYNCS_AT_ONCE: Final = 8
 _FLUSH_S = 5.0
 _CHECKPOINT_S: Final = 300.0
@@ -109,10 +125,10 @@ class PoolServer:
         self.disks: dict[str, Disk] = {}
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
         self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
+        self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(
-            client, own, files, self._health, settings, self._resyncs, self._scrubber.status
+            client, own, files, self._health, settings, self._resyncs, self._scrubber.status, self._monitor.peers.report
         )
-        self._probes = PeerProbes(self._link_changed, tls)
         self._errors = ErrorThrottle("read the store")
         self.snapshots = SnapshotManager(
             client, name, self._server, files.directory, qemu, tls, self.disks, self.stored
@@ -130,8 +146,9 @@ class PoolServer:
         self._reader = InventoryReader()
         self._placement = placement.Placement(self._reader.read({}), replica_status_in({}))
         self._unclaimed: dict[str, dict[str, int]] = {}  # by disk: the volumes that have no metadata
-        self._silent: set[str] = set()  # peers that have stopped responding, and still have their mirrors
-        self._last_seen: dict[str, tuple[str, float]] = {}  # by peer: its address, and when it last had a lease
+        self._changed_keys: set[str] = set()
+        self._own: set[str] = set()  # the VMs for which `_concerns` holds
+        self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
         self._pool_view = PoolView(
             name=self._server, pool=name, address=address, tls=tls.required, incarnation=secrets.token_hex(8)
         )
@@ -139,7 +156,7 @@ class PoolServer:
         self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
         self._moving = ""  # the disk that may move now
         self._moves_at = 0.0  # when to move it even if its guest has not paused
-        self._all_at = 0.0  # when to check all VMs again
+        self._all_at = 0.0  # when to check all its own VMs again
 
     async def run(self) -> None:
         """Serve until cancelled. Raises `PlasmaError` if the server cannot start."""
@@ -156,6 +173,7 @@ class PoolServer:
             async with asyncio.TaskGroup() as tasks:
                 for job in (self._registration.run(), self._health.run(), self._follow(), self._watch(), self._mark()):
                     tasks.create_task(job)
+                tasks.create_task(self._monitor.probes.run())
                 tasks.create_task(self.snapshots.run())
                 tasks.create_task(self._scrubber.run())
                 tasks.create_task(self._serials.run())
@@ -167,7 +185,6 @@ class PoolServer:
         finally:
             self._listener.close()
             await cancel_all(*self._working.values(), *self._overtaking.values())
-            await self._probes.close()
             stops = (asyncio.wait_for(disk.stop(), _STOP_S) for disk in self.disks.values())
             for problem in await asyncio.gather(*stops, return_exceptions=True):
                 if problem is not None:
@@ -177,7 +194,7 @@ class PoolServer:
 
     def _linked_addresses(self) -> list[str]:
         view = self._pool_view
-        return [view.alive[name] for name in view.linked]
+        return [view.alive[name] for name in (*view.linked, *view.unprobed)]
 
     async def _read_term(self, disk: str) -> int | None:
         stored = (await self._client.get(COPIES + disk)).first
@@ -192,8 +209,9 @@ class PoolServer:
         """Look for hung replicas, and sync the local ones periodically."""
         for tick in itertools.count(1):
             await asyncio.sleep(hangs.TICK_S)
+            silent = self._monitor.silent()
             for disk in self.disks.values():
-                disk.copy.watch_for_hangs()
+                disk.copy.watch_for_hangs(silent)
                 if tick % round(_FLUSH_S / hangs.TICK_S) == 0:
                     disk.copy.sync_in_background()
 
@@ -221,7 +239,8 @@ class PoolServer:
         while True:
             try:
                 await self._serials.check()
-                async with self._client.mirror([*placement.PREFIXES, EXPORTS, HOSTS, REPLICA_HOLD]) as mirror:
+                async with self._client.mirror(_PREFIXES) as mirror:
+                    mirror.subscribe(self._changed_keys.update)
                     self._records.mirror = mirror
                     self._grants.follow(mirror)
                     self._errors.succeeded()
@@ -245,33 +264,75 @@ class PoolServer:
             await cancel_all(*waits)
 
     def _look(self) -> None:
-        """Start a task for each VM that needs a step. Changed VMs are checked at once, and all VMs periodically."""
+        """Start a task for each VM that needs a step. Changed VMs are checked at once, and its own periodically."""
         if not self._registration.held.is_set():
             self._all_at = 0.0
-            # Without the store nothing is learned about the peers, so their grace period must not run out.
-            self._last_seen = {name: (seen[0], time.monotonic()) for name, seen in self._last_seen.items()}
+            self._monitor.peers.restart_absences(time.monotonic())
             return
-        self._break_off_silent()
         self._refresh()
         self._survey_peers()
         if time.monotonic() >= self._all_at:
             self._all_at = time.monotonic() + _LOOK_S
-            self._due = {vm_of(key) for key in self._looked_at if key.startswith((OWNERS, COPIES))}
-        due, self._due = self._records.with_new_names(self._due), set()
+            self._due |= self._own
+            self._forget_foreign_disks()
+        due, self._due = self._records.with_new_names(self._due | self._monitor.waiting), set()
+        self._monitor.waiting.clear()
         for name in due:
             if name in self._working:
                 self._overtake(name)
-            elif any(self._next(vm) is not None for vm in self._records.vms(name)):
+            elif any(self._next(vm) is not None for vm in self._claim(name)):
                 self._start(self._working, name, self._work(name))
 
+    def _claim(self, name: str) -> list[Vm]:
+        """Return the VMs of this name that concern this server, and note whether to check the name periodically."""
+        own = [vm for vm in self._records.vms(name) if self._concerns(vm)]
+        (self._own.add if own else self._own.discard)(name)
+        return own
+
+    def _forget_foreign_disks(self) -> None:
+        for name, disk in list(self.disks.items()):
+            if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.copy.files.notes.vm})):
+                del self.disks[name]
+                self._discard_at.pop(name, None)
+                self._monitor.forget(name)
+
+    def _concerns(self, vm: Vm) -> bool:
+        """Return whether this server has a part of the VM's disk, or may have to create or delete the disk."""
+        disk, copies = self.disks.get(vm.disk or ""), vm.copies
+        if (
+            (disk is not None and not disk.is_blank)
+            or vm.disk in self._unclaimed
+            or vm.disk in self._pool.files.unreadable
+        ):
+            return True
+        if copies is not None and self._server in (
+            *members(copies),
+            *copies.holders,
+            *copies.awaited,
+            *copies.diverged,
+        ):
+            return True
+        return vm.spec is not None and (vm.spec.deleted or (copies is None and vm.spec.pool == self._name))
+
+    def _is_foreign(self, key: str) -> bool:
+        """Return whether a record belongs to a VM that neither concerns this server nor did so before."""
+        if not key.startswith(_VM_PREFIXES) or vm_of(key) in self._own:
+            return False
+        if key.startswith(COPIES):
+            copies = self._records.copies(key)
+            return copies is not None and not self._concerns(Vm(name=copies.vm, copies=copies))
+        return not any(map(self._concerns, self._records.vms(vm_of(key))))
+
     def _refresh(self) -> None:
-        """Bring the placement up to date with the watched records."""
+        """Bring the placement up to date with the watched records, unless only those of foreign VMs have changed."""
         assert self._records.mirror is not None
-        view = self._records.mirror.view
-        if view is self._looked_at:
+        relevant = [key for key in self._changed_keys if not self._is_foreign(key)]
+        is_outdated = bool(relevant or (self._changed_keys and self._needs_all_records))
+        self._changed_keys.clear()
+        if not is_outdated:
             return
-        self._due.update(vm_of(key) for key, kv in view.items() if self._looked_at.get(key) is not kv)
-        self._looked_at = view
+        self._due.update(vm_of(key) for key in relevant if key.startswith(_VM_PREFIXES))
+        view = self._looked_at = self._records.mirror.view
         self._records.index(view)
         self._placement = placement.Placement(self._reader.read(view), replica_status_in(view))
         hosts = (host.record for host in self._placement.inventory.hosts.values())
@@ -279,34 +340,32 @@ class PoolServer:
         if (turn := self._placement.turn(self._name)) != self._moving:
             self._due.update(vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
             self._moving, self._moves_at = turn, time.monotonic() + _PAUSE_WITHIN_S
+        self._needs_all_records = any(map(self._awaits_placement, self._records.with_new_names(self._own | self._due)))
+        peers = self._monitor.peers
+        peers.settings, peers.hosts = failover_settings_in(view), self._placement.inventory.hosts
+        peers.register(self._placement.places.active(self._name), self._placement.machines, time.monotonic())
         self._survey_peers()
         self._wake.set()
 
-    def _survey_peers(self) -> None:
-        """Update the view of the other servers.
+    def _awaits_placement(self, name: str) -> bool:
+        """Return whether a VM's disk has yet to be created, or waits for its turn to move from this primary."""
+        copies = self._placement.copies_of(name)
+        if copies is None:
+            return name in self._placement.inventory.vms
+        return copies.server == self._server and self._placement.is_misplaced(copies)
 
-        A server whose lease has ended is probed a little longer, so that its replicas stay in sync if it merely
-        registers a moment after this one when the store returns from an outage.
-        """
-        now = time.monotonic()
-        peers = {name: it for name, it in self._placement.places.active(self._name).items() if name != self._server}
-        alive = {name: address_of(peer) for name, peer in peers.items()}
-        recent = {name: seen for name, seen in self._last_seen.items() if now < seen[1] + _SETTLE_S}
-        self._last_seen = recent | {name: (address, now) for name, address in alive.items()}
-        self._probes.follow({name: address for name, (address, _) in self._last_seen.items()})
-        failing = {name for name, peer in peers.items() if peer.problem}
+    def _survey_peers(self) -> None:
+        """Update the view of the other servers."""
+        failing = {name for name, peer in self._monitor.peers.alive.items() if peer.problem}
         view = msgspec.structs.replace(
             self._pool_view,
             leads=self._registration.leads,
-            alive=alive,
-            linked=self._probes.up.intersection(alive),
-            legacy=frozenset(name for name, peer in peers.items() if peer.protocol < PROTOCOL),
             failing=frozenset(failing | {self._server} if self._health.problem else failing),
             holds=REPLICA_HOLD in self._looked_at,
-            settled=self._registration.held_s >= _SETTLE_S,
+            settled=self._registration.held_s >= SETTLE_S,
             store_id=self._registration.store_id,
-            without_history=frozenset(name for name, peer in peers.items() if not peer.histories),
         )
+        view = self._monitor.survey(view, has_store=self._registration.held.is_set())
         if view != self._pool_view:
             self._pool_view, self._all_at = view, 0.0
 
@@ -324,22 +383,6 @@ class PoolServer:
     def _mark_due(self, name: str) -> None:
         self._due.add(name)
         self._wake.set()
-
-    def _link_changed(self, server: str, up: bool) -> None:
-        self._silent = self._silent - {server} if up else self._silent | {server}
-        self._break_off_silent()
-        self._wake.set()
-
-    def _break_off_silent(self) -> None:
-        """Break the mirrors to servers that have stopped responding, unless the store is down too.
-
-        Without the store, a broken mirror can be neither dropped nor replaced, so one missed probe would stall a guest
-        for the rest of the outage.
-        """
-        if self._registration.held.is_set():
-            silent, self._silent = self._silent, set()
-            for server, disk in itertools.product(silent, self.disks.values()):
-                disk.copy.break_off(server)
 
     # -- executing steps --------------------------------------------------------------------------------------------
 
@@ -362,7 +405,7 @@ class PoolServer:
         if disk is None:
             return None
         copies, copy, view = vm.copies, disk.replica_state(), self._pool_view
-        is_member = copies is not None and self._server in (copies.server, *secondaries(copies))
+        is_member = copies is not None and self._server in members(copies)
         if copies is not None and not is_member and self._server not in copies.holders and not copy.epoch:
             return next_step(vm, disk.state(), copy, view)
         wanted = self._placement.wanted(vm.name)
@@ -378,6 +421,7 @@ class PoolServer:
             may_move=vm.disk == self._moving,
             guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moves_at,
         )
+        view = self._monitor.for_disk(vm, disk, copy, view, self._placement)
         if is_member and copies is not None and copies.epoch >= copy.epoch:
             self._discard_at[disk.name] = 0.0
         elif copies is not None and is_surplus(copies, copy, view):

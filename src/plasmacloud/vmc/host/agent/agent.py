@@ -61,7 +61,7 @@ async def run_agent(config: AgentConfig) -> None:
         consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls, usage)
 
         credentials = TlsCredentials(files, data_dir.path / "tls") if is_complete(files) else None
-        reach = DiskReach(client, PoolTls(credentials))
+        reach = DiskReach(client, PoolTls(credentials), config.host.name)
         registration = Registration(config, qemu, client, listener.getsockname()[0], reach)
         networks = Networks(config, client, keeper, gateways, plugged, data_dir, listener.getsockname()[0])
 

@@ -1,6 +1,7 @@
 """Publishes the host's record in the store, and updates it when it changes."""
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -49,11 +50,14 @@ class Registration:
         """Publish the record until cancelled. Raises `ClientError`."""
         said: HostRecord | None = None
         while True:
+            self._reach.changed.clear()
             record = self._record()
             if record != said and await self._say(record):
                 said = record
                 self.done.set()
-            await asyncio.sleep(_LOOK_EVERY_S if record == said else _STORE_AGAIN_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LOOK_EVERY_S if record == said else _STORE_AGAIN_S):
+                    await self._reach.changed.wait()
 
     async def then(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task once the host is registered, and so owns its name."""
@@ -86,6 +90,7 @@ class Registration:
             tunnels=self._tunnels,
             bridges=usable_bridges(),
             reaches=self._reach.answers(),
+            confirms_outages=True,
             ovn=has_ovn(),
             hardware=self._hardware,
             features=host_features(),

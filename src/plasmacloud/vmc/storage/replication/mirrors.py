@@ -45,6 +45,8 @@ class Mirror:
     ) -> None:
         self.to = to
         self.progress = Progress()
+        self.created_at = time.monotonic()
+        self.broken_at = 0.0
         self.is_peers_fault = False
         """Whether it broke although the peer's server was reachable, for example because its disk is full."""
         self._disk, self._group, self._tls, self._limit, self._changed = disk, group, tls, limit, changed
@@ -66,6 +68,11 @@ class Mirror:
         if self._equal is not None and self._equal.issuperset(self._group.volumes.values()):
             return MirrorState.READY
         return MirrorState.COPYING if self._linked else MirrorState.CONNECTING
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the secondary may be recorded as in sync."""
+        return self._strict
 
     def volumes_changed(self) -> None:
         """Replicate new volumes, and delete removed ones on the secondary."""
@@ -92,9 +99,8 @@ class Mirror:
         """Stop waiting for the secondary. Requests that need it are held until `close`."""
         if not self._broken:
             self._broken = self.is_peers_fault = True
-            what = (
-                "secondary replica failed; dropping it" if self._strict else "replica resync failed; it will be retried"
-            )
+            self.broken_at = time.monotonic()
+            what = "secondary replica failed" if self._strict else "replica resync failed; it will be retried"
             log.warning(what, disk=self._disk, server=self.to.replica, error=problem)
             self._task.cancel()
             for link in self._links.values():

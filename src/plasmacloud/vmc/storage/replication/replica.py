@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Collection, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -101,9 +101,13 @@ class Replica:
 
     # -- faults -----------------------------------------------------------------------------------------------------
 
-    def watch_for_hangs(self) -> None:
-        """Compare the progress of the replicas. Call this every `hangs.TICK_S`."""
-        working = {name: each for name, each in self.mirrors.items() if each.state is not MirrorState.BROKEN}
+    def watch_for_hangs(self, silent: Collection[str] = ()) -> None:
+        """Compare the progress of the replicas, except those on ``silent`` servers. Call this every `hangs.TICK_S`."""
+        working = {
+            name: each
+            for name, each in self.mirrors.items()
+            if each.state is not MirrorState.BROKEN and name not in silent
+        }
         waiting_s = {LOCAL: self.files.group.activity.oldest_s()} | {n: it.oldest_s() for n, it in working.items()}
         if max(waiting_s.values()) >= SLOW_S:  # Give the others the same work, in case all disks are slow.
             self.sync_in_background()
@@ -218,6 +222,10 @@ class Replica:
         if (mirror := self.mirrors.get(server)) is not None:
             mirror.break_off("its server does not respond")
             mirror.is_peers_fault = False
+
+    def forgive(self, server: str) -> None:
+        """Allow a resync at once to a server that has returned."""
+        self._failures.pop(server, None)
 
     async def remove_mirrors(self) -> None:
         """Stop being the primary. The hosts must have been disconnected, because held writes are released."""

@@ -112,6 +112,24 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """The live servers of releases up to 0.3.0."""
     awaits_peers: bool = True
     """Whether this server still waits for the servers in `Copies.awaited`."""
+    unprobed: frozenset[str] = frozenset()
+    """The live servers for which no probe has ended yet."""
+    excused: frozenset[str] = frozenset()
+    """The servers without a lease that keep their roles for now, because the cluster has a longer lease."""
+    poorly_connected: frozenset[str] = frozenset()
+    """The servers whose links to most peers are down or lossy. This one may be among them."""
+    well_connected: frozenset[str] = frozenset()
+    """The servers that have shown a working link during a network fault."""
+    interrupted: frozenset[str] = frozenset()
+    """The secondaries with a broken mirror for which writes still wait, because the fault may pass or be local."""
+    reconnectable: frozenset[str] = frozenset()
+    """The secondaries whose mirror broke in a network interruption that has ended."""
+    outdated: frozenset[str] = frozenset()
+    """The servers in ``order`` whose replica was once in sync, and so needs only the changes."""
+    expected: frozenset[str] = frozenset()
+    """The servers with a dropped replica that may return soon, so that no other server gets a full copy yet."""
+    host_reaches: Mapping[str, bool] = {}
+    """Whether the VM's host reaches each replica's server, as far as that is known."""
 
 
 class Commit(msgspec.Struct, frozen=True):
@@ -200,6 +218,8 @@ class StepDown(msgspec.Struct, frozen=True):
     """Close these generations' exports and remove all mirrors, without acknowledging the writes that wait for them."""
 
     generations: frozenset[int]
+    reconnects: bool = False
+    """Whether this server stays the primary, and begins a new term as after a restart."""
 
 
 class MakeVolume(msgspec.Struct, frozen=True):

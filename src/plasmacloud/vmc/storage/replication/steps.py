@@ -17,6 +17,9 @@ disagree, one fails. The order of the steps ensures that no acknowledged write i
   because it relies on unflushed writes that are gone.
 - **Disk faults:** a server whose disk fails, hangs or is full gives up its replica, whichever role it has, but only to
   another one that is in sync. The replica comes back through a resync.
+- **Interruptions:** a primary whose mirror broke in a network fault takes no step until the fault has ended or has been
+  located. To reconnect, it disconnects its hosts and continues as after a restart, so the secondary stays in sync.
+- **Network faults:** a primary that is poorly connected, or that the VM's host cannot reach, hands over.
 - **Epochs:** each mirror uses an export that is named after an epoch and opened only once. So a write that was in
   flight on a broken connection cannot reach a later replica.
 - **Moves** add the new replica before they drop the old one.
@@ -147,8 +150,11 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         return StepDown(disk.open) if disk.open else _report_loss(vm, copies, _describe_partial_loss(vm, copy, server))
     if server.holds and not (vm.owner.host or disk.open) and not server.linked.issuperset(copies.synced):
         return None
-    if repair := _settle_mirrors(copies, disk, copy, server):
+    if repair := _yield_to_better_connected(copies, copy, server) or _settle_mirrors(copies, disk, copy, server):
         return repair
+    if broken := {name for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.BROKEN}:
+        # No export may open now: a mirror that broke before it had linked a volume would not hold that volume's writes.
+        return None if broken & server.interrupted else StepDown(disk.open, reconnects=True)
     told = vm.export
     if told is not None and disk.exists and told.uuid == copies.uuid and told.generation > disk.generation:
         return Note(told.generation)  # The previous primary has fenced all lower generations.
@@ -247,6 +253,27 @@ def _give_up(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server
     return None
 
 
+def _yield_to_better_connected(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
+    """Hand the disk to an in-sync secondary if the network is at fault on this side.
+
+    The mirror may be broken: its secondary has every acknowledged write for as long as the record calls it in sync.
+    """
+    if server.name in server.poorly_connected:
+        better = server.well_connected
+    elif server.host_reaches.get(server.name) is False:
+        better = frozenset(name for name, reaches in server.host_reaches.items() if reaches) - server.poorly_connected
+    else:
+        return None
+    if copy.term != copies.term or server.holds:
+        return None
+    broken = {name for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.BROKEN}
+    unfit = server.failing | (server.linked & broken) - server.reconnectable  # The network is not their problem.
+    for name in sorted(copies.synced, key=lambda name: not server.host_reaches.get(name, True)):
+        if name in better and name in server.alive and name not in unfit:
+            return Commit(membership.handed_to(copies, name), takes_over=True)
+    return None
+
+
 def _is_older_copy(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState) -> bool:
     """Return whether the primary's directory has gone back in time.
 
@@ -295,7 +322,9 @@ def _settle_mirrors(copies: Copies, disk: DiskState, copy: ReplicaState, server:
     def is_kept(name: str) -> bool:
         mirror = copy.mirrors.get(name)
         if mirror is not None and mirror.epoch == epochs[name]:
-            return mirror.state is not MirrorState.BROKEN
+            may_reconnect = name in server.reconnectable and name not in server.legacy and not copy.task
+            may_recover = name in copies.synced and (name in server.interrupted or may_reconnect)
+            return mirror.state is not MirrorState.BROKEN or may_recover
         is_reachable = name in server.alive and not (name in server.legacy and name in copies.synced)
         return is_reachable and copy.fresh.get(name) == epochs[name]
 
@@ -317,15 +346,35 @@ def _replicate(copies: Copies, copy: ReplicaState, server: PoolView) -> Step | N
     """Return the next step towards the wanted number of replicas, for a disk that is already exported."""
     if copies.joining:
         if copy.mirrors[copies.joining].state is not MirrorState.READY:
-            return None
+            return _overtake_full_copy(copies, copy, server)
         return Commit(membership.with_joining_in_sync(copies)) if copy.shared else Share(shared=True)
-    if len(copies.complete) < server.wanted:
-        for name in server.order:
-            if step := _add(name, copies, copy, server):
-                return step
+    if len(copies.complete) < server.wanted and (step := _add_best(copies, copy, server)):
+        return step
     if copies.before:
         return Commit(msgspec.structs.replace(copies, before=""))
     return Share(shared=False) if copy.shared and not copies.synced and not copy.pausing else None
+
+
+def _add_best(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
+    """Begin a resync for a disk that lacks a replica. A full copy is the last resort."""
+    may_rebuild = len({*copies.complete, *server.expected}) < server.wanted
+    for name in sorted(server.order, key=lambda name: (name not in server.outdated, name in server.poorly_connected)):
+        if name not in copies.complete and (may_rebuild or name in server.outdated | server.expected):
+            if name in server.unprobed:
+                return None  # Otherwise the fastest probe would decide the placement.
+            if step := _add(name, copies, copy, server):
+                return step
+    return None
+
+
+def _overtake_full_copy(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
+    """Abandon a full copy in favour of a replica that has returned, because that restores redundancy sooner."""
+    if len(copies.complete) < server.wanted and copies.joining not in server.outdated:
+        for name in _best_first(sorted(server.outdated - server.poorly_connected), server):
+            # The new resync takes the place of the old one, so the limit on their number does not apply.
+            if step := _add(name, copies, copy, msgspec.structs.replace(server, copying=False)):
+                return step
+    return None
 
 
 def _add(name: str, copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
@@ -359,7 +408,8 @@ def _move(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None
     for name in best:
         if name == server.name:
             break
-        if name in copies.synced and name in server.linked - server.failing:
+        is_reachable = name in server.linked - server.poorly_connected and server.host_reaches.get(name, True)
+        if name in copies.synced and is_reachable and name not in server.failing:
             return Commit(membership.handed_to(copies, name), takes_over=True)
     return None
 
@@ -433,5 +483,5 @@ def _remove(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolVie
 
 
 def _is_lost(copies: Copies, server: PoolView) -> bool:
-    """Return whether the primary has lost its lease and has had time to register."""
-    return server.settled and not server.holds and copies.server not in server.alive
+    """Return whether the primary has lost its lease and has had time to register or return."""
+    return server.settled and not (server.holds or copies.server in server.alive or copies.server in server.excused)

@@ -95,10 +95,14 @@ class SnapshotFollower:
 
     async def _follow(self, prefixes: list[str], *, while_any: bool) -> None:
         async with self._client.mirror(prefixes) as mirror:
+            decoded: object = None
+            idle_with: object = None  # the files with which the decoded view called for no step
             while True:
                 self._wake.clear()
                 releases, revision, view = self._releases, mirror.revision, mirror.view
-                snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
+                if is_new := view is not decoded:
+                    decoded, idle_with = view, None
+                    snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
                 if bool(snapshots) != while_any:
                     return
                 try:
@@ -106,9 +110,12 @@ class SnapshotFollower:
                 except OSError as error:
                     log.warning("cannot list the snapshots", problem=str(error))
                 else:
-                    if releases == self._releases:  # Otherwise files may have changed during the listing.
-                        self._look(view, [each for each in snapshots if each.pool == self._pool], stored)
-                await self._clear_rollbacks(view)
+                    # After a release, files may have changed during the listing.
+                    if releases == self._releases and stored != idle_with:
+                        is_idle = self._look(view, [each for each in snapshots if each.pool == self._pool], stored)
+                        idle_with = stored if is_idle else None
+                if is_new:
+                    await self._clear_rollbacks(view)
                 await asyncio.sleep(_PAUSE_S)
                 waits = [asyncio.ensure_future(each) for each in (mirror.changed(revision), self._wake.wait())]
                 try:
@@ -118,18 +125,22 @@ class SnapshotFollower:
 
     def _look(
         self, view: Mapping[str, KeyValue], snapshots: list[Snapshot], stored: Mapping[str, tuple[str, frozenset[str]]]
-    ) -> None:
+    ) -> bool:
+        """Start the steps that are due, and return whether nothing can become due until a record or a file changes."""
+        is_idle = True
         uses = find_uses(snapshots, _records(view, VMS, VmSpec), _records(view, COPIES, Copies))
         alive = {key.removeprefix(self._servers) for key in view if key.startswith(self._servers)}
         for snapshot in snapshots:
             volumes = stored[snapshot.id][1] if snapshot.id in stored else None
             if (step := next_step(snapshot, uses[snapshot.id], self._server, volumes, alive)) is not None:
+                is_idle = False
                 self._start(snapshot.id, step, snapshot, view[snapshot.key].mod_revision)
         recorded = {key.rpartition("/")[2] for key in view if key.startswith(SNAPSHOTS)}
         for snapshot_id, (disk, _) in stored.items():
             # The store may have been restored to an earlier time, so the files stay for as long as the disk does.
             if snapshot_id not in recorded and not self._has_replica(disk):
                 self._start(snapshot_id, Remove(), None, 0)
+        return is_idle and recorded.issuperset(stored)
 
     async def _clear_rollbacks(self, view: Mapping[str, KeyValue]) -> None:
         """Withdraw finished requests, which would be repeated if a 0.2.0 server dropped `Copies.restored`."""
