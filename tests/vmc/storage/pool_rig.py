@@ -133,6 +133,10 @@ class Wire:
         for task in self._passing:
             task.cancel()
         await asyncio.gather(*self._passing, return_exceptions=True)
+        self.reset()
+
+    def reset(self) -> None:
+        """End all connections, as a firewall does that has lost its state."""
         for writer in self._writers:
             writer.transport.abort()
 

@@ -13,6 +13,7 @@ from nbd_client import Failed, Gone, Guest, NbdClient
 from pool_rig import Pool, Wire, two_servers
 
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.model.failover_settings import LEASE_KEY
 from plasmacloud.vmc.model.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from support.wait import DEADLINE_S, wait_until_async
@@ -165,6 +166,26 @@ def test_delayed_replication_traffic_cannot_corrupt_a_later_resync(store, tmp_pa
             assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"alone")
             await guest.write(21, b"on both again")
             assert second.disk("web").read_bytes()[21 * 512 :].startswith(b"on both again")
+
+    asyncio.run(main())
+
+
+def test_a_primary_reconnects_to_its_secondary_after_their_connections_were_reset(store, tmp_path):
+    async def main() -> None:
+        async with (
+            Wire() as wire,
+            two_servers(store, tmp_path, wire) as (first, second),
+            Guest(first.address, "web-01234567.g1") as guest,
+        ):
+            await first.client.put(LEASE_KEY, '{"lease_s": 60}')
+            await guest.write(20, b"before")
+            before = await first.copies("web", lambda copies: copies.in_sync)
+            wire.reset()
+            await guest.write(20, b"after")
+            after = await first.copies("web", lambda copies: copies.in_sync)
+            assert (after.server, after.term > before.term) == (before.server, True)
+            assert "reconnecting the replicas" in first.log()
+            assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"after")
 
     asyncio.run(main())
 

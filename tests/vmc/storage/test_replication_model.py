@@ -5,15 +5,17 @@ from collections import deque
 import pytest
 
 from plasmacloud.sim.vms import replication
+from plasmacloud.sim.vms.network_verdicts import Verdict
 from plasmacloud.sim.vms.pool_mutants import (
     MUTANTS,
+    NETWORK_MUTANTS,
     RESTORE_MUTANTS,
     relies_on_a_copy_after_a_power_cut,
     takes_over_with_an_old_owner,
 )
 from plasmacloud.sim.vms.replication import Decide, World, first_world, with_histories
 from plasmacloud.sim.vms.restored_store import RestoredStore
-from plasmacloud.sim.vms.walks import walk_with_restore
+from plasmacloud.sim.vms.walks import walk_with_restore, walk_with_verdicts
 from plasmacloud.vmc.storage.replication.steps import next_step
 
 NEED_TWO_FAULTS = {
@@ -108,3 +110,17 @@ def test_a_world_can_be_read_like_a_named_tuple():
     store, *rest = world
     assert store == world[0] == world._asdict()["store"] == world.store
     assert len(world) == 1 + len(rest)
+
+
+def test_no_verdict_about_the_network_loses_a_write():
+    steps = set()
+    for seed in range(150):
+        walk = walk_with_verdicts(seed)
+        assert not walk.problem, f"seed {seed}: {walk.problem}: {' > '.join(walk.steps)}"
+        steps.update(step.partition(", because ")[2] for step in walk.steps)
+    assert steps >= {verdict.value for verdict in Verdict if verdict is not Verdict.INTERRUPTED}
+
+
+@pytest.mark.parametrize(("mutant", "problem"), NETWORK_MUTANTS, ids=lambda value: getattr(value, "__name__", ""))
+def test_each_rule_for_network_faults_is_needed(mutant, problem):
+    assert any(problem in walk_with_verdicts(seed, mutant).problem for seed in range(2000))

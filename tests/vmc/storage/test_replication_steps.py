@@ -146,3 +146,50 @@ def test_a_surplus_replica_is_deleted_only_while_all_others_are_reachable():
     assert nothing(copies, old, linked=frozenset({"s1"}), may_discard=True)
     assert nothing(copies, old, linked=both, may_discard=True, wanted=3)
     assert nothing(copies, ReplicaState(epoch=9, copied=True), linked=both, may_discard=True), "a restored store"
+
+
+def serving(copies, copy, **view):
+    """Return the next step of a primary whose disk is exported, and which reaches s1 and s3 unless told otherwise."""
+    export = Export(uuid="u", generation=3, name="web-u.g3", address="b:1", volumes={"": 512})
+    view = {"alive": {OTHER: "a:1", "s3": "c:1"}, "linked": frozenset({OTHER, "s3"}), **view}
+    vm = Vm(name="web", spec=SPEC, owner=OWNER, export=export, copies=copies)
+    disk = msgspec.structs.replace(DISK, open=frozenset({3}))
+    return next_step(vm, disk, copy, PoolView(name=ME, pool="default", address="b:1", **view))
+
+
+def test_a_primary_waits_out_an_interruption_and_then_reconnects():
+    broken = as_primary(mirror=MirrorState.BROKEN)
+    assert serving(*broken, interrupted={OTHER}) is None
+    assert serving(*broken, reconnectable={OTHER}) == StepDown(frozenset({3}), reconnects=True)
+    assert step(broken[0], ReplicaState(sizes={"": 512}, shared=True)).copies.complete == (ME, OTHER)
+    assert serving(*broken).copies.complete == (ME,)
+
+
+def test_an_excused_primary_is_not_replaced():
+    assert nothing(COPIES, ReplicaState(epoch=5, copied=True), excused={OTHER})
+
+
+def test_a_poorly_connected_primary_hands_over_only_to_a_well_connected_secondary():
+    broken, cut_off = as_primary(mirror=MirrorState.BROKEN), {"linked": frozenset(), "poorly_connected": {ME}}
+    assert serving(*broken, **cut_off, well_connected={OTHER}).copies.complete == (OTHER,)
+    assert serving(*broken, **cut_off, well_connected={"s3"}).copies.complete == (ME,)
+
+
+def test_the_primary_role_goes_to_the_replica_that_the_host_reaches_and_does_not_move_back():
+    assert serving(*as_primary(), host_reaches={ME: False, OTHER: True}).copies.server == OTHER
+    assert serving(*as_primary(), host_reaches={ME: False, OTHER: False}) is None
+    move = {"order": (OTHER, ME), "may_move": True}
+    assert serving(*as_primary(), **move).copies.server == OTHER
+    assert serving(*as_primary(), **move, host_reaches={OTHER: False}) is None
+    assert serving(*as_primary(), **move, poorly_connected={OTHER}) is None
+
+
+def test_an_outdated_replica_is_awaited_and_overtakes_a_full_copy():
+    alone = msgspec.structs.replace(as_primary()[0], replica="", in_sync=False)
+    copy, returned = ReplicaState(sizes={"": 512}, term=5), {"order": (ME, "s3", OTHER), "outdated": {OTHER}}
+    assert serving(alone, copy, order=(ME, "s3"), expected={OTHER}) is None
+    assert serving(alone, copy, **returned).copies.joining == OTHER
+    rebuilding = serving(alone, copy, order=(ME, "s3")).copies
+    copy = msgspec.structs.replace(copy, mirrors={"s3": MirrorView(rebuilding.epoch, MirrorState.COPYING)})
+    assert serving(rebuilding, copy, order=returned["order"]) is None
+    assert serving(rebuilding, copy, **returned, copying=True).copies.joining == OTHER

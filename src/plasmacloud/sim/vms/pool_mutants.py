@@ -13,6 +13,7 @@ from plasmacloud.vmc.storage.replication.state import (
     PoolView,
     ReplicaState,
     Step,
+    StepDown,
 )
 from plasmacloud.vmc.storage.replication.steps import next_step
 from plasmacloud.vmc.storage.steps import DiskState, Remove, Vm
@@ -119,6 +120,23 @@ def does_not_wait_after_a_restore(vm: Vm, disk: DiskState, copy: ReplicaState, s
     return next_step(vm, disk, copy, msgspec.structs.replace(server, awaits_peers=False))
 
 
+def reconnects_under_its_guest(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    step = next_step(vm, disk, copy, server)
+    return StepDown(frozenset()) if isinstance(step, StepDown) and step.reconnects else step
+
+
+def opens_during_an_interruption(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    if server.interrupted:
+        copy = _mistaking(copy, MirrorState.BROKEN, MirrorState.COPYING)
+    return next_step(vm, disk, copy, server)
+
+
+def yields_to_an_unfinished_copy(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    if server.poorly_connected and vm.copies is not None and vm.copies.joining:
+        vm = msgspec.structs.replace(vm, copies=membership.with_joining_in_sync(vm.copies))
+    return next_step(vm, disk, copy, server)
+
+
 def _mistaking(copy: ReplicaState, real: MirrorState, taken_for: MirrorState) -> ReplicaState:
     mirrors = {name: MirrorView(it.epoch, taken_for) if it.state is real else it for name, it in copy.mirrors.items()}
     return msgspec.structs.replace(copy, mirrors=mirrors)
@@ -148,3 +166,10 @@ RESTORE_MUTANTS = [
     (does_not_wait_after_a_restore, "an outdated replica is served"),
 ]
 """These bugs show only in the model of `restored_store`."""
+
+NETWORK_MUTANTS = [
+    (reconnects_under_its_guest, "without the write"),
+    (opens_during_an_interruption, "beside a broken mirror"),
+    (yields_to_an_unfinished_copy, "without the write"),
+]
+"""These bugs show only in the model of `network_verdicts`."""

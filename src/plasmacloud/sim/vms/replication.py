@@ -136,6 +136,7 @@ class World(_State, frozen=True):
     drains: int = 0  # how often the primary may still be drained
     forwards_flushes: bool = True  # a primary of release 0.2.0 does not
     claims_durable: bool = True  # nor does it set `durable` in the record
+    verdicts: int = 0  # how many steps may still follow from `network_verdicts`
 
 
 def first_world(
@@ -230,7 +231,7 @@ def _server_acts(world: World, number: int, decide: Decide) -> Iterator[tuple[st
         yield f"{NAMES[number]} reads the store", _with(world, number, seen=world.store)
     step = chosen(world, number, decide)
     if step is not None:
-        yield from _do(world, number, step)
+        yield from apply_step(world, number, step)
     for mirror in server.mirrors:
         yield from _mirror_acts(world, number, mirror)
 
@@ -327,7 +328,7 @@ def _decided(
     )
 
 
-def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
+def apply_step(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
     """Apply a step as `plasmacloud.vmc.storage` does."""
     server = world.servers[number]
     name = f"{NAMES[number]}: {type(step).__name__}"

@@ -10,7 +10,15 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypeVar
 
 from plasmacloud.control.reconciler import Reconciler
-from plasmacloud.sim.vms import controllers, grant_mutants, grants, ownership, pool_mutants, replication
+from plasmacloud.sim.vms import (
+    controllers,
+    grant_mutants,
+    grants,
+    network_verdicts,
+    ownership,
+    pool_mutants,
+    replication,
+)
 from plasmacloud.sim.vms.restored_store import RestoredStore
 from plasmacloud.vmc.storage.replication.steps import next_step
 
@@ -45,6 +53,7 @@ def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
             yield _of_replication(random.Random(seed), _OF_POOLS.get(mutant, next_step), forwards_flushes)
     if not mutant:
         yield walk_with_restore(seed)
+        yield walk_with_verdicts(seed)
 
 
 class _Scheduler:
@@ -122,5 +131,25 @@ def walk_with_restore(seed: int, decide: replication.Decide = next_step) -> Walk
         if world is before:
             return Walk(scheduler.steps, model.missing_at_rest(world, decide))
         if problem := model.wrong_state(world) or model.wrong_step(before, scheduler.steps[-1], world):
+            return Walk(scheduler.steps, problem)
+    return Walk(scheduler.steps, "the replicas never converge")
+
+
+def walk_with_verdicts(seed: int, decide: replication.Decide = next_step) -> Walk:
+    """Walk through the model in which primaries act on arbitrary verdicts about the network."""
+    rng = random.Random(seed)
+    servers, replicas = rng.choice(((2, 2), (3, 2), (3, 3)))
+    first = replication.first_world(faults=rng.randint(2, 6), moves=1, servers=servers, replicas=replicas)
+    world, scheduler = replication.with_histories(first)._replace(verdicts=4), _Scheduler(rng)
+    writes_from = rng.randrange(60)  # Early writes would reach every replica.
+    for step in range(_CALM_STEPS):
+        before, options = world, list(network_verdicts.successors(world, decide))
+        allowed = [each for each in options if step >= writes_from or each[1].written == world.written]
+        if step % 8:  # A handover is nearly always possible, and would use up the verdicts before any fault.
+            allowed = [(name, it) for name, it in allowed if it.verdicts == world.verdicts or it.store == world.store]
+        world = scheduler.choose(world, allowed or options)
+        if world is before:
+            return Walk(scheduler.steps, replication.missing_at_rest(world, decide))
+        if problem := replication.wrong_state(world) or network_verdicts.wrong_step(before, scheduler.steps[-1], world):
             return Walk(scheduler.steps, problem)
     return Walk(scheduler.steps, "the replicas never converge")

@@ -1,7 +1,8 @@
 """The state of the network between storage servers, from their reports in `DiskServer.links`. It does no I/O.
 
 One bad link does not show which of its ends is at fault. Both ends therefore probe further servers and report all
-results. The fault is with the server that has bad links to most machines.
+results. The fault is with the server that has no working link, or lossy links to most machines. If the network
+splits into groups, each server still has a working link, and none is blamed.
 """
 
 from collections import defaultdict
@@ -35,13 +36,12 @@ class StorageLinks:
         return {self._machines[peer] for peer, state in self._links.get(server, {}).items() if state in states}
 
     def poorly_connected(self) -> frozenset[str]:
-        """Return the servers that have bad links to most of the probed machines, and to at least two."""
-        return frozenset(
-            server
-            for server in self._links
-            if len(self.machines(server, LinkState.LOSSY, LinkState.DOWN))
-            > max(1, len(self.machines(server, LinkState.OK)))
-        )
+        """Return the servers that are to blame. That takes bad links to at least two machines."""
+        return frozenset(filter(self._is_to_blame, self._links))
+
+    def _is_to_blame(self, server: str) -> bool:
+        working, lossy = self.machines(server, LinkState.OK), self.machines(server, LinkState.LOSSY)
+        return len(lossy | self.machines(server, LinkState.DOWN)) > 1 and (not working or len(lossy) > len(working))
 
     def well_connected(self) -> frozenset[str]:
         """Return the other servers that are known to have a working link."""

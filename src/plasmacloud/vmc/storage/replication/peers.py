@@ -25,7 +25,7 @@ _DIAGNOSIS_S: Final = 5.0
 _BACKOFF_S: Final = 10.0
 """A mirror that breaks this soon after an interruption is attributed to it, because TCP resumes late."""
 _MAINTENANCE_S: Final = 30 * 60.0
-_WITNESSES: Final = 2
+_WITNESSES: Final = 3
 
 
 class Remedy(Enum):
@@ -83,7 +83,9 @@ class Peers:
             # Each server begins with its successors, so that no server is the witness of all others.
             ring = sorted(self.alive, key=lambda name: (name < self._name, name))
             by_machine = {self._machines[name]: name for name in ring if self._is_remote(name)}
-            names.update(list(by_machine.values())[: _WITNESSES + 1])
+            witnesses = list(by_machine.values())
+            may_be_alone = self.responding(Response.SILENT).issuperset(witnesses[:_WITNESSES])
+            names.update(witnesses if may_be_alone else witnesses[:_WITNESSES])
         return {name: address_of(self._known[name]) for name in names if name in self._known}
 
     def report(self) -> dict[str, str]:

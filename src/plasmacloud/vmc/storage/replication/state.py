@@ -117,7 +117,7 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     excused: frozenset[str] = frozenset()
     """The servers without a lease that keep their roles for now, because the cluster has a longer lease."""
     poorly_connected: frozenset[str] = frozenset()
-    """The servers whose links to most peers are down or lossy. This one may be among them."""
+    """The servers that have lost all their peers, or have mostly lossy links. This one may be among them."""
     well_connected: frozenset[str] = frozenset()
     """The servers that have shown a working link during a network fault."""
     interrupted: frozenset[str] = frozenset()

@@ -1,0 +1,164 @@
+"""How storage servers and hosts judge network faults: whom they probe, for whom they wait, and whom they blame."""
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.operations.health.storage_links import storage_link_conditions
+from plasmacloud.vmc.host.agent.storage_reachability import ProbeTargets
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import FailoverSettings, Suspension
+from plasmacloud.vmc.model.inventory import Host, Inventory
+from plasmacloud.vmc.model.records import ConfirmedDeath, Copies, DiskServer, Drain, Owner, Phase
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.storage.replication import membership
+from plasmacloud.vmc.storage.replication.disk_peers import DiskPeers
+from plasmacloud.vmc.storage.replication.packet_loss import LossMeter, Segments
+from plasmacloud.vmc.storage.replication.peer_probe import Observation, Response
+from plasmacloud.vmc.storage.replication.peers import Peers, Remedy
+from plasmacloud.vmc.storage.replication.state import PoolView, ReplicaState
+
+COPIES = Copies(vm="web", uuid="u", pool="p", epoch=1, server="s1", replica="s2", in_sync=True, holders=("s1", "s2"))
+ALONE = membership.without(COPIES, ["s2"])
+VIEW = PoolView(name="s1", pool="p", address="n1:1")
+ANSWERS = Observation(Response.ANSWERS, answered_at=100)
+
+
+def silent(seconds, *, with_store=True):
+    return Observation(Response.SILENT, down_s=seconds, witnessed_s=seconds if with_store else 0)
+
+
+def servers(count=3, **links):
+    return {
+        f"s{n}": DiskServer(name=f"s{n}", pool="p", address=f"n{n}:1", host=f"n{n}", links=links.get(f"s{n}", {}))
+        for n in range(1, count + 1)
+    }
+
+
+def peers_of_s1(pool=None, *, absent="", lease_s=0, **observations):
+    """Return the judgement of s1. The server ``absent`` has lost its lease at the time 0."""
+    peers, pool = Peers("s1"), pool or servers()
+    for live in (pool, {name: server for name, server in pool.items() if name != absent}):
+        peers.register(live, {name: server.host for name, server in live.items()}, 0)
+    peers.observations, peers.settings = observations, FailoverSettings(lease_s=lease_s)
+    return peers
+
+
+def test_a_server_that_cannot_reach_the_store_blames_no_peer():
+    peers = peers_of_s1(s2=silent(600, with_store=False))
+    assert not peers.is_overdue("s2", 600)
+    assert peers.report() == {}
+
+
+@pytest.mark.parametrize(("lease_s", "limit_s"), [(0, 5), (15, 20), (3600, 25)])
+def test_the_wait_for_an_unreachable_secondary_follows_the_lease_up_to_a_limit(lease_s, limit_s):
+    assert not peers_of_s1(lease_s=lease_s, s2=silent(limit_s - 1)).is_overdue("s2", 0)
+    assert peers_of_s1(lease_s=lease_s, s2=silent(limit_s)).is_overdue("s2", 0)
+
+
+def test_a_server_without_a_lease_is_excused_only_by_a_longer_cluster_lease():
+    assert peers_of_s1(absent="s2", s2=silent(0.5)).is_overdue("s2", 0)
+    peers = peers_of_s1(absent="s2", lease_s=15, s2=silent(2))
+    assert (peers.excused(14), peers.is_overdue("s2", 14)) == ({"s2"}, False)
+    assert (peers.excused(15), peers.is_overdue("s2", 15)) == (set(), True)
+    peers.hosts = {"n2": Host(name="n2", death=ConfirmedDeath(operator="ann", reason="fire"))}
+    assert not peers.excused(0)
+    assert not peers_of_s1(absent="s2", lease_s=15, s2=Observation(Response.REFUSES)).excused(0)
+
+
+def test_a_broken_mirror_is_reconnected_once_after_an_interruption():
+    peers = peers_of_s1(s2=Observation(Response.ANSWERS, answered_at=100, interrupted_at=95))
+    assert peers.remedy("s2", created_at=1, broken_at=101, now=101) is Remedy.WAIT
+    assert peers.remedy("s2", created_at=1, broken_at=99, now=101) is Remedy.RECONNECT
+    assert peers.remedy("s2", created_at=96, broken_at=99, now=101) is Remedy.DROP
+    assert peers_of_s1(s2=ANSWERS).remedy("s2", created_at=1, broken_at=99, now=101) is Remedy.DROP
+
+
+def test_a_server_probes_its_partners_and_only_during_a_fault_a_few_witnesses():
+    assert peers_of_s1(servers(50), s2=ANSWERS).to_probe(["s2"]).keys() == {"s2"}
+    assert len(peers_of_s1(servers(50), s2=silent(1)).to_probe(["s2"])) == 4
+    assert peers_of_s1(servers(50, s7={"s1": "ok", "s8": "down"})).to_probe([]).keys() == {"s7"}
+
+
+def test_the_server_that_has_lost_all_its_peers_is_blamed():
+    pool, cut_off = servers(s2={"s1": "down", "s3": "ok"}), {"s2": silent(3), "s3": silent(2)}
+    assert peers_of_s1(pool, **cut_off).connectivity() == ({"s1"}, {"s2", "s3"})
+    assert not peers_of_s1(pool, lease_s=15, **cut_off).connectivity()[0]
+    assert not peers_of_s1(pool, s2=silent(3), s3=ANSWERS).connectivity()[0], "one broken pair has no culprit"
+    assert not peers_of_s1(servers(s2={"s1": "down", "s3": "down"}), **cut_off).connectivity()[1], "all links are down"
+
+
+def test_no_server_is_blamed_when_the_network_splits_into_groups():
+    peers = peers_of_s1(servers(6, s2={"s1": "down", "s3": "ok"}), s2=silent(1), s3=silent(1), s4=silent(1))
+    assert len(peers.to_probe(["s2"])) == 5
+    peers.observations = {"s2": silent(3), "s3": silent(3), "s4": silent(3), "s5": ANSWERS}
+    assert not peers.connectivity()[0]
+
+
+def test_loss_that_only_the_peers_can_see_is_blamed_on_the_right_machine():
+    pool = servers(s2={"s1": "lossy", "s3": "ok"}, s3={"s1": "lossy"})
+    assert peers_of_s1(pool, s2=ANSWERS, s3=ANSWERS).connectivity() == ({"s1"}, {"s2", "s3"})
+    inventory = Inventory(hosts={}, pools={}, vms={})
+    snapshot = Snapshot(inventory=inventory, disks=ReplicaStatus(pool, {}), moves={}, store=None, now_ns=0)
+    sentences = [condition.sentence for condition in storage_link_conditions(snapshot)]
+    assert sentences == ["n1 has heavy packet loss on its storage link to n2, n3"]
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_lossy"),
+    [([2, 1, 0, 3, 2], True), ([8, 8, 0, 0], False), ([1, 0, 0, 0, 0] * 12, False), ([2] * 60 + [0] * 60, False)],
+)
+def test_only_heavy_and_lasting_loss_makes_a_link_lossy(losses, is_lossy):
+    meter = LossMeter()
+    for lost in losses:
+        meter.observe(Segments(8 + lost, lost))
+    assert meter.is_lossy == is_lossy
+
+
+def waits_s(peers, candidates=("s1", "s3")):
+    """Return how long a disk waits for the replica on s2, up to two hours."""
+    memory = DiskPeers(COPIES)
+    memory.observe(ALONE, ReplicaState(), VIEW, 0)
+    return next((now for now in range(7200) if not memory.expected(peers, candidates, now)), 7200)
+
+
+def test_a_full_copy_waits_for_the_lease_and_for_announced_maintenance():
+    assert waits_s(peers_of_s1()) == 0, "s2 is alive, but cannot take the replica"
+    assert waits_s(peers_of_s1(absent="s2", lease_s=60)) == 65
+    peers = peers_of_s1(absent="s2")
+    assert waits_s(peers) == 8
+    peers.hosts = {"n3": Host(name="n3", drain=Drain()), "n2": Host(name="n2", drain=Drain(disks=True))}
+    assert waits_s(peers) == 8
+    peers.hosts = {"n2": Host(name="n2", drain=Drain())}
+    assert waits_s(peers) // 60 == 30
+    peers.settings = FailoverSettings(suspension=Suspension())
+    assert waits_s(peers) == 7200
+    peers.hosts = {"n2": Host(name="n2", drain=Drain(), death=ConfirmedDeath(operator="ann", reason="fire"))}
+    assert waits_s(peers) == 0
+
+
+def test_a_replica_whose_resyncs_keep_failing_stops_interrupting_the_full_copy():
+    memory, copies, offers = DiskPeers(COPIES), ALONE, []
+    for _ in range(3):
+        for target in ("s2", "s3"):
+            copies = membership.with_joining(copies, target)
+            memory.observe(copies, ReplicaState(), VIEW, 0)
+        offers.append(memory.outdated(copies))
+    assert offers == [{"s2"}, {"s2"}, set()]
+
+
+def test_a_host_probes_only_the_servers_of_its_own_vms():
+    targets, stored = ProbeTargets("n9"), msgspec.defstruct("Stored", ["value"])
+
+    def put(key, record):
+        targets.update(key, stored(records.encode_record(record)))
+        return [server.name for server in targets.servers()]
+
+    for name, server in servers(9).items():
+        put(f"{records.SERVERS}p/{name}", server)
+    owner = Owner(uuid="u", generation=1, phase=Phase.RUNNING, host="n9")
+    assert put(records.COPIES + "web-u", COPIES) == []
+    assert put(records.OWNERS + "web", owner) == ["s1", "s2"]
+    assert put(records.COPIES + "web-u", ALONE) == ["s1"]
+    assert put(records.OWNERS + "web", replace(owner, host="n1")) == []
